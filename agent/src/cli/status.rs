@@ -349,23 +349,22 @@ pub(super) fn missed_line(missed: &MissView) -> String {
 /// Describes one pull in a line.
 pub(super) fn line(pull: &EndedPull) -> String {
     let percent = percent(pull.from_peers, pull.from_peers + pull.from_source);
+    let (peers, noun) = (pull.peers, if pull.peers == 1 { "peer" } else { "peers" });
+    let origin = match (pull.from_peers, pull.from_source) {
+        (0, 0) => "this pull fetched nothing".to_owned(),
+        (_, 0) => format!("{percent} % from {peers} {noun}"),
+        _ => format!("{percent} % from {peers} {noun}; the registry was used"),
+    };
     let mut line = format!(
-        "{} {} {} {} in {:.1} s: {percent} % from {} {}",
+        "{} {} {} {} in {:.1} s: {origin}",
         plain(&pull.ended),
         short_name(pull_name(pull)),
         short(&plain(&pull.task)),
         ByteSize(pull.bytes),
         pull.ms as f64 / 1000.0,
-        pull.peers,
-        if pull.peers == 1 { "peer" } else { "peers" }
     );
-    line.push_str(match (pull.from_peers, pull.from_source) {
-        (0, 0) => "; nothing was fetched",
-        (_, 0) => "",
-        _ => "; the registry was used",
-    });
     if let Some(reason) = &pull.reason {
-        let _ = write!(line, " ({})", plain(reason));
+        let _ = write!(line, ", at least partly because {}", plain(reason));
     }
     if let Some(error) = &pull.error {
         let _ = write!(line, "; unfinished, since {}", plain(error));
@@ -482,7 +481,7 @@ mod tests {
     #[test]
     fn a_cold_pull_differs_from_a_cache_hit() {
         let mut pull = EndedPull::default();
-        assert!(line(&pull).ends_with("; nothing was fetched"));
+        assert!(line(&pull).ends_with("s: this pull fetched nothing"));
         pull.from_source = 1;
         assert!(line(&pull).ends_with("; the registry was used"));
     }
@@ -506,7 +505,7 @@ mod tests {
             text,
             "[+]proxy ok: x\n\nreceived 30.0 MiB from members and 10.0 MiB from registries: 75 % \
              saved\n2026-12-21T12:00:00Z app/b sha256:0123456789ab 40.0 MiB in 0.9 s: 75 % from 2 \
-             peers; the registry was used (peers were slow)\n"
+             peers; the registry was used, at least partly because peers were slow\n"
         );
         let pull = json!({"what": "a\u{9b}2Jb\u{202e}c\n[+]cache ok", "error": "\u{1b}]0;x\u{7}"});
         let text = overview(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use darter_common::sizes::Sizes;
 use tokio::time::MissedTickBehavior;
 
-use crate::stage::{KIB, MIB, Stage, StagePlan, WHOLE, at_rate, holders, metric, pieces};
+use crate::stage::{KIB, MIB, Stage, StagePlan, WHOLE, at_rate, holders, metric, pieces, run};
 use crate::wait;
 
 /// Polling interval for child processes. A process per layer would be seen or leave a zombie.
@@ -222,4 +222,8 @@ async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
     let copies = stage.settled().await.blob_bytes() as f64 / stage.image.blob_bytes() as f64;
     assert!(copies <= 1.1, "{copies} copies\n{}", stage.logs());
     assert!(stage.sum("darter_cache_bytes").await <= 2 * 38 * MIB);
+    let why = run(stage.agent(0), &["why", "demo/app:latest"]).await;
+    let why = String::from_utf8_lossy(&why.stdout);
+    let is_layer = |line: &str| line.contains("demo/app:latest") && line.contains("64.4 MiB");
+    assert!(why.lines().any(is_layer), "{why}");
 }

@@ -285,6 +285,12 @@ impl LabAgent {
         ))
     }
 
+    /// Returns the records of its recent pulls.
+    pub(crate) async fn pulls(&self) -> Result<Vec<Value>> {
+        let json = self.admin("/api/v1/pulls").output().await?;
+        Ok(serde_json::from_str(&json)?)
+    }
+
     /// Returns the hosts of a blob's home and its standbys in rank order, according to this agent.
     pub(crate) async fn homes(&self, digest: &str) -> Result<Vec<Ipv4Addr>> {
         let json = self

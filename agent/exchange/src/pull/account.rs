@@ -46,7 +46,7 @@ impl Inflow {
 #[derive(Debug, Default)]
 pub(super) struct ByteAccount(Mutex<BytesBySource>);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct BytesBySource {
     received: ReceivedBytes,
     /// The members that have sent pieces.
@@ -58,12 +58,12 @@ struct BytesBySource {
 /// last variant is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RegistryReason {
+    /// The cache has given up a blob that peers were sending, and the rest comes in parts.
+    DiskSlow,
     /// Peers did not deliver within a reader's time budget.
     PeersSlow,
     /// No home of the task responded.
     HomeSilent,
-    /// The cache has given up the whole blob, and the rest comes in parts.
-    DiskSlow,
     /// This node cannot reach any member, and uses only the registry for a while.
     Isolated,
     /// Other members use a different piece size for the blob.
@@ -75,9 +75,9 @@ pub(super) enum RegistryReason {
 impl fmt::Display for RegistryReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::DiskSlow => "the cache's disk was slow",
             Self::PeersSlow => "peers were slow",
             Self::HomeSilent => "its home was silent",
-            Self::DiskSlow => "the cache's disk was slow",
             Self::Isolated => "no member answers this node",
             Self::CutDifferently => "other members use a different piece_size",
             Self::Distrusted => "earlier data from peers did not match its digest",
@@ -119,15 +119,23 @@ impl ByteAccount {
         counts.reason = counts.reason.max(Some(reason));
     }
 
-    /// Returns the record of a pull that has just ended. `what` is its repository or file.
-    pub(super) fn summarize(&self, what: String, length: u64, duration: Duration) -> EndedPull {
-        let counts = lock(&self.0);
+    /// Begins with the counts of a `truncated` blob's pull.
+    pub(super) fn resume(&self, truncated: &Self) {
+        *lock(&self.0) = lock(&truncated.0).clone();
+        if self.received().from_peers > 0 {
+            self.record_reason(RegistryReason::DiskSlow);
+        }
+    }
+
+    /// Returns the record of a pull that has just ended. `names` are its `what` and `name`.
+    pub(super) fn summarize(&self, names: [String; 2], length: u64, took: Duration) -> EndedPull {
+        let ([what, name], counts) = (names, lock(&self.0));
         EndedPull {
-            name: what.clone(),
+            name,
             what,
             ended: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             bytes: length,
-            ms: duration.as_micros().div_ceil(1000) as u64,
+            ms: took.as_micros().div_ceil(1000) as u64,
             from_peers: counts.received.from_peers,
             from_source: counts.received.from_source,
             peers: counts.peers.len(),
@@ -227,7 +235,7 @@ impl fmt::Display for EndedPull {
         };
         let total = self.from_peers + self.from_source;
         match (self.from_peers, self.from_source) {
-            (0, 0) => f.write_str("nothing was fetched")?,
+            (0, 0) => f.write_str("this pull fetched nothing")?,
             (_, 0) => write!(f, "100 % from {peers}")?,
             (0, _) => f.write_str("100 % from the registry")?,
             (from_peers, _) => {
@@ -261,8 +269,9 @@ mod tests {
             account.record_reason(reason);
             account.record_reason(RegistryReason::PeersSlow);
         }
+        let names = ["app/b", "r/app/b"].map(str::to_owned);
         account
-            .summarize("app/b".to_owned(), 40 * MIB, Duration::from_millis(940))
+            .summarize(names, 40 * MIB, Duration::from_millis(940))
             .to_string()
     }
 
@@ -293,16 +302,35 @@ mod tests {
             (
                 &[],
                 40 * MIB,
-                Some(RegistryReason::DiskSlow),
-                "100 % from the registry (the cache's disk was slow)",
+                Some(RegistryReason::HomeSilent),
+                "100 % from the registry (its home was silent)",
             ),
-            (&[], 0, None, "nothing was fetched"),
+            (&[], 0, None, "this pull fetched nothing"),
         ] {
             assert_eq!(
                 summary_line(peers, registry, reason),
                 format!("app/b 40.0 MiB in 0.9 s: {rest}")
             );
         }
+    }
+
+    #[test]
+    fn a_truncated_blob_keeps_its_counts_and_blames_the_disk_only_if_peers_sent_it() {
+        let summary = |start: &ByteAccount| {
+            let rest = ByteAccount::default();
+            rest.resume(start);
+            rest.add_registry(4);
+            let ended = rest.summarize(Default::default(), 7, Duration::ZERO);
+            (ended.from_peers, ended.from_source, ended.reason)
+        };
+        let start = ByteAccount::default();
+        start.add_registry(1);
+        assert_eq!(summary(&start), (0, 5, None));
+        start.add_peer(NodeId::from_bytes([1; 16]), 2);
+        assert_eq!(
+            summary(&start),
+            (2, 5, Some("the cache's disk was slow".to_owned()))
+        );
     }
 
     #[test]

@@ -41,6 +41,8 @@ impl Pulls {
         snapshot: Option<PullSnapshot>,
     ) {
         ended.task = task.to_string();
+        let image = task.content().and_then(|it| self.names().of(&it));
+        ended.name = image.unwrap_or(ended.name);
         ended.error = outcome.as_ref().err().map(ToString::to_string);
         let gossip = self.context.gossip.as_ref();
         let is_alone = gossip.is_none_or(|it| it.current_roster().members.is_empty());

@@ -73,20 +73,17 @@ impl Pulls {
             }
             let (task, length) = (request.task, request.length);
             let client = Some(PullClient::new(request.origin.clone()));
-            match self
-                .join(task, length, &needed, client, file.clone(), PULLS_MAX)
-                .await
-            {
-                Err(PullError::Resting) => {}
-                handle => {
-                    let mut reader = PullReader::pulled(handle?, request.range.clone(), &needed)
-                        .holding_out(request.holds_out);
-                    let (early_end, ended) = oneshot::channel();
-                    reader.early_end = Some(early_end);
-                    let rest = self.clone().rest_in_parts(request, ended);
-                    return Ok(reader.stream(layer_request).chain(rest).boxed());
-                }
-            }
+            let joining = self.join(task, length, &needed, client, file.clone(), PULLS_MAX);
+            let handle = match joining.await {
+                Err(PullError::Resting) => continue,
+                handle => handle?,
+            };
+            let ((early_end, ended), inflow) = (oneshot::channel(), handle.inflow.clone());
+            let mut reader = PullReader::pulled(handle, request.range.clone(), &needed)
+                .holding_out(request.holds_out);
+            reader.early_end = Some(early_end);
+            let rest = self.clone().rest_in_parts(request, ended, inflow);
+            return Ok(reader.stream(layer_request).chain(rest).boxed());
         }
         Err(PullError::unavailable(
             "the pull ended repeatedly before the client could join",

@@ -61,27 +61,16 @@ impl PullClient {
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.credential == other.credential && self.origin.url == other.origin.url
     }
+}
 
-    /// Returns the readable name of the requested repository or file.
-    pub(super) fn repository(&self) -> String {
-        match RegistryPath::parse(self.origin.url.path()) {
-            Some(path) if self.origin.version.is_none() && !path.name.is_empty() => {
-                path.repository()
-            }
-            _ => file(&self.origin),
+/// Returns the repository's name without and with its registry, or twice the file's.
+pub(super) fn names(origin: &BlobOrigin) -> [String; 2] {
+    match RegistryPath::parse(origin.url.path()) {
+        Some(path) if origin.version.is_none() && !path.name.is_empty() => {
+            let name = path.shown_repository(server(origin));
+            [name.split_once('/').unwrap_or_default().1.to_owned(), name]
         }
-    }
-
-    /// Returns the repository name without and with its registry.
-    pub(super) fn names(&self) -> [String; 2] {
-        let repository = self.repository();
-        let qualified = match self.origin.url.authority() {
-            Some(registry) if repository != file(&self.origin) => {
-                format!("{registry}/{repository}")
-            }
-            _ => repository.clone(),
-        };
-        [repository, qualified]
+        _ => [file(origin), file(origin)],
     }
 }
 
@@ -409,12 +398,17 @@ mod tests {
             "/v2/library/app/blobs/sha256:1",
         ] {
             pull_client.origin.url = format!("https://r{path}").parse().unwrap();
-            assert_eq!(pull_client.repository(), "library/app");
+            assert_eq!(names(&pull_client.origin), ["library/app", "r/library/app"]);
         }
+        pull_client.origin.url = "https://r/t/s3cret/v2/t/app/manifests/1".parse().unwrap();
+        assert_eq!(names(&pull_client.origin)[0], "/t/[redacted]/v2/t/app");
         pull_client.origin.url = "https://models.example/v2/a%20b/weights?signature=s3cret"
             .parse()
             .unwrap();
         pull_client.origin.version = Some(FileVersion::Tag(HeaderValue::from_static("\"1\"")));
-        assert_eq!(pull_client.repository(), "models.example/v2/a%20b/weights");
+        assert_eq!(
+            names(&pull_client.origin),
+            ["models.example/v2/a%20b/weights"; 2]
+        );
     }
 }

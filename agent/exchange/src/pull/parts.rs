@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::account::{Inflow, ReceivedBytes, RegistryReason};
+use super::account::{Inflow, ReceivedBytes};
 use super::error::PullError;
 use super::file_digest::{FileDigest, PartCopy};
 use super::handle::Pulls;
@@ -60,33 +60,38 @@ impl Pulls {
         self: Arc<Self>,
         mut request: BlobRequest,
         end: oneshot::Receiver<EarlyEnd>,
+        inflow: Arc<Inflow>,
     ) -> BlobStream {
+        let start = (request.range.start, Instant::now());
         let rest = async move {
             let Ok(end) = end.await else {
                 return Ok(stream::empty().boxed());
             };
             (request.range.start, request.holds_out) = (end.offset, true);
             self.record_split(request.task, request.length, Form::Parts);
-            Box::pin(self.open_parts(request, Some(end), times::TIMEOUT)).await
+            let opening = self.open_parts(request, Some((end, inflow)), times::TIMEOUT);
+            let mut reader = Box::pin(opening).await?;
+            reader.start = start;
+            Ok(reader.stream())
         };
         rest.try_flatten_stream().boxed()
     }
 
-    /// Opens a file or blob in parts, or the rest after the `end` of a truncated one. The first
-    /// part waits up to `space_timeout` for cache space.
+    /// Opens a file or blob in parts, or the rest after the `end` of a truncated one with its
+    /// counts. The first part waits up to `space_timeout` for cache space.
     pub(super) async fn open_parts(
         self: &Arc<Self>,
         request: BlobRequest,
-        end: Option<EarlyEnd>,
+        end: Option<(EarlyEnd, Arc<Inflow>)>,
         space_timeout: Duration,
-    ) -> Result<BlobStream, PullError> {
+    ) -> Result<PartsReader, PullError> {
         tracing::debug!(target: LOG_TARGET, task = %request.task, "reading in parts");
         let inflow = Inflow::new(&self.context.limits);
         self.record_file(&request, &inflow);
-        if end.is_some() {
-            inflow.account.record_reason(RegistryReason::DiskSlow);
-        }
-        let hasher = end.and_then(|it| it.hasher);
+        let hasher = end.and_then(|(end, truncated)| {
+            inflow.account.resume(&truncated.account);
+            end.hasher
+        });
         let is_whole = hasher.is_some() || request.range == (0..request.length);
         let digest = request.task.content().filter(|_| is_whole);
         inflow.is_hashed.store(
@@ -105,20 +110,19 @@ impl Pulls {
             None => FileDigest::new(it, copy),
         });
         let fitting = self.context.store.max_bytes() / AHEAD_DIVISOR / self.sizes().part_bytes;
-        let reading = PartsReader {
+        Ok(PartsReader {
             ahead: VecDeque::new(),
             ahead_max: fitting.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
             space_timeout: times::TIMEOUT,
             next_offset: part_end(at, self.sizes()),
             current: current.fuse(),
             digest,
-            started_at: Instant::now(),
+            start: (at, Instant::now()),
             remaining_bytes: file.request.range.end - at,
             failed: None,
             _in_use: self.parts_in_use.clone(),
             file,
-        };
-        Ok(reading.stream())
+        })
     }
 
     fn record_file(&self, request: &BlobRequest, inflow: &Arc<Inflow>) {
@@ -301,7 +305,7 @@ struct PendingPart {
 }
 
 /// One client's read of a large file.
-struct PartsReader {
+pub(super) struct PartsReader {
     file: LargeFile,
     current: Fuse<BlobStream>,
     /// The parts after the current one.
@@ -313,7 +317,8 @@ struct PartsReader {
     space_timeout: Duration,
     /// Verifies the whole file if its id is a digest.
     digest: Option<FileDigest>,
-    started_at: Instant,
+    /// The offset and the time at which the client began to read.
+    start: (u64, Instant),
     /// Bytes that have not been read yet.
     remaining_bytes: u64,
     failed: Option<PullError>,
@@ -321,7 +326,7 @@ struct PartsReader {
 }
 
 impl PartsReader {
-    fn stream(self) -> BlobStream {
+    pub(super) fn stream(self) -> BlobStream {
         let (is_checked, length) = (self.digest.is_some(), self.remaining_bytes);
         let withheld_bytes = self.file.pulls.sizes().withheld_bytes;
         let bytes = stream::try_unfold(self, |mut reading| async {
@@ -445,9 +450,8 @@ impl PartsReader {
 impl Drop for PartsReader {
     fn drop(&mut self) {
         let (request, account) = (&self.file.request, &self.file.inflow.account);
-        let name = origins::file(&request.origin);
-        let length = request.range.end - request.range.start;
-        let ended = account.summarize(name, length, self.started_at.elapsed());
+        let (names, (offset, started_at)) = (origins::names(&request.origin), self.start);
+        let ended = account.summarize(names, request.range.end - offset, started_at.elapsed());
         let outcome = match self.failed.take() {
             Some(error) => Err(error),
             None if self.remaining_bytes > 0 || self.digest.is_some() => Err(PullError::Resting),

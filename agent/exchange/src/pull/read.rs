@@ -18,6 +18,7 @@ use super::handle::{PULLS_MAX, Pulls};
 use super::integrity::{self, Evidence};
 use super::object::Object;
 use super::origins::PullClient;
+use super::parts::PartsReader;
 use super::plan::{Check, Failure, Form, Known, Next, Read, Reread, plan};
 use super::reader::PullReader;
 use super::request::{BlobRequest, BlobStream, Intent};
@@ -241,7 +242,10 @@ impl RangeReader {
                 Duration::ZERO
             };
             let opened = match self.form {
-                Form::Parts => pulls.open_parts(request, None, space_timeout).boxed().await,
+                Form::Parts => {
+                    let reader = pulls.open_parts(request, None, space_timeout).boxed().await;
+                    reader.map(PartsReader::stream)
+                }
                 Form::Whole | Form::Excerpt => pulls.open_task(request, None).boxed().await,
             };
             match opened {

@@ -125,7 +125,7 @@ impl SegmentedFile {
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
         let (name, account) = (origins::file(&self.origin), &self.inflow.account);
-        let ended = account.summarize(name, length, started_at.elapsed());
+        let ended = account.summarize([name.clone(), name], length, started_at.elapsed());
         pulls.report(&self.name, ended, &outcome, None);
         if let Err(error) = outcome {
             // The client may be gone.

@@ -40,7 +40,7 @@ use super::account::{ByteAccount, RegistryReason};
 use super::error::PullError;
 use super::excerpt::is_excerpt;
 use super::handle::{PullContext, PullEntry, PullHandle};
-use super::origins::{PullClient, PullClients};
+use super::origins::{self, PullClient, PullClients};
 use crate::gossip::view::AgentView;
 
 /// The node during one step of its loop.
@@ -93,7 +93,7 @@ impl PullIo {
             seed: rand::random(),
         };
         blob.plan(start.parts.as_ref());
-        let repository_names = client.map(PullClient::names);
+        let repository_names = client.map(|it| origins::names(&it.origin));
         let status = PullStatus::new(repository_names, now);
         if alone {
             let account = &entry.handle.inflow.account;
@@ -168,7 +168,7 @@ impl PullIo {
                 let _ = confirm.send(());
                 self.status
                     .repository_names
-                    .get_or_insert_with(|| pull_client.names());
+                    .get_or_insert_with(|| origins::names(&pull_client.origin));
                 self.readers.expect(now);
                 self.add_client(*pull_client, node, now);
             }

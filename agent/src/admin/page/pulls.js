@@ -153,21 +153,25 @@ function beginOf({ ended, ms }) {
   return Date.parse(ended) - ms;
 }
 
-// The layers of an image as one pull.
+// The layers of an image as one pull. A layer that was read several times counts with its longest read, and its last outcome.
 function together(layers) {
   const [last] = layers;
   if (layers.length === 1) return last;
   const sum = (key) => layers.reduce((sum, layer) => sum + layer[key], 0);
+  const tasks = [...new Set(layers.map(({ task }) => task))];
+  // The reads of a file are often ranges, which add up.
+  const isFile = last.what === last.name;
+  const reads = isFile ? layers.map((read) => [read]) : tasks.map((task) => layers.filter((layer) => layer.task === task));
   return {
     ...last,
-    bytes: sum("bytes"),
+    bytes: reads.reduce((sum, ofLayer) => sum + Math.max(...ofLayer.map(({ bytes }) => bytes)), 0),
     ms: Date.parse(last.ended) - Math.min(...layers.map(beginOf)),
     from_peers: sum("from_peers"),
     from_source: sum("from_source"),
     peers: Math.max(...layers.map(({ peers }) => peers)),
     reason: layers.find(({ reason }) => reason)?.reason,
-    error: layers.find(({ error }) => error)?.error,
-    task: layers.map(({ task }) => task).join("\n"),
+    error: reads.map(([{ error }]) => error).find(Boolean),
+    task: tasks.join("\n"),
   };
 }
 
@@ -182,7 +186,7 @@ function line(pull) {
     members.style.width = `${(pull.from_peers * 100) / came}%`;
     bar.append(members);
   }
-  const reason = pull.reason ? `${pull.from_peers > 0 ? "; the registry was used" : ""} (${pull.reason})` : "";
+  const reason = pull.reason ? `${pull.from_peers > 0 ? "; the registry was used" : ""}, at least partly because ${pull.reason}` : "";
   const words = make("span", "words", origin(pull) + reason);
   if (pull.error) words.append(make("span", "error", `; unfinished, since ${pull.error}`));
   const what = make("span", "what", nameOfPull(pull));

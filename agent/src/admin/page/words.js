@@ -27,7 +27,7 @@ export function count(number, one, many = `${one}s`) {
 // Where the bytes of a pull came from.
 export function origin(pull) {
   const { from_peers: members, from_source: source } = pull;
-  if (members + source === 0) return "nothing was fetched";
+  if (members + source === 0) return "this pull fetched nothing";
   if (members === 0) return "all from the registry";
   const from = pull.peers ? count(pull.peers, "member") : "members";
   return source === 0 ? `all from ${from}` : `${percent(members, members + source)} from ${from}`;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::lab::agent::LabAgent;
@@ -210,6 +210,15 @@ pub(super) async fn herd_is_slow(world: &mut World) -> Result<String> {
     let copies = 1.0 + again as f64 / layer.bytes as f64;
     // Pieces that had arrived beyond the hashed start come again, as parts.
     ensure!(copies < 1.25, "the registry sent {copies:.2} copies");
+    let records = try_join_all(cluster.agents.iter().map(LabAgent::pulls)).await?;
+    let is_whole = |record: &Value| {
+        let count = |key| record[key].as_u64().unwrap_or_default();
+        count("bytes") == layer.bytes && count("from_peers") + count("from_source") >= layer.bytes
+    };
+    ensure!(
+        records.iter().flatten().any(is_whole),
+        "no summary covers the whole layer: {records:?}"
+    );
     Ok(format!(
         "four clients passed three slow disks in {took:.1?}, with {copies:.2} copies"
     ))

@@ -32,8 +32,8 @@ impl PullIo {
         }
         let snapshot = self.snapshot(node, outcome.as_ref().err());
         let (account, took) = (self.account(), clock::since(self.status.started_at));
-        let mut ended = account.summarize(snapshot.what.clone(), snapshot.bytes, took);
-        ended.name.clone_from(&snapshot.name);
+        let names = [snapshot.what.clone(), snapshot.name.clone()];
+        let ended = account.summarize(names, snapshot.bytes, took);
         let pulls = &self.entry.pulls;
         pulls.report(&self.id().task, ended, outcome, Some(snapshot));
     }
