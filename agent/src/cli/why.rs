@@ -65,7 +65,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         missed
             .iter()
             .filter(|missed| wanted.matches_missed(missed) || literal.matches_missed(missed))
-            .map(missed_line),
+            .map(host_line),
     );
     let mut outages = outages(&args.agent).await;
     outages
@@ -86,6 +86,17 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
     Ok(print(&lines.join("\n")))
 }
 
+/// Describes missed requests, which the agent counts by host and not by name.
+fn host_line(missed: &MissView) -> String {
+    match missed.names.len() {
+        0 | 1 => missed_line(missed),
+        _ => format!(
+            "Together with other images or files: {}",
+            missed_line(missed)
+        ),
+    }
+}
+
 /// Returns the explanation for a name without pulls or missed requests.
 fn explain_no_pulls(
     what: &str,
@@ -102,6 +113,11 @@ fn explain_no_pulls(
         format!(
             "This agent has not fetched {what} recently: {} of it are in its cache.",
             ByteSize(held)
+        )
+    } else if matches!(wanted, WhyQuery::Item(item) if item.path.is_empty()) {
+        format!(
+            "This agent has not fetched {what} recently through the swarm. Give the image or URL \
+             to see requests that failed or bypassed it."
         )
     } else if let WhyQuery::Model(_) = wanted {
         format!(
@@ -351,6 +367,20 @@ mod tests {
         );
         let passed = typed(&json!({"host": "r.example", "names": ["r.example/app:2"]}));
         assert!(!query("r.example/app:1").matches_missed(&passed));
+    }
+
+    #[test]
+    fn figures_that_include_other_names_say_so() {
+        let line = |names| host_line(&typed(&json!({"host": "r", "names": names})));
+        assert!(line(json!(["r/a", "r/b"])).starts_with("Together with other"));
+        assert!(!line(json!(["r/a"])).contains("other"));
+    }
+
+    #[test]
+    fn a_digest_is_not_taken_for_an_image() {
+        let digest = "sha256:0123";
+        let lines = explain_no_pulls(digest, &query(digest), &json!([]), &json!({}));
+        assert!(lines[0].contains("Give the image or URL"), "{lines:?}");
     }
 
     #[test]
