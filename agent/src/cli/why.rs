@@ -65,7 +65,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         missed
             .iter()
             .filter(|missed| wanted.matches_missed(missed) || literal.matches_missed(missed))
-            .map(host_line),
+            .map(|missed| host_line(missed, &[&wanted, &literal])),
     );
     let mut outages = outages(&args.agent).await;
     outages
@@ -87,10 +87,11 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Describes missed requests, which the agent counts by host and not by name.
-fn host_line(missed: &MissView) -> String {
-    match missed.names.len() {
-        0 | 1 => missed_line(missed),
-        _ => format!(
+fn host_line(missed: &MissView, queries: &[&WhyQuery<'_>]) -> String {
+    let is_wanted = |name: &String| queries.iter().any(|it| it.matches_name(name));
+    match missed.names.iter().all(is_wanted) {
+        true => missed_line(missed),
+        false => format!(
             "Together with other images or files: {}",
             missed_line(missed)
         ),
@@ -371,9 +372,14 @@ mod tests {
 
     #[test]
     fn figures_that_include_other_names_say_so() {
-        let line = |names| host_line(&typed(&json!({"host": "r", "names": names})));
+        let line = |names| {
+            host_line(
+                &typed(&json!({"host": "r", "names": names})),
+                &[&query("r/a")],
+            )
+        };
         assert!(line(json!(["r/a", "r/b"])).starts_with("Together with other"));
-        assert!(!line(json!(["r/a"])).contains("other"));
+        assert!(!line(json!(["r/a", "r/a:1"])).contains("other"));
     }
 
     #[test]

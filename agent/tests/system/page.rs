@@ -417,13 +417,15 @@ async fn a_restarted_sender_keeps_its_row() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_layer_that_is_read_again_counts_once_and_a_file_s_ranges_add_up() {
+async fn a_layer_that_is_read_again_counts_once_and_ranges_add_up() {
     const ROWS: &str = r#"
         const read = (what, name, error) => ({what, name, error, task: what, bytes: 1 << 20,
             ended: "2026-01-01T00:00:00Z", ms: 1, from_peers: 0, from_source: 1, peers: 0});
         import(new URL("pulls.js", document.querySelector("script").src)).then((page) => {
             const range = read("h/file", "h/file");
-            page.showRecent([read("app", "r/app"), read("app", "r/app", "it broke"), range, range]);
+            const chunk = {...read("lazy", "r/lazy"), from_source: 1 << 20};
+            const retried = [read("app", "r/app"), read("app", "r/app", "it broke")];
+            page.showRecent([...retried, range, range, chunk, chunk, chunk]);
             const sizes = [...document.querySelectorAll("li > .size")];
             arguments[0](sizes.map((it) =>
                 [parseFloat(it.textContent), it.parentNode.querySelectorAll(".error").length]));
@@ -435,6 +437,9 @@ async fn a_layer_that_is_read_again_counts_once_and_a_file_s_ranges_add_up() {
     browser
         .go(&format!("http://{}/", stage.agent(0).addresses().admin))
         .await;
-    assert_eq!(browser.wait_for(ROWS).await, json!([[1, 0], [2, 0]]));
+    assert_eq!(
+        browser.wait_for(ROWS).await,
+        json!([[1, 0], [2, 0], [3, 0]])
+    );
     browser.close().await;
 }

@@ -153,7 +153,13 @@ function beginOf({ ended, ms }) {
   return Date.parse(ended) - ms;
 }
 
-// The layers of an image as one pull. A layer that was read several times counts with its longest read, and its last outcome.
+// The size of a layer whose reads may be repetitions, or ranges that each fetched their share.
+function sizeOf(reads) {
+  const fetched = reads.reduce((sum, read) => sum + Math.min(read.bytes, read.from_peers + read.from_source), 0);
+  return Math.max(fetched, ...reads.map(({ bytes }) => bytes));
+}
+
+// The layers of an image as one pull. A layer that was read several times has its last outcome.
 function together(layers) {
   const [last] = layers;
   if (layers.length === 1) return last;
@@ -164,7 +170,7 @@ function together(layers) {
   const reads = isFile ? layers.map((read) => [read]) : tasks.map((task) => layers.filter((layer) => layer.task === task));
   return {
     ...last,
-    bytes: reads.reduce((sum, ofLayer) => sum + Math.max(...ofLayer.map(({ bytes }) => bytes)), 0),
+    bytes: reads.reduce((sum, ofLayer) => sum + sizeOf(ofLayer), 0),
     ms: Date.parse(last.ended) - Math.min(...layers.map(beginOf)),
     from_peers: sum("from_peers"),
     from_source: sum("from_source"),
