@@ -424,7 +424,8 @@ async fn a_layer_that_is_read_again_counts_once_and_ranges_add_up() {
         import(new URL("pulls.js", document.querySelector("script").src)).then((page) => {
             const range = read("h/file", "h/file");
             const chunk = {...read("lazy", "r/lazy"), from_source: 1 << 20};
-            const retried = [read("app", "r/app"), read("app", "r/app", "it broke")];
+            const whole = {...read("app", "r/app"), from_source: 1 << 20};
+            const retried = [read("app", "r/app"), whole, {...whole, error: "it broke"}];
             page.showRecent([...retried, range, range, chunk, chunk, chunk]);
             const sizes = [...document.querySelectorAll("li > .size")];
             arguments[0](sizes.map((it) =>

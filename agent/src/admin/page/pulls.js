@@ -155,7 +155,8 @@ function beginOf({ ended, ms }) {
 
 // The size of a layer whose reads may be repetitions, or ranges that each fetched their share.
 function sizeOf(reads) {
-  const fetched = reads.reduce((sum, read) => sum + Math.min(read.bytes, read.from_peers + read.from_source), 0);
+  const good = reads.filter(({ error }) => !error);
+  const fetched = good.reduce((sum, read) => sum + Math.min(read.bytes, read.from_peers + read.from_source), 0);
   return Math.max(fetched, ...reads.map(({ bytes }) => bytes));
 }
 
