@@ -163,6 +163,8 @@ impl NodeHealth {
         let may_be_typo = |it: &MissRecord| {
             it.asked.is_unnamed && it.miss == MissReason::Failed && bypassed_at.is_none()
         };
+        let oversize = admin.store.max_bytes().saturating_add(1);
+        let fits_any_blob = admin.sizes.is_splittable(oversize);
         let transfers = &admin.proxy.transfers;
         Self {
             ready: admin.readiness.is_set(),
@@ -188,7 +190,9 @@ impl NodeHealth {
             missed: missed
                 .into_iter()
                 .filter(|missed| {
-                    missed.is_problem() && !is_stale(missed.last) && !may_be_typo(missed)
+                    missed.is_problem(fits_any_blob)
+                        && !is_stale(missed.last)
+                        && !may_be_typo(missed)
                 })
                 .collect(),
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use darter_common::host::HostPort;
 use darter_common::metrics::Metrics;
+use darter_common::sizes::Sizes;
 use darter_discovery::Seeds;
 use darter_exchange::command::Commander;
 use darter_exchange::gossip::Gossip;
@@ -88,6 +89,8 @@ pub struct AdminState {
     pub runtime_problems: RuntimeProblems,
     /// Whether images are expected to reach the runtime without a pull.
     pub expects_imports: bool,
+    /// The sizes that decide whether a blob can pass through a smaller cache.
+    pub sizes: Sizes,
     /// The keys of `registries`.
     pub registries: Vec<HostPort>,
     /// The name of this node.

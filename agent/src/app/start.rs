@@ -391,6 +391,7 @@ impl Backend {
             reports,
             runtime_problems: RuntimeProblems::default(),
             registries: config.registries.keys().cloned().collect(),
+            sizes: config.sizes,
             expects_imports: config.cache.runtime_socket.is_some(),
             name: config.node.name.clone(),
             certificates: crate::admin::Certificates::new(config, &self.metrics),

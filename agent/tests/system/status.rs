@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 
+use darter_common::sizes::Sizes;
 use darter_testing::serve;
 use darter_tools::client::TransferProgress;
 use http::StatusCode;
@@ -374,4 +375,25 @@ async fn untrusted_names_are_escaped() {
         first.contains("txt.exe") && !first.contains(hidden),
         "{first:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_layer_that_bypasses_a_small_cache_fails_a_check_although_others_fit() {
+    let stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![40 * MIB, MIB],
+        // One part would fit, but a blob of two is not split.
+        sizes: Sizes {
+            part_bytes: 20 * MIB,
+            ..Sizes::DEFAULT
+        },
+        overrides: json!({"cache": {"max_size": "32MiB"}}),
+        ..StagePlan::default()
+    })
+    .await;
+    for layer in stage.image.layers() {
+        stage.get(0, layer).await;
+        let status = said(&stage, 0, &["status"]).await;
+        assert!(status.contains("[-]requests"), "{status}");
+    }
 }

@@ -167,10 +167,12 @@ impl MissRecord {
     }
 
     /// Returns whether the operator needs to fix something. Files never count, because they bypass
-    /// the swarm unless a rule matches.
+    /// the swarm unless a rule matches. One shared blob speaks for the others only if the cache
+    /// `fits_any_blob`.
     #[must_use]
-    pub fn is_problem(&self) -> bool {
-        self.miss.is_problem() && self.asked.is_image && !self.is_resolved
+    pub fn is_problem(&self, fits_any_blob: bool) -> bool {
+        let is_over = self.is_resolved && (fits_any_blob || !self.miss.is_passed());
+        self.miss.is_problem() && self.asked.is_image && !is_over
     }
 }
 
@@ -400,7 +402,7 @@ mod tests {
     fn a_problem_lasts_until_its_host_fares_better() {
         let misses = MissLog::default();
         let problems = || -> Vec<_> {
-            let all = misses.all().into_iter().filter(MissRecord::is_problem);
+            let all = misses.all().into_iter().filter(|it| it.is_problem(true));
             all.map(|it| it.miss).collect()
         };
         for miss in [MissReason::Failed, MissReason::Uncached] {
