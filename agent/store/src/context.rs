@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::blob::Blob;
 use crate::buffers::BufferPool;
+use crate::closing::ClosingSpace;
 use crate::directory::CacheDirectory;
 use crate::error::StoreError;
 use crate::evict;
@@ -113,6 +114,7 @@ pub(crate) struct StoreContext {
     pub(crate) runtime_watches: AtomicUsize,
     /// Space that is free on the file system, but still reserved for buffered blobs.
     pub(crate) released_bytes: AtomicU64,
+    pub(crate) closing_space: ClosingSpace,
     /// The blobs that were not kept because the disk was behind.
     pub(crate) given_up: AtomicU64,
     pub(crate) spare_rule: OnceLock<SpareRule>,

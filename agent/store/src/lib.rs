@@ -43,6 +43,7 @@ mod blob;
 mod borrowed;
 mod buffers;
 mod checks;
+mod closing;
 mod context;
 mod digest;
 mod directory;
@@ -156,6 +157,7 @@ impl Store {
                 writeback_jobs: AtomicUsize::new(0),
                 runtime_watches: AtomicUsize::new(0),
                 released_bytes: AtomicU64::new(0),
+                closing_space: closing::ClosingSpace::default(),
                 given_up: AtomicU64::default(),
                 spare_rule: OnceLock::new(),
                 publishing: tokio::sync::Mutex::default(),
@@ -379,11 +381,13 @@ impl Store {
     /// Returns the limits and the free bytes for the current disk, which may have been mounted or
     /// resized since startup. A disk that reports no size counts as unlimited and empty.
     fn limits(&self) -> (CacheLimits, u64) {
+        let closing_bytes = self.context.closing_space.bytes();
         let (total_bytes, free_bytes) = self
             .context
             .directory
             .size()
             .unwrap_or((u64::MAX, u64::MAX));
+        let free_bytes = free_bytes.saturating_add(closing_bytes);
         let released_bytes = self.context.released_bytes.load(Ordering::Relaxed);
         let limits = self.context.settings.limits(total_bytes);
         (limits, free_bytes.saturating_sub(released_bytes))
@@ -435,12 +439,17 @@ impl Store {
     }
 
     /// Removes the files of a blob that has left the index. The caller holds the disk lock.
-    fn erase(&self, blob: &Blob) {
+    fn erase(&self, blob: &Arc<Blob>) {
+        // A reader may keep them open for any length of time.
+        let closing = blob.files_if_open().filter(|_| !in_use(blob));
         let area = blob.with_state(|state| state.area);
         blob.update_state(BlobState::mark_gone);
         blob.context.memory.remove_blob(blob.id);
         if let Err(error) = self.context.directory.remove(area, blob.task().digest()) {
             tracing::warn!(task = %blob.task(), %error, "a file of the cache could not be removed");
+        }
+        if let Some(files) = closing {
+            files.count_as_closing(&self.context.closing_space);
         }
     }
 

@@ -23,6 +23,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::buffers::{BufferPool, CHUNK_BYTES};
 use super::checks::{CheckMemo, CheckedPieces};
+use super::closing::{ClosingShare, ClosingSpace};
 use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
 use super::error::StoreError;
 use super::journal;
@@ -51,6 +52,8 @@ pub(super) struct BlobFiles {
     always_verify: AtomicBool,
     /// Whether the complete blob has moved on to other files.
     replaced: AtomicBool,
+    /// Follows `bytes`, so that it is dropped after the close.
+    closing: OnceLock<ClosingShare>,
 }
 
 impl BlobFiles {
@@ -75,6 +78,7 @@ impl BlobFiles {
             check_memo: Arc::clone(check_memo),
             always_verify: AtomicBool::new(false),
             replaced: AtomicBool::new(false),
+            closing: OnceLock::new(),
         }
     }
 
@@ -145,6 +149,10 @@ impl BlobFiles {
             }
             Err(errno) => Err(errno.into()),
         }
+    }
+
+    pub(super) fn count_as_closing(&self, space: &ClosingSpace) {
+        self.closing.get_or_init(|| space.add(&self.bytes));
     }
 
     /// Records in the journal whether only ranges of the blob are wanted.

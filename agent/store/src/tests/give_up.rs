@@ -133,6 +133,22 @@ async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn its_space_counts_as_free_until_its_file_is_closed() {
+    let mut pull = SlowPull::new(layer(1)).await;
+    pull.overflow().await.unwrap();
+    let (files, mut removed) = (pull.blob.files().unwrap(), pull.store.removed());
+    let space = &pull.store.context.closing_space;
+    assert_eq!(space.bytes(), 0);
+    drop((pull.blob, pull.reader));
+    removed.recv().await.unwrap();
+    assert!(space.bytes() >= MIB / 4);
+    // The clock advances only once the job has left its blocking thread.
+    sleep(TICK).await;
+    drop(files);
+    assert_eq!(space.bytes(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wrong_one_has_no_end_and_keeps_all_its_proofs() {
     let task = layer(1).task;
     let mut pull = SlowPull::new(TestContent { task, ..layer(2) }).await;
