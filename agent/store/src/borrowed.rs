@@ -330,6 +330,7 @@ impl Store {
             let mut open = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::Borrowed);
             own.set_replaced();
+            own.count_as_closing(&self.context.closing_space);
             (*open, unused) = (Arc::downgrade(files), CacheArea::Partial);
         }
         if let Err(error) = directory.remove(unused, task.digest()) {

@@ -1,7 +1,7 @@
 //! Counts the disk space of removed blobs whose files are about to be closed.
 //!
-//! The file system frees it only at the end of the close, which takes seconds on a slow disk. The
-//! cache counts it as free at once, so that it neither refuses nor evicts a blob meanwhile.
+//! The file system frees it only at the end of the close, which takes seconds on a slow disk. A new
+//! blob may count on it meanwhile, within the limit of `evict::free_soon`.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;
@@ -26,10 +26,8 @@ impl ClosingSpace {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Counts a file. One that still has a name, such as a runtime's, frees nothing.
     pub(super) fn add(&self, file: &File) -> ClosingShare {
-        let unlinked = file.metadata().ok().filter(|it| it.nlink() == 0);
-        let bytes = unlinked.map_or(0, |it| it.blocks() * BLOCK_BYTES);
+        let bytes = file.metadata().map_or(0, |it| it.blocks() * BLOCK_BYTES);
         self.0.fetch_add(bytes, Ordering::Relaxed);
         let space = self.clone();
         ClosingShare { space, bytes }

@@ -90,6 +90,22 @@ pub(super) struct EvictionCandidate {
     pub(super) void: bool,
 }
 
+/// Returns the free bytes that a new blob may count on. Those of closing files count only if the
+/// blob neither fills the disk nor alarms a kubelet before they are freed.
+pub(super) fn free_soon(
+    needed_bytes: u64,
+    limits: &CacheLimits,
+    free_bytes: u64,
+    closing_bytes: u64,
+) -> u64 {
+    let margin = limits.threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
+    let floor = limits.min_free_bytes.min(limits.threshold_bytes + margin);
+    match free_bytes >= needed_bytes.saturating_add(floor) {
+        true => free_bytes.saturating_add(closing_bytes),
+        false => free_bytes,
+    }
+}
+
 /// Returns the blobs to evict so that `needed_bytes` fit. Returns `None` if eviction cannot free
 /// enough, and then nothing should be evicted.
 pub(super) fn select_for_space(
@@ -411,6 +427,27 @@ mod tests {
         for (free, most) in [(360, 50), (320, 10), (305, 0), (280, 70)] {
             let fits = |bytes| select_for_space(bytes, Vec::new(), &limits, free).is_some();
             assert!(fits(most) && !fits(most + 1), "{free}");
+        }
+    }
+
+    #[test]
+    fn closing_files_make_room_but_take_no_disk_across_the_threshold() {
+        for (min_free_bytes, free, closing, fits) in [
+            (10, 199, 0, false),
+            (10, 199, 1, true),
+            (10, 109, 500, false),
+            (340, 410, 29, false),
+            (340, 410, 30, true),
+            (340, 409, 500, false),
+        ] {
+            let limits = CacheLimits {
+                min_free_bytes,
+                threshold_bytes: 300,
+                ..LIMITS
+            };
+            let soon = free_soon(100, &limits, free, closing);
+            let evicted = select_for_space(100, Vec::new(), &limits, soon);
+            assert_eq!(evicted.is_some(), fits, "{free} {closing}");
         }
     }
 

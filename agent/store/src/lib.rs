@@ -381,13 +381,11 @@ impl Store {
     /// Returns the limits and the free bytes for the current disk, which may have been mounted or
     /// resized since startup. A disk that reports no size counts as unlimited and empty.
     fn limits(&self) -> (CacheLimits, u64) {
-        let closing_bytes = self.context.closing_space.bytes();
         let (total_bytes, free_bytes) = self
             .context
             .directory
             .size()
             .unwrap_or((u64::MAX, u64::MAX));
-        let free_bytes = free_bytes.saturating_add(closing_bytes);
         let released_bytes = self.context.released_bytes.load(Ordering::Relaxed);
         let limits = self.context.settings.limits(total_bytes);
         (limits, free_bytes.saturating_sub(released_bytes))
@@ -439,17 +437,17 @@ impl Store {
     }
 
     /// Removes the files of a blob that has left the index. The caller holds the disk lock.
-    fn erase(&self, blob: &Arc<Blob>) {
-        // A reader may keep them open for any length of time.
-        let closing = blob.files_if_open().filter(|_| !in_use(blob));
+    fn erase(&self, blob: &Blob) {
         let area = blob.with_state(|state| state.area);
+        if area == CacheArea::Partial
+            && let Some(files) = blob.files_if_open()
+        {
+            files.count_as_closing(&self.context.closing_space);
+        }
         blob.update_state(BlobState::mark_gone);
         blob.context.memory.remove_blob(blob.id);
         if let Err(error) = self.context.directory.remove(area, blob.task().digest()) {
             tracing::warn!(task = %blob.task(), %error, "a file of the cache could not be removed");
-        }
-        if let Some(files) = closing {
-            files.count_as_closing(&self.context.closing_space);
         }
     }
 

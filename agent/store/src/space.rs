@@ -235,13 +235,14 @@ impl Store {
         claimed_bytes: u64,
         confirm: impl FnOnce(Vec<TaskId>) -> Vec<TaskId>,
     ) -> Result<(), StoreError> {
+        let closing_bytes = self.context.closing_space.bytes();
         let (limits, free_bytes) = self.limits();
         let needed_bytes = bytes.saturating_add(claimed_bytes);
+        let free_soon = evict::free_soon(needed_bytes, &limits, free_bytes, closing_bytes);
         let mut fits = true;
         self.evict(
             |candidates| {
-                let evicted =
-                    evict::select_for_space(needed_bytes, candidates, &limits, free_bytes);
+                let evicted = evict::select_for_space(needed_bytes, candidates, &limits, free_soon);
                 fits = evicted.is_some();
                 confirm(evicted.unwrap_or_default())
             },

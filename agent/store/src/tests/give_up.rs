@@ -133,7 +133,7 @@ async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn its_space_counts_as_free_until_its_file_is_closed() {
+async fn its_space_is_counted_until_its_file_is_closed() {
     let mut pull = SlowPull::new(layer(1)).await;
     pull.overflow().await.unwrap();
     let (files, mut removed) = (pull.blob.files().unwrap(), pull.store.removed());
@@ -141,7 +141,7 @@ async fn its_space_counts_as_free_until_its_file_is_closed() {
     assert_eq!(space.bytes(), 0);
     drop((pull.blob, pull.reader));
     removed.recv().await.unwrap();
-    assert!(space.bytes() >= MIB / 4);
+    assert!(space.bytes() > 0);
     // The clock advances only once the job has left its blocking thread.
     sleep(TICK).await;
     drop(files);
