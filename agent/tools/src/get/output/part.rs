@@ -213,7 +213,7 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.keep_on_drop {
+        if !self.keep_on_drop && is_at(&self.file, &self.path).unwrap_or(false) {
             let _ = fs::remove_file(&self.path);
             let _ = fs::remove_file(&self.state);
         }
@@ -309,4 +309,23 @@ fn boot() -> String {
         .unwrap_or_default()
         .trim()
         .to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_removes_only_its_own_partial_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let target = OutputPath::new(&folder.path().join("f")).unwrap();
+        let (first, _) = PartialFile::open(&target, "u").unwrap();
+        let path = first.path.clone();
+        fs::remove_file(&path).unwrap();
+        let second = PartialFile::open(&target, "u").unwrap();
+        drop(first);
+        assert!(path.exists());
+        drop(second);
+        assert!(!path.exists());
+    }
 }

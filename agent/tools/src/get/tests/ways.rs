@@ -66,8 +66,6 @@ async fn the_agent_receives_the_file_mark_and_serves_the_file() {
 
 #[tokio::test]
 async fn any_agent_failure_resumes_from_the_source() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("f");
     let body = file(1_000_000);
     let half = |tag: &str| {
         let whole = reply(200, &[("etag", tag)], &file(1_000_000));
@@ -113,6 +111,8 @@ async fn any_agent_failure_resumes_from_the_source() {
         ),
     ];
     for (what, by_agent, bypass, from_byte) in cases {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("f");
         let (origin, _agent, line) = both(body.clone(), move |_| by_agent()).await;
         let started = Instant::now();
         let ran = fetch(&origin.url("/f"), &path, &line).await;
@@ -144,7 +144,6 @@ async fn any_agent_failure_resumes_from_the_source() {
                 "{what}"
             );
             assert_eq!((path.exists(), origin.seen().len()), (false, 1), "{what}");
-            let _ = std::fs::remove_file(folder.path().join("f.darter-part"));
         }
     }
 }
