@@ -5,7 +5,7 @@
 //! The modules, in the order in which a piece passes through them:
 //!
 //! - `space` creates a blob, and reserves its disk space once its length is confirmed.
-//!   `reservation` counts that space.
+//!   `reservation` counts that space, and `closing` the space that removed blobs are about to free.
 //! - `buffers` lends the memory in which a piece arrives.
 //! - `verify` checks the bytes, and `write` adds them to the blob. `partial` writes them in place,
 //!   under names that `directory` computes.
