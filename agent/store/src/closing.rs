@@ -1,7 +1,7 @@
 //! Counts the disk space of removed blobs whose files are about to be closed.
 //!
-//! The file system frees it only at the end of the close, which takes seconds on a slow disk. A new
-//! blob may count on it meanwhile, within the limit of `evict::free_soon`.
+//! The file system frees it no sooner than the close ends, which takes seconds on a slow disk. A
+//! new blob may count on it meanwhile, within the limit of `evict::free_soon`.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt as _;

@@ -91,16 +91,14 @@ pub(super) struct EvictionCandidate {
 }
 
 /// Returns the free bytes that a new blob may count on. Those of closing files count only if the
-/// blob neither fills the disk nor alarms a kubelet before they are freed.
+/// blob leaves `min_free` without them, so they serve as the room for its client's copy.
 pub(super) fn free_soon(
     needed_bytes: u64,
     limits: &CacheLimits,
     free_bytes: u64,
     closing_bytes: u64,
 ) -> u64 {
-    let margin = limits.threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
-    let floor = limits.min_free_bytes.min(limits.threshold_bytes + margin);
-    match free_bytes >= needed_bytes.saturating_add(floor) {
+    match free_bytes >= needed_bytes.saturating_add(limits.min_free_bytes) {
         true => free_bytes.saturating_add(closing_bytes),
         false => free_bytes,
     }
@@ -431,14 +429,14 @@ mod tests {
     }
 
     #[test]
-    fn closing_files_make_room_but_take_no_disk_across_the_threshold() {
+    fn closing_files_make_room_but_take_no_disk_below_min_free() {
         for (min_free_bytes, free, closing, fits) in [
             (10, 199, 0, false),
             (10, 199, 1, true),
             (10, 109, 500, false),
-            (340, 410, 29, false),
-            (340, 410, 30, true),
-            (340, 409, 500, false),
+            (10, 110, 90, true),
+            (340, 439, 500, false),
+            (340, 440, 0, true),
         ] {
             let limits = CacheLimits {
                 min_free_bytes,

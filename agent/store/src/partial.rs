@@ -36,6 +36,8 @@ pub(super) struct BlobFiles {
     pub(super) task: TaskId,
     pub(super) geometry: Geometry,
     bytes: File,
+    /// Follows `bytes`, so that it is dropped right after the close.
+    closing: OnceLock<ClosingShare>,
     /// The offset of the blob in `bytes`. Only a lent blob has one, and that is never written.
     pub(super) start: u64,
     pub(super) journal: File,
@@ -52,8 +54,6 @@ pub(super) struct BlobFiles {
     always_verify: AtomicBool,
     /// Whether the complete blob has moved on to other files.
     replaced: AtomicBool,
-    /// Follows `bytes`, so that it is dropped after the close.
-    closing: OnceLock<ClosingShare>,
 }
 
 impl BlobFiles {
