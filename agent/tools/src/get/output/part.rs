@@ -110,9 +110,8 @@ impl PartialFile {
     ) -> Result<(), OutputError> {
         // This order never pairs old bytes with a new state or the reverse, even after a crash.
         self.keep_on_drop = false;
-        let _ = fs::remove_file(&self.state);
-        self.file
-            .set_len(0)
+        self.remove_state()
+            .and_then(|()| self.file.set_len(0))
             .and_then(|()| self.file.rewind())
             .map_err(|error| self.failed(error))?;
         self.check_free_space(length.unwrap_or(0))?;
@@ -176,14 +175,7 @@ impl PartialFile {
         self.keep_on_drop = false;
         check.verify()?;
         let named = self.file.sync_all().and_then(|()| {
-            // Remove this first: once the part's name is free, another call may write its own
-            // state.
-            let _ = fs::remove_file(&self.state);
-            if !is_at(&self.file, &self.path)? {
-                return Err(io::Error::other(
-                    "the partial file was replaced by another process",
-                ));
-            }
+            self.remove_state()?;
             fs::rename(&self.path, &self.target)
         });
         named.map_err(|source| OutputError::write(&self.target, source))?;
@@ -191,6 +183,18 @@ impl PartialFile {
         // The rename is only durable once the directory is synced.
         let kept = File::open(folder(&self.target)).and_then(|folder| folder.sync_all());
         kept.map_err(|source| OutputError::write(&self.target, source))
+    }
+
+    /// Fails if another call's file has the part's name, since the state then belongs to that call.
+    /// For the same reason, this comes before any step that frees the name.
+    fn remove_state(&self) -> io::Result<()> {
+        if fs::symlink_metadata(&self.path).is_ok() && !is_at(&self.file, &self.path)? {
+            return Err(io::Error::other(
+                "the partial file was replaced by another process",
+            ));
+        }
+        let _ = fs::remove_file(&self.state);
+        Ok(())
     }
 
     fn check_free_space(&self, wanted: u64) -> Result<(), OutputError> {
@@ -213,9 +217,8 @@ impl PartialFile {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        if !self.keep_on_drop && is_at(&self.file, &self.path).unwrap_or(false) {
+        if !self.keep_on_drop && self.remove_state().is_ok() {
             let _ = fs::remove_file(&self.path);
-            let _ = fs::remove_file(&self.state);
         }
     }
 }
@@ -327,5 +330,36 @@ mod tests {
         assert!(path.exists());
         drop(second);
         assert!(!path.exists());
+    }
+
+    #[test]
+    fn a_call_that_lost_its_name_leaves_the_next_one_resumable() {
+        let folder = tempfile::tempdir().unwrap();
+        let target = OutputPath::new(&folder.path().join("f")).unwrap();
+        let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
+        let (mut first, _) = PartialFile::open(&target, "first").unwrap();
+        fs::remove_file(&first.path).unwrap();
+        let (mut second, _) = PartialFile::open(&target, "second").unwrap();
+        second.begin(Some(&version), Some(9)).unwrap();
+        second.write(b"abc").unwrap();
+        drop(second);
+
+        assert!(first.begin(Some(&version), Some(9)).is_err());
+        assert!(first.publish(&ChecksumVerifier::new([])).is_err());
+        let (_, held) = PartialFile::open(&target, "second").unwrap();
+        assert_eq!(held.bytes, 3);
+    }
+
+    #[test]
+    fn a_call_whose_partial_file_was_deleted_leaves_no_state() {
+        let folder = tempfile::tempdir().unwrap();
+        let target = OutputPath::new(&folder.path().join("f")).unwrap();
+        let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
+        let (mut part, _) = PartialFile::open(&target, "u").unwrap();
+        part.begin(Some(&version), Some(9)).unwrap();
+        fs::remove_file(&part.path).unwrap();
+        part.keep_on_drop = false;
+        drop(part);
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }
