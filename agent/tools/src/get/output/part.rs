@@ -68,8 +68,8 @@ impl PartialFile {
         let url = blake3::hash(url.as_bytes()).to_hex().to_string();
         for slot in 1..=SLOTS_MAX {
             let (path, state) = (
-                sibling_path(target, slot, "part"),
-                sibling_path(target, slot, "state"),
+                sibling_path(target.path(), slot, "part"),
+                sibling_path(target.path(), slot, "state"),
             );
             let known = own::open_existing(&state, OFlags::RDONLY)
                 .map_err(|source| OutputError::write(&state, source))?;
@@ -93,7 +93,7 @@ impl PartialFile {
                 ));
             }
         }
-        let first = sibling_path(target, 1, "part");
+        let first = sibling_path(target.path(), 1, "part");
         let source = io::Error::other(format!(
             "{} and {} more names for the partial file are taken by running calls or by files that \
              are not yours: write to another directory, or have them removed",
@@ -180,6 +180,7 @@ impl PartialFile {
         });
         named.map_err(|source| OutputError::write(&self.target, source))?;
         self.keep_on_drop = true;
+        remove_abandoned(&self.target);
         // The rename is only durable once the directory is synced.
         let kept = File::open(folder(&self.target)).and_then(|folder| folder.sync_all());
         kept.map_err(|source| OutputError::write(&self.target, source))
@@ -223,15 +224,32 @@ impl Drop for PartialFile {
     }
 }
 
+/// Removes the partial files that interrupted calls have left for a target that is now complete.
+fn remove_abandoned(target: &Path) {
+    for slot in 1..=SLOTS_MAX {
+        let path = sibling_path(target, slot, "part");
+        let state = sibling_path(target, slot, "state");
+        if let Ok(ExistingFile::Own(file)) = own::open_existing(&path, OFlags::RDWR)
+            && let Ok(ExistingFile::Own(_) | ExistingFile::Nothing) =
+                own::open_existing(&state, OFlags::RDONLY)
+            && file.try_lock().is_ok()
+            && is_at(&file, &path).unwrap_or(false)
+        {
+            let _ = fs::remove_file(&state);
+            let _ = fs::remove_file(&path);
+        }
+    }
+}
+
 /// Returns a path next to the target. A name that would be too long is replaced by a hash.
-fn sibling_path(target: &OutputPath, slot: usize, what: &str) -> PathBuf {
+fn sibling_path(target: &Path, slot: usize, what: &str) -> PathBuf {
     let number = if slot == 1 {
         String::new()
     } else {
         format!(".{slot}")
     };
     let suffix = format!("{number}.darter-{what}");
-    let mut name = target.path().file_name().unwrap_or_default().to_owned();
+    let mut name = target.file_name().unwrap_or_default().to_owned();
     if name.len() + suffix.len() > NAME_BYTES_MAX {
         name = blake3::hash(name.as_encoded_bytes())
             .to_hex()
@@ -239,7 +257,7 @@ fn sibling_path(target: &OutputPath, slot: usize, what: &str) -> PathBuf {
             .into();
     }
     name.push(suffix);
-    target.path().with_file_name(name)
+    target.with_file_name(name)
 }
 
 /// Opens and locks a partial file. Returns `None` if another call holds it or the name is foreign.

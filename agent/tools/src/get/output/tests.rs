@@ -118,6 +118,27 @@ async fn concurrent_calls_use_separate_partial_files() {
 }
 
 #[tokio::test]
+async fn a_finished_call_removes_what_interrupted_ones_left() {
+    for winner in 0..3 {
+        let folder = tempfile::tempdir().unwrap();
+        let target = OutputPath::new(&folder.path().join("f")).unwrap();
+        let mut sinks: Vec<FileSink> = (0..3)
+            .map(|_| FileSink::open(&target, "u", &[]).unwrap())
+            .collect();
+        for sink in &mut sinks {
+            sink.begin(tag("\"1\""), None).await.unwrap();
+            sink.write("a".into()).await.unwrap();
+        }
+        let winner = sinks.remove(winner);
+        for sink in sinks {
+            leave(sink).await;
+        }
+        winner.publish().await.unwrap();
+        assert_eq!(names(folder.path()), ["f"]);
+    }
+}
+
+#[tokio::test]
 async fn unresumable_partial_files_are_deleted() {
     let folder = tempfile::tempdir().unwrap();
     let target = OutputPath::new(&folder.path().join("f")).unwrap();
