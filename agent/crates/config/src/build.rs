@@ -22,9 +22,9 @@ use super::repositories::Repositories;
 use super::scalar;
 use super::tree::YamlNode;
 use super::types::{
-    AdminConfig, CacheConfig, EndpointsConfig, GossipConfig, HijackConfig, LimitsConfig,
-    MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig, RegistryMirror,
-    RuleConfig, TlsIdentity, UnpackConfig,
+    AdminConfig, CacheConfig, CredentialProviderPaths, EndpointsConfig, GossipConfig, HijackConfig,
+    LimitsConfig, MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig,
+    RegistryMirror, RuleConfig, TlsIdentity, UnpackConfig,
 };
 use super::{Config, DRAIN_MIN, hold, host, interception, quantity, sources};
 
@@ -137,6 +137,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     }
     let when_registry_down = reader.value("when_registry_down", scalar::when_registry_down);
     let hold = hold::read(reader, &mut warnings);
+    let credential_provider = read_credential_provider(reader);
     let credentials_ttl = reader.nullable("login_ttl", scalar::login_ttl);
     let tag_ttl = reader.value("tag_ttl", scalar::tag_ttl);
     let manifest_ttl = reader.value("manifest_ttl", scalar::manifest_ttl);
@@ -190,6 +191,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         adopted: AdoptedCas::default(),
         repositories,
         hold,
+        credential_provider,
         when_registry_down: when_registry_down?,
         credentials_ttl,
         tag_ttl: tag_ttl?,
@@ -398,6 +400,24 @@ fn read_unpack(reader: &mut TreeReader<'_>) -> Option<UnpackConfig> {
         enabled: enabled?,
         ttl: ttl?,
         min_free: min_free?,
+    })
+}
+
+/// Reads section `credential_provider`. The paths need not exist, so that a node without them still
+/// gets an agent.
+fn read_credential_provider(reader: &mut TreeReader<'_>) -> Option<CredentialProviderPaths> {
+    const CONFIG: &str = "credential_provider.config";
+    const BIN_DIR: &str = "credential_provider.bin_dir";
+    for (key, other) in [(CONFIG, BIN_DIR), (BIN_DIR, CONFIG)] {
+        if reader.given(key) && !reader.given(other) {
+            reader.problem(key, format!("requires {other}"));
+        }
+    }
+    let config = reader.nullable(CONFIG, scalar::absolute);
+    let bin_dir = reader.nullable(BIN_DIR, scalar::absolute);
+    Some(CredentialProviderPaths {
+        config: config?,
+        bin_dir: bin_dir?,
     })
 }
 

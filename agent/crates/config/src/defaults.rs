@@ -475,6 +475,20 @@ pub(super) const KEYS: &[DefaultKey] = &[
         &["llama: {source: \"hf://org/model\", nodes: gpu=a100, folder: true}"],
     ),
     scalar(
+        "credential_provider.config",
+        "null",
+        "The value of the kubelet's --image-credential-provider-config, a file or a directory. The \
+         agent runs the same providers, and their passwords are the node identity. `hold` and \
+         preheats use it if they have no other login. While a registry is down, every client on \
+         this node's loopback gets the images that the identity could read (docs/registries.md). \
+         null: no node identity.",
+    ),
+    scalar(
+        "credential_provider.bin_dir",
+        "null",
+        "The value of the kubelet's --image-credential-provider-bin-dir. Set both keys or neither.",
+    ),
+    scalar(
         "when_registry_down",
         "seen",
         "seen | allow | deny. Decides which clients may pull from the cluster, by digest or tag, \

@@ -69,9 +69,9 @@ pub use names::HostNames;
 pub use problems::{ConfigLocation, Problem, Problems};
 pub use repositories::{KEEP_MAX, Repositories, RepositoryPolicy};
 pub use types::{
-    AdminConfig, CacheConfig, EndpointsConfig, GossipConfig, HijackConfig, LimitsConfig,
-    MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig, RegistryMirror,
-    RuleConfig, TlsIdentity, Transport, UnpackConfig, VerifyMode, WhenRegistryDown,
+    AdminConfig, CacheConfig, CredentialProviderPaths, EndpointsConfig, GossipConfig, HijackConfig,
+    LimitsConfig, MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig,
+    RegistryMirror, RuleConfig, TlsIdentity, Transport, UnpackConfig, VerifyMode, WhenRegistryDown,
 };
 
 use check::{ListenAddresses, Protocol};
@@ -126,6 +126,8 @@ pub struct Config {
     pub repositories: Repositories,
     /// The images, models and files that nodes hold.
     pub hold: Vec<hold::HoldEntry>,
+    /// The source of the node identity, if the agent has one.
+    pub credential_provider: Option<CredentialProviderPaths>,
     /// The access policy while a registry is down.
     pub when_registry_down: WhenRegistryDown,
     /// How long credentials that a registry has accepted remain valid for stale responses. `None`

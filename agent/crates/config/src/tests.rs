@@ -412,6 +412,24 @@ fn bad_secret_files_are_found() {
 }
 
 #[test]
+fn a_credential_provider_needs_two_absolute_paths() {
+    assert_eq!(parse("").unwrap().credential_provider, None);
+    let bin_dir = [("DARTER_CREDENTIAL_PROVIDER_BIN_DIR", "/b")];
+    let config = with_env("credential_provider: {config: /a}", &bin_dir).unwrap();
+    let paths = config.credential_provider.unwrap();
+    assert_eq!([paths.config, paths.bin_dir], ["/a", "/b"].map(Path::new));
+    for (keys, fault) in [
+        ("config: /a", "requires credential_provider.bin_dir"),
+        ("bin_dir: /b", "requires credential_provider.config"),
+        ("config: a, bin_dir: /b", "must be absolute"),
+        ("config: /a, bin_dir: b", "must be absolute"),
+    ] {
+        let problems = wrong(&format!("credential_provider: {{{keys}}}"));
+        assert!(problems.len() == 1 && problems[0].contains(fault), "{keys}");
+    }
+}
+
+#[test]
 fn a_credentials_file_is_refused_for_its_real_fault() {
     let files = TestFiles::new();
     for (content, fault) in [

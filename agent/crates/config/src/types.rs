@@ -154,6 +154,15 @@ pub struct CacheConfig {
     pub runtime_socket: Option<PathBuf>,
 }
 
+/// Section `credential_provider`: the kubelet's image credential providers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CredentialProviderPaths {
+    /// The kubelet's `CredentialProviderConfig`, a file or a directory of files.
+    pub config: PathBuf,
+    /// The directory with the providers' programs.
+    pub bin_dir: PathBuf,
+}
+
 /// Section `unpack`: containerd's snapshots of images that it has not pulled yet.
 #[derive(Clone, Copy, Debug)]
 pub struct UnpackConfig {

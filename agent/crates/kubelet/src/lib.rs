@@ -1,0 +1,29 @@
+//! Finds a registry's password as the kubelet does.
+//!
+//! This crate is internal: its items may change in any release.
+//!
+//! [`CredentialProviders`] runs the kubelet's image credential providers, whose passwords are the
+//! node identity. The caller decides which requests may use them.
+//!
+//! | module | subject |
+//! |---|---|
+//! | `providers` | chooses among the passwords of all providers |
+//! | `config` | reads the kubelet's `CredentialProviderConfig` |
+//! | `provider` | caches one provider's responses, and decides when it runs |
+//! | `plugin` | runs a provider's program once |
+//! | `keyring` | orders the passwords that match a repository |
+//! | `pattern` | matches a repository against a host with wildcards, a port and a path |
+//!
+//! The rules are those of `pkg/credentialprovider` in Kubernetes. See
+//! <https://kubernetes.io/docs/tasks/administer-cluster/kubelet-credential-provider/>.
+
+mod config;
+mod keyring;
+mod pattern;
+mod plugin;
+mod provider;
+mod providers;
+#[cfg(test)]
+mod tests;
+
+pub use providers::{CredentialProviders, Renewal};

@@ -1,0 +1,227 @@
+//! One provider: caches its responses, and decides when its program runs.
+//!
+//! Runs take turns per registry, so concurrent callers share a response as far as its
+//! `cacheKeyType` allows. A failure delays only the runs for its own registry, because a provider
+//! may fail at one registry and work at another.
+
+use std::num::NonZeroUsize;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use darter_common::expiring::Expiring;
+use darter_common::lock::lock;
+use darter_common::table::LruTable;
+use http::HeaderValue;
+use rustix::fs::{Access, access};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{info, warn};
+
+use crate::keyring::Keyring;
+use crate::plugin::{CacheScope, Plugin, PluginError, PluginResponse};
+
+/// A password of this age cannot have expired. It is also the pause after a failed run.
+pub(crate) const RECENT: Duration = Duration::from_secs(5);
+
+/// The size of each table. A full table evicts the least recently used, which costs another run.
+const ENTRIES_MAX: usize = 256;
+
+/// The run for a registry that no caller has seen finish. It is a task, so that a slow provider
+/// finishes, and a hung one is reported, even if every caller gives up first.
+type PendingRun = Option<AbortOnDropHandle<()>>;
+
+#[derive(Debug)]
+pub(crate) struct Provider {
+    state: Arc<ProviderState>,
+    /// The lock of each registry. Its holder may start a run.
+    turns: LruTable<String, Arc<tokio::sync::Mutex<PendingRun>>, ENTRIES_MAX>,
+}
+
+/// What the runs of a provider have returned.
+#[derive(Debug)]
+struct ProviderState {
+    plugin: Plugin,
+    responses: LruTable<(CacheScope, String), Arc<CachedResponse>, ENTRIES_MAX>,
+    response_count: AtomicU64,
+    recent_passwords: Expiring<HeaderValue>,
+    /// The registries for which a run has failed recently.
+    failures: Expiring<String>,
+    problem: Mutex<Option<String>>,
+}
+
+#[derive(Debug)]
+pub(crate) struct CachedResponse {
+    pub(crate) keyring: Keyring,
+    /// The number of earlier responses.
+    serial: u64,
+    issued_at: Instant,
+    cache_duration: Duration,
+    /// Whether a registry has refused a password that this response has or replaces. The response
+    /// is then reused while it is recent, so that a lasting refusal cannot cause a run per request.
+    follows_refusal: AtomicBool,
+}
+
+impl Provider {
+    /// Creates a provider, which has a problem from the start if its program is missing. Blocking.
+    pub(crate) fn new(plugin: Plugin) -> Self {
+        let capacity = NonZeroUsize::new(ENTRIES_MAX).unwrap_or(NonZeroUsize::MIN);
+        let state = ProviderState {
+            plugin,
+            responses: LruTable::default(),
+            response_count: AtomicU64::new(0),
+            recent_passwords: Expiring::new(capacity, RECENT),
+            failures: Expiring::new(capacity, RECENT),
+            problem: Mutex::default(),
+        };
+        if let Err(error) = access(&state.plugin.program, Access::EXEC_OK) {
+            state.report(&PluginError::Io(error.into()), None);
+        }
+        Self {
+            state: Arc::new(state),
+            turns: LruTable::default(),
+        }
+    }
+
+    pub(crate) fn matches(&self, repository: &str) -> bool {
+        self.state.plugin.matches(repository)
+    }
+
+    pub(crate) fn problem(&self) -> Option<String> {
+        lock(&self.state.problem).clone()
+    }
+
+    pub(crate) fn has_just_issued(&self, password: &HeaderValue) -> bool {
+        self.state.recent_passwords.contains(password)
+    }
+
+    /// Records that a registry has refused a password for `repository`.
+    pub(crate) fn note_refusal(&self, repository: &str) {
+        if let Some(response) = self.state.cached(repository) {
+            response.follows_refusal.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the response for `repository`, or `None` if the provider fails. A cached response
+    /// must be recent or have another password than `refused`.
+    pub(crate) async fn response(
+        &self,
+        repository: &str,
+        refused: Option<&HeaderValue>,
+    ) -> Option<Arc<CachedResponse>> {
+        let next_serial = self.state.response_count.load(Ordering::Relaxed);
+        let usable = || {
+            let response = self.state.cached(repository)?;
+            // A response that arrives during the call counts, whatever its cache duration.
+            let is_new = response.serial >= next_serial;
+            (is_new || response.is_reusable(repository, refused)).then_some(response)
+        };
+        if let Some(response) = usable() {
+            return Some(response);
+        }
+        let registry = registry_of(repository).to_owned();
+        let turn = self.turns.get_or_insert(registry.clone(), Arc::default);
+        let mut pending = turn.lock().await;
+        finish(&mut pending).await;
+        if usable().is_none() && !self.state.failures.contains(&registry) {
+            let run = self.state.clone().run(repository.to_owned());
+            *pending = Some(AbortOnDropHandle::new(tokio::spawn(run)));
+            finish(&mut pending).await;
+        }
+        usable()
+    }
+}
+
+impl ProviderState {
+    fn cached(&self, repository: &str) -> Option<Arc<CachedResponse>> {
+        let scopes = [CacheScope::Image, CacheScope::Registry, CacheScope::Global];
+        let keys = scopes.map(|scope| cache_key(scope, repository));
+        let responses = keys.iter().filter_map(|key| self.responses.get(key));
+        responses.max_by_key(|response| response.serial)
+    }
+
+    async fn run(self: Arc<Self>, repository: String) {
+        match self.plugin.run(&repository).await {
+            Ok(response) => self.store(&repository, response),
+            Err(error) => {
+                let registry = registry_of(&repository);
+                self.failures.insert(registry.to_owned(), ());
+                self.report(&error, Some(registry));
+            }
+        }
+    }
+
+    fn store(&self, repository: &str, response: PluginResponse) {
+        for password in response.keyring.passwords() {
+            self.recent_passwords.insert(password.clone(), ());
+        }
+        let cached = CachedResponse {
+            keyring: response.keyring,
+            serial: self.response_count.fetch_add(1, Ordering::Relaxed),
+            issued_at: Instant::now(),
+            cache_duration: response.cache_duration,
+            follows_refusal: AtomicBool::new(false),
+        };
+        let key = cache_key(response.scope, repository);
+        self.responses.insert(key, Arc::new(cached));
+        if lock(&self.problem).take().is_some() {
+            let program = self.plugin.program.display();
+            info!("the credential provider {program} works again");
+        }
+    }
+
+    /// Sets the problem, and logs it if the provider had none.
+    fn report(&self, error: &PluginError, registry: Option<&str>) {
+        let remedy = match error {
+            PluginError::Io(_) => {
+                "Set credential_provider.bin_dir to the kubelet's \
+                 --image-credential-provider-bin-dir, and let the agent's user run the program"
+            }
+            _ => {
+                "Check that the agent can reach the files and services that the provider uses \
+                 under the kubelet"
+            }
+        };
+        let program = self.plugin.program.display();
+        let subject = registry.map(|registry| format!(" for {registry}"));
+        let subject = subject.unwrap_or_default();
+        let problem = format!("the credential provider {program}{subject} {error}. {remedy}");
+        if lock(&self.problem).replace(problem.clone()).is_none() {
+            warn!("{problem}");
+        }
+    }
+}
+
+impl CachedResponse {
+    fn is_reusable(&self, repository: &str, refused: Option<&HeaderValue>) -> bool {
+        let age = self.issued_at.elapsed();
+        let is_fresh = age < self.cache_duration;
+        let Some(refused) = refused else {
+            return is_fresh || (age < RECENT && self.follows_refusal.load(Ordering::Relaxed));
+        };
+        let password = self.keyring.lookup(repository).next();
+        age < RECENT || (is_fresh && password.is_some_and(|password| password != refused))
+    }
+}
+
+/// Waits for the pending run, if any. If the caller gives up, the run stays for the next one.
+async fn finish(pending: &mut PendingRun) {
+    if let Some(run) = pending {
+        // The task stores its own result.
+        run.await.ok();
+    }
+    *pending = None;
+}
+
+fn cache_key(scope: CacheScope, repository: &str) -> (CacheScope, String) {
+    let name = match scope {
+        CacheScope::Image => repository,
+        CacheScope::Registry => registry_of(repository),
+        CacheScope::Global => "",
+    };
+    (scope, name.to_owned())
+}
+
+fn registry_of(repository: &str) -> &str {
+    repository.split('/').next().unwrap_or(repository)
+}
