@@ -137,12 +137,18 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         return Ok(());
     }
     let error = status.error_msg;
-    let is_refused = error.contains(&format!(" returned {}", StatusCode::UNAUTHORIZED));
-    if is_refused && failed.is_empty() && request.kind == PreheatKind::Image {
-        bail!(explain_refusal(
-            &args.what,
-            request.headers.contains_key(AUTHORIZATION)
-        ));
+    if !failed.is_empty() || request.kind != PreheatKind::Image {
+        bail!(error);
+    }
+    let has_status = |status: StatusCode| error.contains(&format!(" returned {status}"));
+    let has_credentials = request.headers.contains_key(AUTHORIZATION);
+    if has_status(StatusCode::UNAUTHORIZED) {
+        bail!(explain_refusal(&args.what, has_credentials));
+    }
+    // Some registries answer a request without a login with 403.
+    if has_status(StatusCode::FORBIDDEN) && !has_credentials {
+        let remedy = login_remedy(&args.what);
+        bail!("{error}. The image may be private. {remedy}");
     }
     bail!(error)
 }
@@ -340,16 +346,23 @@ fn progress(status: &PreheatStatus) -> String {
 
 /// Explains a registry's 401. Many registries also send that for a missing repository.
 fn explain_refusal(image: &str, has_credentials: bool) -> String {
+    let remedy = login_remedy(image);
     let image = shown_name(image);
     let reason = if has_credentials {
         "refused the login for"
     } else {
         "requires a login for"
     };
+    format!("the registry {reason} {image}, or has no such repository (401). {remedy}")
+}
+
+/// Names the two ways in which a preheat gets a login.
+fn login_remedy(image: &str) -> String {
+    let image = shown_name(image);
     format!(
-        "the registry {reason} {image}, or has no such repository (401). To give a login, pipe the \
-         password into: darter preheat {image} --username USER --password-stdin. In a pod, that \
-         needs kubectl exec -i"
+        "To give a login, pipe the password into: darter preheat {image} --username USER \
+         --password-stdin. In a pod, that needs kubectl exec -i. Without a login, the agent uses \
+         the node identity if credential_provider (in the chart, credentialProvider) is set"
     )
 }
 

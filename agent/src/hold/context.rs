@@ -2,12 +2,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use darter_common::lock::lock;
 use darter_common::table::LruTable;
 use darter_config::hold::{HoldEntry, HoldSource};
 use darter_exchange::pull::PullError;
 use darter_store::StoreError;
+use darter_tracker::Digest;
 use http::StatusCode;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio_util::task::TaskTracker;
@@ -50,6 +52,12 @@ impl HoldError {
         ];
         matches!(self, Self::Fetch(FetchError::Status { status, .. }) if refusals.contains(status))
             || matches!(self, Self::Fetch(FetchError::OtherContent { .. }))
+    }
+
+    /// Returns whether the upstream has answered 401 or 403.
+    pub(super) fn is_denial(&self) -> bool {
+        let denials = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];
+        matches!(self, Self::Fetch(FetchError::Status { status, .. }) if denials.contains(status))
     }
 
     /// Returns whether the upstream is down or rate-limited, which the operator cannot change.
@@ -128,13 +136,15 @@ impl HoldContext {
         lock.lock_owned().await
     }
 
-    /// Returns the preheat that fetches an entry to this node. The credentials are read anew each
-    /// time.
+    /// Returns the preheat that fetches an entry to this node, and an image's current digest. The
+    /// credentials are read anew each time. Like the kubelet, this tries each password of a pull
+    /// Secret until one works.
     pub(super) async fn job(
         &self,
         entry: &HoldEntry,
         source: &HoldSource,
-    ) -> Result<PreheatJob, HoldError> {
+        got_stale_response: &Arc<AtomicBool>,
+    ) -> Result<(PreheatJob, Option<Digest>), HoldError> {
         let mut request = match source {
             HoldSource::Image(image) => {
                 PreheatRequest::new(PreheatKind::Image, image.full_name().manifest_url())
@@ -143,12 +153,27 @@ impl HoldContext {
             HoldSource::File(_) => PreheatRequest::new(PreheatKind::File, entry.source.clone()),
         };
         request.unpack = Some(entry.unpack);
-        if let Some(file) = &entry.login_file {
-            let authorization = self.credentials.read(file, source).await?;
+        let resolve = async |request: &PreheatRequest| {
+            let mut job = PreheatJob::new(request, &self.preheats)?;
+            job.client.got_stale_response = got_stale_response.clone();
+            let digest = job.resolve_image().await?;
+            Ok::<_, HoldError>((job, digest))
+        };
+        let Some(file) = &entry.login_file else {
+            return resolve(&request).await;
+        };
+        let mut failures = Vec::new();
+        for authorization in self.credentials.read(file, source).await? {
             request
                 .headers
                 .insert("Authorization".to_owned(), authorization.into());
+            match resolve(&request).await {
+                Ok(resolved) => return Ok(resolved),
+                Err(error) => failures.push(error),
+            }
         }
-        Ok(PreheatJob::new(&request, &self.preheats)?)
+        // The entry counts as refused only if all of its passwords are.
+        let failure = failures.into_iter().min_by_key(HoldError::is_refusal);
+        Err(failure.unwrap_or_else(|| "the login has no password".to_owned().into()))
     }
 }

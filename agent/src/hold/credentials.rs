@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use darter_common::table::LruTable;
 use darter_config::hold::{ENTRIES_MAX, HoldSource};
 use darter_discovery::kubernetes;
+use darter_kubelet::{PullSecretError, pull_secret_passwords};
 use tokio::task::spawn_blocking;
 
-use crate::preheat::docker_credentials::{basic, in_config};
+use crate::preheat::docker_credentials::basic;
 
 /// The size limit for a file with credentials, which is also the limit for a Kubernetes Secret.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -19,6 +20,12 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// because a new mount would need a new pod.
 const CHART_CREDENTIALS: &str = "/etc/darter/logins/";
 
+/// The key of a pull Secret, which is the chart's default for an image.
+const PULL_SECRET_KEY: &str = ".dockerconfigjson";
+
+/// The key of a pull Secret of the older type `kubernetes.io/dockercfg`.
+const LEGACY_PULL_SECRET_KEY: &str = ".dockercfg";
+
 /// The credentials of all entries.
 #[derive(Default)]
 pub(super) struct EntryCredentials {
@@ -27,8 +34,13 @@ pub(super) struct EntryCredentials {
 }
 
 impl EntryCredentials {
-    /// Returns the `Authorization` header for `source`. No error quotes the credentials.
-    pub(super) async fn read(&self, file: &Path, source: &HoldSource) -> Result<String, String> {
+    /// Returns the `Authorization` headers to try for `source`, in order. Only a pull Secret can
+    /// have more than one. No error quotes the credentials.
+    pub(super) async fn read(
+        &self,
+        file: &Path,
+        source: &HoldSource,
+    ) -> Result<Vec<String>, String> {
         let authorization = async {
             let bytes = self.content(file).await?;
             if bytes.len() as u64 > FILE_BYTES_MAX {
@@ -58,7 +70,10 @@ impl EntryCredentials {
 
     /// Reads a key of a Secret. The cached value is dropped if the Secret is gone or forbidden.
     async fn secret(&self, file: &Path, name: &str, key: &str) -> Result<Vec<u8>, String> {
-        let response = kubernetes::secret_value(name, key).await;
+        let mut response = kubernetes::secret_value(name, key).await;
+        if key == PULL_SECRET_KEY && matches!(response, Ok(None)) {
+            response = kubernetes::secret_value(name, LEGACY_PULL_SECRET_KEY).await;
+        }
         let mut known = self.secrets.lock();
         let missing = match response {
             Ok(Some(value)) => {
@@ -94,18 +109,27 @@ fn secret_of(file: &Path) -> Option<(&str, &str)> {
     rest.split_once('/')
 }
 
-/// Converts a token, `USER:PASSWORD` or docker's `config.json` into an `Authorization` header.
-fn parse(text: &str, source: &HoldSource) -> Result<String, String> {
+/// Converts a token, `USER:PASSWORD` or a pull Secret into `Authorization` headers.
+fn parse(text: &str, source: &HoldSource) -> Result<Vec<String>, String> {
     match (text.split_once(':'), source) {
         (_, HoldSource::Image(image)) if text.starts_with('{') => {
-            let missing = || format!("it has none for {}", image.full_name().registry());
-            in_config(text, image)?.ok_or_else(missing)
+            let name = image.full_name();
+            match pull_secret_passwords(text, name.repository()) {
+                Ok(passwords) => {
+                    let texts = passwords.iter().flat_map(|password| password.to_str());
+                    Ok(texts.map(str::to_owned).collect())
+                }
+                Err(PullSecretError::NoPassword) => {
+                    Err(format!("it has none for {}", name.repository()))
+                }
+                Err(error) => Err(error.to_string()),
+            }
         }
         _ if text.is_empty() || text.starts_with('{') || text.contains(char::is_control) => {
             Err("it must be one line, with a token or USER:PASSWORD".to_owned())
         }
-        (Some((user, password)), _) => Ok(basic(user, password)),
-        (None, _) => Ok(format!("Bearer {text}")),
+        (Some((user, password)), _) => Ok(vec![basic(user, password)]),
+        (None, _) => Ok(vec![format!("Bearer {text}")]),
     }
 }
 
@@ -135,7 +159,8 @@ mod tests {
             ("two\nlines", &model, None),
             ("", &model, None),
         ] {
-            assert_eq!(parse(text, source).ok().as_deref(), authorization, "{text}");
+            let parsed = parse(text, source).ok().map(|headers| headers.concat());
+            assert_eq!(parsed.as_deref(), authorization, "{text}");
         }
     }
 }

@@ -27,6 +27,10 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 /// How often a node checks that it still has an entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// What helps a private image whose entry has no login.
+const IMAGE_LOGIN_REMEDY: &str = " (it needs login_file, or a credential_provider with access; in \
+    the chart, secret or credentialProvider)";
+
 /// One entry of `hold`, with what this node has of it.
 pub(super) struct HeldEntry {
     context: Arc<HoldContext>,
@@ -177,13 +181,7 @@ impl HeldEntry {
             Err(error) => Err(error),
         };
         self.free_staged(outcome.as_ref().err()).await;
-        let problem = outcome.as_ref().err().map(|error| {
-            if error.is_refusal() {
-                format!("the name is wrong, or the login has no access: {error}")
-            } else {
-                error.to_string()
-            }
-        });
+        let problem = outcome.as_ref().err().map(|error| self.explain(error));
         if problem.is_some() && problem != self.state.problem {
             tracing::warn!(
                 entry = self.entry.name,
@@ -202,6 +200,20 @@ impl HeldEntry {
             state.got_stale_response = got_stale_response.load(Ordering::Relaxed);
         });
         outcome
+    }
+
+    /// Returns the text for a failure. The remedy comes first, because the text may be truncated.
+    fn explain(&self, error: &HoldError) -> String {
+        if !error.is_refusal() {
+            return error.to_string();
+        }
+        let is_image = matches!(self.entry.parsed_source(), Ok(HoldSource::Image(_)));
+        let remedy = if is_image && self.entry.login_file.is_none() && error.is_denial() {
+            IMAGE_LOGIN_REMEDY
+        } else {
+            ""
+        };
+        format!("the name is wrong, or the login has no access{remedy}: {error}")
     }
 
     /// Frees the space of an attempt. After a failure, the staged files stay for the next attempt,
@@ -232,8 +244,9 @@ impl HeldEntry {
         let context = &*self.context;
         let name = &self.entry.name;
         let source = self.entry.parsed_source()?;
-        let mut job = context.job(&self.entry, &source).await?;
-        job.client.got_stale_response = got_stale_response;
+        let (job, digest) = context
+            .job(&self.entry, &source, &got_stale_response)
+            .await?;
         let is_held = |commit: &Option<String>| {
             self.state.is_ready && commit.is_some() && *commit == self.record.commit
         };
@@ -259,7 +272,7 @@ impl HeldEntry {
             }
             (HoldSource::File(url), _) => folder::file_at(url),
             _ => {
-                let digest = job.resolve_image().await?.map(|digest| digest.to_string());
+                let digest = digest.map(|digest| digest.to_string());
                 record.commit = digest.and_then(|digest| {
                     let (_algorithm, hex) = digest.split_once(':')?;
                     Some(hex.to_owned())

@@ -48,14 +48,6 @@ fn credential_files(variable: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> 
     files.into_iter().flatten().collect()
 }
 
-/// Like [`authorization_for`], but reads the text of one `config.json`, and runs no helpers.
-pub(crate) fn in_config(text: &str, image: &ImageReference) -> Result<Option<String>, String> {
-    let mut config: Value = serde_json::from_str(text).map_err(|_| "it is not valid JSON")?;
-    let mut file = json!({"auths": config.get_mut("auths").map(Value::take)});
-    remove_unused(&mut file);
-    first_match(&file, &lookup_keys(image))
-}
-
 /// Returns the `Authorization` for a password.
 pub(crate) fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))
@@ -213,14 +205,14 @@ mod tests {
     fn the_login_of_the_longest_namespace_is_used() {
         let keys = ["r.example", "r.example/a", "r.example/a/b", "docker.io/a"];
         let auths = keys.map(|key| (key, json!({"username": key, "password": "p"})));
-        let config = json!({"auths": Value::from_iter(auths)}).to_string();
+        let config = json!({"auths": Value::from_iter(auths)});
         for (image, key) in [
             ("r.example/ab/c", keys[0]),
             ("r.example/a/c", keys[1]),
             ("r.example/a/b:1", keys[2]),
             ("a/b", keys[3]),
         ] {
-            let credentials = in_config(&config, &image.parse().unwrap());
+            let credentials = first_match(&config, &lookup_keys(&image.parse().unwrap()));
             assert_eq!(credentials, Ok(Some(basic(key, "p"))), "{image}");
         }
     }

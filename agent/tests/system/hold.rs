@@ -2,6 +2,7 @@
 
 mod config_map;
 mod hub;
+mod pull_secret;
 mod rights;
 
 use std::collections::BTreeMap;

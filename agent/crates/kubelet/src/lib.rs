@@ -3,7 +3,8 @@
 //! This crate is internal: its items may change in any release.
 //!
 //! [`CredentialProviders`] runs the kubelet's image credential providers, whose passwords are the
-//! node identity. The caller decides which requests may use them.
+//! node identity. The caller decides which requests may use them. [`pull_secret_passwords`] reads
+//! an image pull Secret.
 //!
 //! | module | subject |
 //! |---|---|
@@ -11,6 +12,7 @@
 //! | `config` | reads the kubelet's `CredentialProviderConfig` |
 //! | `provider` | caches one provider's responses, and decides when it runs |
 //! | `plugin` | runs a provider's program once |
+//! | `pull_secret` | reads the passwords in a Secret |
 //! | `keyring` | orders the passwords that match a repository |
 //! | `pattern` | matches a repository against a host with wildcards, a port and a path |
 //!
@@ -23,7 +25,9 @@ mod pattern;
 mod plugin;
 mod provider;
 mod providers;
+mod pull_secret;
 #[cfg(test)]
 mod tests;
 
 pub use providers::{CredentialProviders, Renewal};
+pub use pull_secret::{PullSecretError, pull_secret_passwords};

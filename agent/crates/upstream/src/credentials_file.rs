@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::host::HostPort;
+use darter_kubelet::{PullSecretError, pull_secret_passwords};
 use http::{HeaderName, HeaderValue, Uri};
-use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 
 use super::auth::Secret;
@@ -128,38 +128,30 @@ async fn read(file: &Path) -> std::io::Result<String> {
 /// If the text has no matching credentials. The error never quotes the text.
 pub fn basic_credentials(text: &str, registry: &Uri) -> Result<HeaderValue, &'static str> {
     let text = text.trim_start_matches('\u{feff}').trim();
-    let encoded = if text.starts_with('{') {
-        docker_auth(text, registry)
-            .ok_or("the file has no password for the host of `via` under \"auths\"")?
-    } else if text.contains(':') && !text.contains(char::is_control) {
-        STANDARD.encode(text)
-    } else {
-        return Err("the file is neither one line of USER:PASSWORD nor docker's config.json");
-    };
-    let mut value = HeaderValue::try_from(format!("Basic {encoded}"))
-        .map_err(|_| "\"auth\" in the file is not base64")?;
+    if text.starts_with('{') {
+        return docker_auth(text, registry).map_err(|error| match error {
+            PullSecretError::MalformedAuth => "\"auth\" in the file is not USER:PASSWORD in base64",
+            _ => "the file has no password for the host of `via` under \"auths\"",
+        });
+    }
+    let unknown_format = "the file is neither one line of USER:PASSWORD nor docker's config.json";
+    if !text.contains(':') || text.contains(char::is_control) {
+        return Err(unknown_format);
+    }
+    let basic = format!("Basic {}", STANDARD.encode(text));
+    let mut value = HeaderValue::try_from(basic).map_err(|_| unknown_format)?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// Returns the base64 form of `USER:PASSWORD` for `registry` in the text of Docker's `config.json`.
-fn docker_auth(text: &str, registry: &Uri) -> Option<String> {
-    let host = |url: &Uri| {
-        let host: HostPort = url.authority()?.as_str().parse().ok()?;
-        Some(host.image_name_host())
-    };
-    let config: Value = serde_json::from_str(text).ok()?;
-    let matches_registry = |key: &str| key.parse().is_ok_and(|key| host(&key) == host(registry));
-    let (_, entry) = config["auths"]
-        .as_object()?
-        .iter()
-        .find(|(key, _)| matches_registry(key))?;
-    if let Some(encoded) = entry["auth"].as_str() {
-        return Some(encoded.to_owned());
-    }
-    let user = entry["username"].as_str()?;
-    let password = entry["password"].as_str()?;
-    Some(STANDARD.encode(format!("{user}:{password}")))
+/// Returns the most specific password in Docker's `config.json` that covers all of `via`.
+fn docker_auth(text: &str, via: &Uri) -> Result<HeaderValue, PullSecretError> {
+    let authority = via.authority().map_or("", |authority| authority.as_str());
+    let host: HostPort = authority.parse().map_err(|_| PullSecretError::NoPassword)?;
+    let namespace = via.path().strip_prefix("/v2/").unwrap_or_default();
+    let prefix = format!("{}/{namespace}/", host.image_name_host());
+    let mut passwords = pull_secret_passwords(text, &prefix)?.into_iter();
+    passwords.next().ok_or(PullSecretError::NoPassword)
 }
 
 #[cfg(test)]
@@ -200,6 +192,7 @@ mod tests {
             "\u{feff}a:b\r\n",
             r#"{"auths": {"a.example": {"auth": "eDp5"}, "cache.example": {"auth": "YTpi"}}}"#,
             r#"{"auths": {"https://cache.example/v1/": {"username": "a", "password": "b"}}}"#,
+            r#"{"auths": {"*.example": {"auth": "eDp5"}, "cache.example/hub": {"auth": "YTpi"}}}"#,
         ] {
             assert_eq!(read(text).unwrap(), "Basic YTpi", "{text}");
         }
