@@ -22,6 +22,14 @@ pub const CREDENTIALS_TTL: Duration = Duration::from_secs(24 * 3600);
 /// its blobs.
 pub const MANIFESTS: &str = "/manifests";
 
+/// The value of a grant for a repository, if the credentials are a cloud's short-lived token. Each
+/// node gets its own, so a new node will not have it.
+pub const SHORT_LIVED: &str = "short-lived";
+
+/// The start of the text in [`Subject::possession`]. Other documents are named by URLs or digests,
+/// which have no space.
+const POSSESSION: &str = "(possession) ";
+
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Scope {
@@ -139,7 +147,7 @@ pub enum Subject {
     /// A hub's description of the file with this revision and path.
     File(String),
     /// A small response whose body is a blob in the cache, or a text that this node keeps for
-    /// itself, such as the list of outages for its successor.
+    /// itself, such as the list of outages for its successor. See also [`Self::possession`].
     Document(String),
     /// With a URL: whether an agent has reached that token service. With a path: the baseline for
     /// probes, which is what a probe of that path gets while the server is up.
@@ -157,6 +165,22 @@ impl Subject {
     #[must_use]
     pub fn manifest_access(grantee: Grantee) -> Self {
         Self::FileAccess(grantee, MANIFESTS.to_owned())
+    }
+
+    /// Returns the subject of the proof that the repository has the bytes of a blob (see
+    /// [`crate::possession`]). It is a [`Self::Document`], because release 0.4.0 could not read a
+    /// message or a file with a further variant.
+    #[must_use]
+    pub fn possession(blob: Digest) -> Self {
+        Self::Document(format!("{POSSESSION}{blob}"))
+    }
+
+    /// Returns the blob's digest, if this is the subject of a proof of possession.
+    pub(crate) fn possessed_blob(&self) -> Option<Digest> {
+        match self {
+            Self::Document(text) => text.strip_prefix(POSSESSION)?.parse().ok(),
+            _ => None,
+        }
     }
 
     /// Returns the subject of the same tag for the other kind of client, if this is a tag.
@@ -198,8 +222,11 @@ impl Subject {
     /// for the scope by rendezvous hashing. The other facts never change, or are of no use without
     /// the node that has them.
     pub fn is_replicated(&self) -> bool {
-        let is_local = matches!(self, Self::Name | Self::File(_) | Self::Document(_));
-        !is_local && !matches!(self.grantee(), Some(Grantee::Token(_)))
+        match self {
+            Self::Name | Self::File(_) => false,
+            Self::Document(_) => self.possessed_blob().is_some(),
+            _ => !matches!(self.grantee(), Some(Grantee::Token(_))),
+        }
     }
 }
 

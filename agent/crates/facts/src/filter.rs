@@ -31,6 +31,14 @@ impl FactFilter {
         filter
     }
 
+    /// Returns a filter that passes every word.
+    #[must_use]
+    pub fn all() -> Self {
+        Self {
+            bits: vec![u8::MAX],
+        }
+    }
+
     /// Returns the index of a word's byte, and the mask of its bit. An empty filter has neither.
     fn position(&self, word: &str) -> Option<(usize, u8)> {
         let [a, b, c, d, bit, ..] = *blake3::hash(word.as_bytes()).as_bytes();
@@ -53,7 +61,8 @@ impl FactFilter {
                 self.has(word)
             }
             Subject::Manifest(digest) => self.has(&digest.to_string()),
-            _ => false,
+            Subject::Name => true,
+            _ => subject.possessed_blob().is_some(),
         }
     }
 }

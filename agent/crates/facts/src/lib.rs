@@ -8,7 +8,8 @@
 //! Reading order:
 //!
 //! 1. [`fact`] has the types.
-//! 2. [`access`] decides who may be served what, and [`tag`] resolves a tag. Both are pure.
+//! 2. [`access`] decides who may be served what, [`tag`] resolves a tag, and [`possession`] says
+//!    which tasks hold a blob of an untrusted registry. All three are pure.
 //! 3. [`store`] holds this node's facts, saves them, and exchanges them with the other members.
 //!    [`filter`] selects the facts of many images at once.
 //! 4. [`peer_probe`] asks other members whether an upstream is down for them too.
@@ -22,6 +23,7 @@ pub mod fact;
 pub mod filter;
 pub mod members;
 pub mod peer_probe;
+pub mod possession;
 pub mod saved;
 pub mod store;
 pub mod tag;

@@ -167,7 +167,9 @@ impl FactTable {
         tracing::debug!(target: LOG_TARGET, "the table of facts is full");
         let digest = |(subject, fact): (&Subject, &Fact)| {
             let named = fact.last_value.as_ref().and_then(FactValue::digest);
-            named.or_else(|| subject.pulled_image())
+            named
+                .or_else(|| subject.pulled_image())
+                .or_else(|| subject.possessed_blob())
         };
         let mut ranked = Vec::new();
         for (scope, facts) in &self.scopes {
