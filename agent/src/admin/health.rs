@@ -38,10 +38,11 @@ const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
 /// The most hosts whose missed requests the check `requests` lists. `darter status` shows more.
 const HOSTS_MAX: usize = 3;
 
-/// The names of the three checks that are listed only while they fail.
+/// The names of the checks that are listed only while they fail.
 const IMAGES: &str = "images";
 const HOLD: &str = "hold";
 const RUNTIME: &str = "runtime";
+const CREDENTIAL_PROVIDER: &str = "credential_provider";
 
 /// The check that is listed only while a certificate expires soon.
 const CERTIFICATES: &str = "certificates";
@@ -89,6 +90,8 @@ pub(super) struct NodeHealth {
     pub(super) images: Option<String>,
     /// Why entries of `hold` that select this node cannot be fetched.
     pub(super) hold: Option<String>,
+    /// Why the node's credential providers give the agent no password.
+    pub(super) credential_provider: Option<String>,
 }
 
 /// The state of the connections to other members.
@@ -207,6 +210,7 @@ impl NodeHealth {
             refusing: misses.mirror_challenges.rejecting_hosts(MISS_WINDOW),
             images: admin.images.problem(),
             hold: admin.hold.problem(),
+            credential_provider: admin.proxy.credential_provider_problem(),
             has_requests: misses.has_requests(),
             is_bypassed: bypassed_at.is_some(),
             challenger: misses.last_challenger(),
@@ -268,6 +272,7 @@ impl NodeHealth {
             (RUNTIME, &self.runtime),
             (IMAGES, &self.images),
             (HOLD, &self.hold),
+            (CREDENTIAL_PROVIDER, &self.credential_provider),
         ] {
             lines.extend(problem.clone().map(|problem| (name, Err(problem))));
         }
@@ -317,8 +322,8 @@ impl NodeHealth {
     /// Sets the gauge of each check.
     pub(super) fn update(&self, metrics: &Metrics) {
         // A check that is not listed any more must have its gauge reset.
-        let mut failing =
-            BTreeMap::from([RUNTIME, IMAGES, HOLD, CERTIFICATES].map(|name| (name, false)));
+        let unlisted = [RUNTIME, IMAGES, HOLD, CREDENTIAL_PROVIDER, CERTIFICATES];
+        let mut failing = BTreeMap::from(unlisted.map(|name| (name, false)));
         failing.extend(Degradation::ALL.map(|kind| (kind.check_name(), false)));
         failing.extend(
             self.lines()
@@ -585,6 +590,7 @@ mod tests {
             degradations: Vec::new(),
             images: None,
             hold: None,
+            credential_provider: None,
             proxy: SocketAddr::from(([127, 0, 0, 1], 65001)),
             draining: None,
             cluster: "dc1".to_owned(),

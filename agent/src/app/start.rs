@@ -21,6 +21,7 @@ use darter_exchange::traces::{self, TraceExporter, Traces};
 use darter_exchange::upload::requests::PeerRequests;
 use darter_exchange::upload::{ReportHold, ServeImages, Uploader};
 use darter_images::Images;
+use darter_kubelet::CredentialProviders;
 use darter_proxy::{ListenerKind, Proxy, settings as proxy_settings};
 use darter_store::Store;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
@@ -353,6 +354,10 @@ impl Backend {
             // Without a cluster secret, the inherited key takes its place.
             settings.secrets = vec![Redacted::new(key.into())];
         }
+        settings.credential_providers = config
+            .credential_provider
+            .as_ref()
+            .map(|paths| Arc::new(CredentialProviders::load(&paths.config, &paths.bin_dir)));
         let facts = self.images.facts().clone();
         let proxy = Proxy::new(
             &settings,

@@ -15,9 +15,21 @@ use super::preheat::image_reference;
 use super::status::{ListArgs, abbreviate, json_name, parse, short_name, table};
 
 /// The advice for an empty list.
-const NO_IMAGES: &str = "No node has a whole image of a named registry. Images of other \
-     registries are not listed: add yours to `registries` (`config.registries` in the chart), and \
-     pull again. `darter tasks` lists all layers.";
+const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter status` says \
+     whether the container runtime uses the agent, and `darter tasks` lists all layers.";
+
+/// The legend for [`Audience::Login`].
+const LOGIN: &str = "a new node starts it only with a pull secret that has pulled it. If each node \
+     gets a password of its own instead, set credential_provider (credentialProvider in the \
+     chart), or when_registry_down to allow";
+
+/// The legend for [`Audience::Node`].
+const NODE: &str = "a new node with credential_provider starts it, because the nodes' role may \
+     read it";
+
+/// The legend for an image that is available although no node has all of it.
+const SPREAD: &str = "no single node has all of it, but nodes and seeds have its layers between \
+     them";
 
 /// Arguments of `darter images`.
 #[derive(Clone, Debug, clap::Args)]
@@ -122,11 +134,16 @@ fn audience(forecast: &OutageForecast) -> String {
 /// Returns a legend that explains each term in the last column once.
 fn legend(images: &[ListedImage]) -> Vec<String> {
     let mut notes = BTreeMap::new();
-    for ListedImage { outage, .. } in images {
+    for ListedImage { outage, nodes, .. } in images {
         notes.extend(outage.gap.map(json_name).zip(outage.says.as_deref()));
-        if outage.by_digest == Audience::Login {
-            let explanation = "a new node starts it only with a pull secret that has pulled it";
-            notes.insert(json_name(Audience::Login), explanation);
+        let explanation = match outage.by_digest {
+            Audience::Login => Some(LOGIN),
+            Audience::Node => Some(NODE),
+            Audience::Nobody | Audience::Unknown | Audience::Anybody => None,
+        };
+        notes.extend(explanation.map(|text| (json_name(outage.by_digest), text)));
+        if *nodes == 0 && outage.by_digest > Audience::Unknown {
+            notes.insert("0 nodes".to_owned(), SPREAD);
         }
         if !outage.except_platforms.is_empty() {
             let explanation = "`darter preheat --platform all IMAGE` covers the other platforms";
@@ -137,6 +154,31 @@ fn legend(images: &[ListedImage]) -> Vec<String> {
         .iter()
         .map(|(term, explanation)| format!("{term}: {}.", sanitized(explanation)))
         .collect()
+}
+
+/// Returns the line of `darter status --cluster` that says how many images a new node could start
+/// in an outage, or `None` without images.
+pub(super) fn summary(images: &[ListedImage]) -> Option<String> {
+    if images.is_empty() {
+        return None;
+    }
+    let count = |is_counted: fn(&OutageForecast) -> bool| {
+        let counted = images.iter().filter(|image| is_counted(&image.outage));
+        counted.count()
+    };
+    let starting = count(|outage| outage.by_name >= Audience::Node);
+    let with_secret = count(|outage| outage.by_name == Audience::Login && outage.gap.is_none());
+    let mut text = format!(
+        "In a registry outage, a new node would start {starting} of {} images",
+        images.len()
+    );
+    if with_secret > 0 {
+        text += &format!(", and {with_secret} more with a pull secret that has pulled them");
+    }
+    if starting + with_secret < images.len() {
+        text += ". `darter images` says why the others would not start, and which setting helps";
+    }
+    Some(text + ".")
 }
 
 /// Returns the warning that new nodes need a registry for the agent's own image.

@@ -79,7 +79,9 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
             pods.refresh((!args.cluster).then_some(node)).await;
         }
         let mut view = if args.cluster {
-            cluster::view(&args.agent, &pods).await?
+            // Listing the images costs each member several requests.
+            let lists_images = !args.json && !args.watch;
+            cluster::view(&args.agent, &pods, lists_images).await?
         } else {
             node_view(&args.agent, &pods).await?
         };

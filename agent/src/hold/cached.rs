@@ -50,7 +50,8 @@ pub(super) async fn fetch(
         return Err(reason.to_owned().into());
     }
     if let HoldSource::Image(image) = source {
-        downloads.extend(preheats.images.manifests(&image.full_name()).await);
+        let name = image.full_name();
+        downloads.extend(preheats.images.manifests(&name, &*preheats.proxy).await);
     }
     let downloads = BTreeSet::from_iter(downloads);
     // Other entries may have taken the room meanwhile.

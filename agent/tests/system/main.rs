@@ -32,6 +32,7 @@ mod busy;
 mod by_digest;
 mod claims;
 mod clock;
+mod clouds;
 mod cluster;
 mod cold;
 mod conformance;

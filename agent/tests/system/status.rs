@@ -187,7 +187,7 @@ async fn commands_explain_why_a_pull_saved_nothing() {
         "{status}"
     );
     let images = said(&stage, 0, &["images"]).await;
-    assert!(images.contains("add yours to `registries`"), "{images}");
+    assert!(images.contains("No node has pulled an image"), "{images}");
     stage.pull_all().await;
     let status = said(&stage, 0, &["status"]).await;
     let why = said(&stage, 0, &["why", &image]).await;

@@ -4,7 +4,7 @@
 //!
 //! A name in containerd does not prove that a registry has the image. It only decides which
 //! manifests the agent requests. The proxy sends the requests and records the responses, as for a
-//! client without credentials.
+//! client without credentials, or with the node identity if a credential provider matches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub trait Registries: Sync {
 pub enum HeadResult {
     /// The registry has confirmed the name, or has said that it lacks it.
     Responded,
-    /// The repository needs credentials.
+    /// The repository needs credentials that the agent lacks.
     Private,
     /// The registry has failed, and gets no request for at least this long.
     Failed(Duration),

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use darter_common::hash::sha256;
 use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_exchange::pull::{BlobStream, PullError, Pulls};
 use darter_store::Store;
@@ -16,7 +17,7 @@ use darter_tracker::{Digest, TaskId};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use crate::image::{ImageContent, PARTS_MAX};
+use crate::image::{ImageContent, ManifestEntries, PARTS_MAX};
 use crate::manifest::{self, ImageManifest};
 
 /// The longest name of a platform that is listed.
@@ -90,6 +91,32 @@ impl ContentStore {
         named.take(PARTS_MAX).collect()
     }
 
+    /// Returns what a pull needs of the entries of a manifest, if `task` has that on this node.
+    pub(crate) async fn entries(
+        &self,
+        task: TaskId,
+        manifest: ImageContent,
+    ) -> Option<ManifestEntries> {
+        let kind = manifest.manifest?;
+        let bytes = self.read_cached(task, manifest.length).await?;
+        if kind.is_index() {
+            return Some(index_entries(&bytes).collect());
+        }
+        let parsed = ImageManifest::parse(manifest::media_type(kind), &bytes)?;
+        // `oras pull` never requests the empty configuration of an artifact.
+        let unneeded = parsed.is_artifact.then(|| sha256("{}"));
+        let blobs = parsed.blobs.into_iter();
+        let needed = blobs.filter(|blob| Some(blob.digest) != unneeded);
+        Some(needed.map(|blob| (blob.into(), None)).collect())
+    }
+
+    /// Returns the tasks that are complete in the cache, and that a digest verifies.
+    pub(crate) fn complete_tasks(&self) -> Vec<TaskId> {
+        let tasks = self.store.tasks().into_iter();
+        let complete = tasks.filter(|(task, _, held)| held.is_full() && task.content().is_some());
+        complete.map(|(task, ..)| task).collect()
+    }
+
     /// Returns the digest of the manifest to which `root` refers as its `subject`, as a signature
     /// does.
     pub(crate) async fn subject(&self, root: ImageContent) -> Option<Digest> {
@@ -117,13 +144,14 @@ impl ContentStore {
     /// Returns the digests of the complete blobs that the cache has for one repository alone, as it
     /// does for an untrusted registry. Their task IDs differ from the plain one for their digest.
     pub(crate) fn unshared_digests(&self) -> BTreeSet<Digest> {
-        let tasks = self.store.tasks().into_iter();
-        let complete = tasks.filter(|(.., held)| held.is_full());
         let unshared = |task: TaskId| {
             task.content()
                 .filter(|digest| task != TaskId::blob(*digest))
         };
-        complete.filter_map(|(task, ..)| unshared(task)).collect()
+        self.complete_tasks()
+            .into_iter()
+            .filter_map(unshared)
+            .collect()
     }
 
     /// Reads a manifest or a configuration, and verifies it.
@@ -132,17 +160,25 @@ impl ContentStore {
             return None;
         }
         if self.is_cached(part) {
-            let mut reader = self.store.find(&part.task())?.reader(0..part.length);
-            let mut bytes = Vec::new();
-            while let Some(chunk) = reader.next().await.ok()? {
-                bytes.extend_from_slice(&chunk);
-            }
-            return Some(bytes);
+            return self.read_cached(part.task(), part.length).await;
         }
         let bytes = tokio::fs::read(self.runtime_file(part).await?).await.ok()?;
         let mut hasher = BlobHasher::new(&part.digest);
         hasher.update(&bytes);
         hasher.matches(&part.digest).then_some(bytes)
+    }
+
+    /// Reads a task that is complete in the cache, and no longer than a manifest may be.
+    pub(crate) async fn read_cached(&self, task: TaskId, length: u64) -> Option<Vec<u8>> {
+        if length > MANIFEST_BYTES_MAX as u64 || !self.is_complete(task, length) {
+            return None;
+        }
+        let mut reader = self.store.find(&task)?.reader(0..length);
+        let mut bytes = Vec::new();
+        while let Some(chunk) = reader.next().await.ok()? {
+            bytes.extend_from_slice(&chunk);
+        }
+        Some(bytes)
     }
 
     /// Asks the cache to import the parts that only the runtime has, ahead of the runtime's other
@@ -166,13 +202,19 @@ impl ContentStore {
 
     fn is_cached(&self, part: ImageContent) -> bool {
         // The task IDs of files look like digests, but an image must not list them.
-        part.task().content() == Some(part.digest)
-            && self
-                .store
-                .peek(&part.task())
-                .is_some_and(|(geometry, held)| {
-                    geometry.length() == part.length && held.count() == geometry.pieces()
-                })
+        part.task().content() == Some(part.digest) && self.is_complete(part.task(), part.length)
+    }
+
+    /// Returns whether the cache has all of a task.
+    pub(crate) fn is_complete(&self, task: TaskId, length: u64) -> bool {
+        let stored = self.store.peek(&task);
+        stored.is_some_and(|(geometry, held)| geometry.length() == length && held.is_full())
+    }
+
+    /// Returns whether the cache has any piece of a task.
+    pub(crate) fn has_begun(&self, task: TaskId) -> bool {
+        let stored = self.store.peek(&task);
+        stored.is_some_and(|(_, held)| !held.is_empty())
     }
 
     /// Returns the path of a part among the runtime's blobs, if a regular file of its length is
@@ -195,15 +237,12 @@ fn listed_blobs(
     in_repository: impl Fn(ImageContent) -> bool,
 ) -> Option<Vec<ImageContent>> {
     let manifest = ImageManifest::parse(manifest::media_type(kind), manifest)?;
-    let blobs = manifest.blobs.iter().map(|blob| ImageContent {
-        digest: blob.digest,
-        length: blob.size,
-        manifest: None,
-    });
+    let blobs = manifest.blobs.iter().copied().map(ImageContent::from);
     (!manifest.is_artifact || blobs.clone().all(in_repository)).then(|| blobs.collect())
 }
 
-/// Opens a blob without its registry, and waits for the first bytes.
+/// Opens a blob without its registry, and waits for the first bytes. It tries again for as long as
+/// a node may need to import the blob from its runtime.
 pub(crate) async fn open(
     pulls: &Arc<Pulls>,
     task: TaskId,
@@ -212,21 +251,29 @@ pub(crate) async fn open(
 ) -> Result<BlobStream, PullError> {
     let deadline = Instant::now() + IMPORT_TIMEOUT;
     loop {
-        let mut bytes = pulls.open_from_peers(task, length, range.clone()).await?;
-        match bytes.next().await {
-            Some(Err(
-                PullError::Unavailable { .. } | PullError::Refused | PullError::Abandoned,
-            )) if Instant::now() < deadline => {}
-            Some(Err(error)) => return Err(error),
-            first => return Ok(stream::iter(first).chain(bytes).boxed()),
+        match open_once(pulls, task, length, range.clone()).await {
+            Err(PullError::Unavailable { .. } | PullError::Refused | PullError::Abandoned)
+                if Instant::now() < deadline => {}
+            result => return result,
         }
-        drop(bytes);
         sleep(RETRY_PAUSE).await;
     }
 }
 
+/// Like [`open`], with a single attempt.
+pub(crate) async fn open_once(
+    pulls: &Arc<Pulls>,
+    task: TaskId,
+    length: u64,
+    range: Range<u64>,
+) -> Result<BlobStream, PullError> {
+    let mut bytes = pulls.open_from_peers(task, length, range).await?;
+    let first = bytes.next().await.transpose()?;
+    Ok(stream::iter(first.map(Ok)).chain(bytes).boxed())
+}
+
 /// Returns the manifests that an index lists, with their platforms.
-fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option<String>)> + use<> {
+pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option<String>)> + use<> {
     Manifest::parse(index)
         .unwrap_or_default()
         .manifests
@@ -262,7 +309,6 @@ fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option<Str
 pub(crate) mod tests {
     use std::path::Path;
 
-    use darter_common::hash::sha256;
     use darter_common::image::OCI_MANIFEST;
     use darter_common::metrics::PieceOrigin;
     use darter_store::{DiskSpace, HashedBytes, StoreSettings};

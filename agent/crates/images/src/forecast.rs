@@ -9,7 +9,7 @@
 mod gap;
 pub(crate) mod kept;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
@@ -18,7 +18,7 @@ use darter_facts::FactStore;
 use darter_facts::access::{
     AccessRequest, CredentialName, Credentials, Grounds, NotServed, RequiredGrant, may_serve,
 };
-use darter_facts::fact::{Fact, Scope, Subject};
+use darter_facts::fact::{Fact, FactValue, Grantee, SHORT_LIVED, Scope, Subject};
 use darter_facts::filter::FactFilter;
 use darter_facts::tag::resolve_tag;
 use darter_tracker::Digest;
@@ -45,6 +45,11 @@ pub struct PullRoute {
     pub is_trusted: bool,
     /// Whether the configuration keeps the pull out of the swarm.
     pub is_bypassed: bool,
+    /// Whether this node has a credential provider for the repository. A new node is assumed to
+    /// have the same.
+    pub has_node_identity: bool,
+    /// The names under which facts know the node identity in the repository.
+    pub node_identity: Vec<Grantee>,
 }
 
 /// The clients that would get an image, fewest first.
@@ -58,6 +63,8 @@ pub enum Audience {
     Unknown,
     /// The clients whose credentials have pulled the image before.
     Login,
+    /// Every client on a node that has a credential provider, and those of [`Self::Login`].
+    Node,
     /// Every client.
     Anybody,
 }
@@ -77,13 +84,20 @@ pub struct OutageForecast {
     pub says: Option<String>,
 }
 
-/// An image that is complete on some node.
+/// An image, and what the nodes have of it.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldImage {
     pub(crate) name: ImageName,
     pub(crate) root: Digest,
-    /// The complete manifests below an index, with their platforms.
+    /// The manifests below an index, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
+    /// Whether a node's inventory has it. It is then complete in the tasks of trusted registries.
+    pub(crate) is_in_inventory: bool,
+    /// The manifests whose blobs the nodes have between them, each with the repository whose
+    /// clients could read those.
+    pub(crate) complete: BTreeSet<(Scope, Digest)>,
+    /// Whether a member has not said which blobs it has.
+    pub(crate) may_be_elsewhere: bool,
     /// Whether a search of the nodes by digest finds it. A search leaves out the images that are
     /// known only from the list of the pod's init container (see `listed`).
     pub(crate) is_found_by_digest: bool,
@@ -93,8 +107,27 @@ pub(crate) struct HeldImage {
     pub(crate) has_earlier_holder: bool,
 }
 
+/// The clients that have a grant, fewest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Readers {
+    ShortLivedPassword,
+    Login,
+    Node,
+    Anybody,
+}
+
+impl Readers {
+    fn audience(self) -> Audience {
+        match self {
+            Self::ShortLivedPassword | Self::Login => Audience::Login,
+            Self::Node => Audience::Node,
+            Self::Anybody => Audience::Anybody,
+        }
+    }
+}
+
 /// Who would get something in an outage, or why nobody would.
-type Availability = Result<Audience, OfflineGap>;
+type Availability = Result<Readers, OfflineGap>;
 
 /// Makes forecasts for a set of images.
 pub(crate) struct Forecaster<'a> {
@@ -204,14 +237,20 @@ impl OutagePull<'_> {
             Ok(audience)
         });
         let by_name = self.allow_for_earlier_release(by_name);
+        let gap = match by_name {
+            Ok(Readers::ShortLivedPassword) => Some(OfflineGap::ShortLived),
+            _ => by_name.err(),
+        };
+        let audience = |availability: Availability| match availability {
+            Ok(readers) => readers.audience(),
+            Err(gap) => gap.audience(),
+        };
         OutageForecast {
-            by_name: by_name.unwrap_or_else(OfflineGap::audience),
-            by_digest: self
-                .allow_for_earlier_release(by_digest)
-                .unwrap_or_else(OfflineGap::audience),
+            by_name: audience(by_name),
+            by_digest: audience(self.allow_for_earlier_release(by_digest)),
             except_platforms: excepted.map(|(name, _)| name.clone()).collect(),
-            gap: by_name.err(),
-            says: by_name.err().map(|gap| gap.to_string()),
+            gap,
+            says: gap.map(|gap| gap.to_string()),
         }
     }
 
@@ -246,49 +285,92 @@ impl OutagePull<'_> {
     /// Returns who gets a manifest, and with it the blobs that it lists.
     fn audience_of(&self, digest: Digest) -> Availability {
         if self.is_shared && self.image.is_found_by_digest {
-            return Ok(Audience::Anybody);
+            return Ok(Readers::Anybody);
         }
         if self.route.is_bypassed {
             return Err(OfflineGap::Direct);
         }
-        let request = self.access_request(digest);
-        let content = self.fact(Subject::Manifest(digest));
-        match may_serve(self.facts, &request, Some(&content), WallTime::now()) {
-            Err(NotServed::Denied) => Err(OfflineGap::Deny),
-            // The blobs of an untrusted registry are not served from containerd's store, so a
-            // grant alone does not tell whether the image would start.
-            _ if !self.route.is_trusted => match content.manifest() {
-                Some(_) => Err(OfflineGap::Untracked),
-                None => Err(OfflineGap::Unnamed),
-            },
-            Ok(Grounds::Policy | Grounds::Public) => Ok(Audience::Anybody),
-            Ok(Grounds::Credentials) => Ok(Audience::Login),
-            Err(NotServed::NoGrant) if request.login_ttl == Some(Duration::ZERO) => {
-                Err(OfflineGap::LoginsOff)
+        let readers = match self.readers(digest) {
+            Ok(readers) => readers,
+            // The agent asks only trusted registries to confirm containerd's images.
+            Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
+                return Err(OfflineGap::Unnamed);
             }
-            Err(reason) => Err(reason.into()),
+            Err(NotServed::NoGrant) if self.facts.login_ttl() == Some(Duration::ZERO) => {
+                return Err(OfflineGap::LoginsOff);
+            }
+            Err(reason) => return Err(reason.into()),
+        };
+        self.check_complete(digest)?;
+        Ok(readers)
+    }
+
+    /// Checks that the nodes have all blobs of a manifest, in tasks that this route may read.
+    fn check_complete(&self, manifest: Digest) -> Result<(), OfflineGap> {
+        let image = self.image;
+        let is_complete = (image.is_in_inventory && self.route.is_trusted)
+            || image
+                .complete
+                .contains(&(self.route.scope.clone(), manifest));
+        if is_complete {
+            Ok(())
+        } else if image.may_be_elsewhere {
+            Err(OfflineGap::Untracked)
+        } else {
+            Err(OfflineGap::Incomplete)
         }
     }
 
-    /// Returns the request of a client that has all credentials which the repository has seen.
+    /// Returns the largest group of clients that may be served a manifest.
+    fn readers(&self, manifest: Digest) -> Result<Readers, NotServed> {
+        let node_identity = &self.route.node_identity;
+        let mut passwords = self.facts.known_credentials(&self.route.scope);
+        passwords.retain(|name| !node_identity.contains(name));
+        let short_lived = FactValue::Text(SHORT_LIVED.to_owned());
+        let is_short_lived = |name: &Grantee| {
+            self.fact(Subject::Access(*name)).last_value.as_ref() == Some(&short_lived)
+        };
+        let (short_lived, lasting) = passwords.into_iter().partition(is_short_lived);
+        let on_new_node = if self.route.has_node_identity {
+            node_identity.clone()
+        } else {
+            Vec::new()
+        };
+        let content = self.fact(Subject::Manifest(manifest));
+        for (readers, names) in [
+            (Readers::Node, on_new_node),
+            (Readers::Login, lasting),
+            (Readers::ShortLivedPassword, short_lived),
+        ] {
+            let request = self.access_request(manifest, names);
+            match may_serve(self.facts, &request, Some(&content), WallTime::now()) {
+                Ok(Grounds::Policy | Grounds::Public) => return Ok(Readers::Anybody),
+                Ok(Grounds::Credentials) => return Ok(readers),
+                Err(NotServed::NoGrant) => {}
+                Err(reason) => return Err(reason),
+            }
+        }
+        Err(NotServed::NoGrant)
+    }
+
+    /// Returns the request of a client that has the credentials with these `names`.
     ///
     /// Facts know credentials only by keyed hashes, their *names*. The forecast has no passwords,
     /// so it cannot tell which names belong to the same credentials, nor look up a rejected
     /// password. Each name is therefore judged alone. The fact store makes up for that: it
     /// withdraws the grants of a password that is rejected.
-    fn access_request(&self, manifest: Digest) -> AccessRequest {
+    fn access_request(&self, manifest: Digest, names: Vec<Grantee>) -> AccessRequest {
         let alone = |in_repository| Credentials {
             names: vec![CredentialName {
                 in_repository,
                 at_server: None,
             }],
         };
-        let known = self.facts.known_credentials(&self.route.scope);
         AccessRequest {
             scope: self.route.scope.clone(),
             policy: self.route.policy,
             login_ttl: self.facts.login_ttl(),
-            credentials: known.into_iter().map(alone).collect(),
+            credentials: names.into_iter().map(alone).collect(),
             // A pull needs the blobs too, which a grant for manifests does not cover.
             needs: RequiredGrant::Repository,
             // A grant for an index includes its platforms.
@@ -312,7 +394,6 @@ fn resolve(facts: &FactStore, scope: &Scope, tag: &str) -> Result<Digest, Offlin
 
 #[cfg(test)]
 mod tests {
-    use darter_facts::fact::{FactValue, Grantee};
     use darter_swarm::tags::{ManifestType, ResolvedTag};
 
     use super::*;
@@ -329,12 +410,17 @@ mod tests {
             policy: WhenRegistryDown::Seen,
             is_trusted: true,
             is_bypassed: false,
+            has_node_identity: false,
+            node_identity: Vec::new(),
         };
         let forecast = |has_earlier_holder| {
             let image = HeldImage {
                 name: "r.example/a:1".parse().unwrap(),
                 root: index,
                 platforms: [(amd64, "amd64".into()), (arm64, "arm64".into())].into(),
+                is_in_inventory: true,
+                complete: BTreeSet::new(),
+                may_be_elsewhere: false,
                 is_found_by_digest: false,
                 found_by_name: None,
                 has_earlier_holder,

@@ -32,7 +32,8 @@ impl ImageContent {
     }
 
     /// Returns the part as the target of a tag, if it is a manifest.
-    pub(crate) fn resolved_tag(&self) -> Option<ResolvedTag> {
+    #[must_use]
+    pub fn resolved_tag(&self) -> Option<ResolvedTag> {
         Some(ResolvedTag {
             digest: self.digest,
             media_type: self.manifest?,
@@ -48,6 +49,27 @@ impl From<ResolvedTag> for ImageContent {
             length: resolved.length,
             manifest: Some(resolved.media_type),
         }
+    }
+}
+
+/// What a manifest lists: an image's blobs, or an index's manifests with the names of their
+/// platforms.
+pub(crate) type ManifestEntries = Vec<(ImageContent, Option<String>)>;
+
+/// A short hash of a task's ID. With these, a node names all its tasks in a few kilobytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Fingerprint([u8; 8]);
+
+impl Fingerprint {
+    pub(crate) fn of(task: &TaskId) -> Self {
+        let mut hasher = blake3::Hasher::new();
+        match task.digest() {
+            Digest::Sha256(bytes) => hasher.update(bytes),
+            Digest::Sha512(bytes) => hasher.update(bytes),
+        };
+        let mut fingerprint = [0; 8];
+        hasher.finalize_xof().fill(&mut fingerprint);
+        Self(fingerprint)
     }
 }
 

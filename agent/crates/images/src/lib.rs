@@ -12,11 +12,14 @@
 //! 3. `inventory` lists this node's images, from `containerd` and from those facts. `naming` dates
 //!    containerd's names, and `content` finds the blobs.
 //! 4. `search` finds an image on other nodes, with the requests in `members`. `listing` lists all
-//!    images, and `forecast` says what an outage would do to each.
+//!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
+//!    of all nodes. `forecast` says what an outage would do to each.
 //! 5. `keep` stores an image on a number of nodes.
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
 //! 7. [`confirm`] has registries confirm the images that containerd got without the agent.
 //!    [`listed`] lists those where the agent has no socket, and `unseen` tracks the requests.
+//! 8. `copies` finds the layers that a client has skipped because it had them from another
+//!    repository.
 //!
 //! The `exchange` crate transfers blobs, and `proxy::registry::shared` serves clients.
 
@@ -26,7 +29,9 @@ pub mod manifest;
 
 mod containerd;
 mod content;
+mod copies;
 mod forecast;
+mod holdings;
 mod image;
 mod inventory;
 mod keep;
@@ -35,6 +40,7 @@ mod members;
 mod migration;
 mod naming;
 mod plan;
+mod pulled;
 mod recorded;
 mod search;
 mod unpack;
@@ -66,6 +72,8 @@ use tokio::time::timeout;
 
 pub use containerd::containerd_version;
 use content::ContentStore;
+pub use content::index_entries;
+pub use copies::{BlobCopies, OtherCopy};
 use forecast::kept::KeptWatch;
 pub use forecast::{Audience, OfflineGap, OutageForecast, PullRoute, PullRoutes};
 use image::Image;
@@ -181,14 +189,27 @@ impl Images {
         }
     }
 
+    /// Returns the service that finds the copies of blobs from other repositories.
+    #[must_use]
+    pub fn copies(&self) -> BlobCopies<'_> {
+        BlobCopies {
+            content: &self.inventory.content,
+            facts: self.facts(),
+            pulls: &self.pulls,
+        }
+    }
+
     /// Returns the tasks and lengths of the manifests of one of this node's images.
-    pub async fn manifests(&self, name: &ImageName) -> Vec<(TaskId, u64)> {
+    pub async fn manifests(&self, name: &ImageName, proxy: &dyn PullRoutes) -> Vec<(TaskId, u64)> {
         let parts = self.inventory.named(name).await.map(|image| image.parts);
-        let manifests = parts
-            .into_iter()
-            .flatten()
-            .filter(|part| part.manifest.is_some());
-        manifests.map(|part| (part.task(), part.length)).collect()
+        let parts = parts.into_iter().flatten();
+        let manifests = parts.filter(|part| part.manifest.is_some());
+        let mut found: Vec<_> = manifests.map(|part| (part.task(), part.length)).collect();
+        // The inventory has only the images of trusted registries.
+        for route in proxy.routes(name).iter().filter(|route| !route.is_trusted) {
+            found.extend(self.copies().own_manifests(&route.scope, name).await);
+        }
+        found
     }
 
     /// Sends the facts about one of this node's images to members that have fetched its blobs.
@@ -363,6 +384,15 @@ impl Images {
                 }
                 Some(ImageRequest::ListCopies) => {
                     members::send_list(stream, self.lister().own().await).await
+                }
+                Some(ImageRequest::ListTasks) => {
+                    let frames = holdings::own_fingerprints(&self.inventory.content);
+                    members::send_list(stream, frames).await
+                }
+                Some(ImageRequest::ReadManifests(manifests)) => {
+                    let content = &self.inventory.content;
+                    let entries = holdings::read_own_manifests(content, manifests).await;
+                    members::send_list(stream, entries).await
                 }
                 Some(ImageRequest::SelectFacts(filter)) => {
                     self.facts().send_selected(stream, &filter).await

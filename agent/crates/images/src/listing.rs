@@ -1,5 +1,6 @@
-//! Lists the images of all nodes, each with its `forecast`. That takes two requests to each member,
-//! however many images there are.
+//! Lists the images of all nodes, each with its `forecast`. It has two sources: each node's
+//! inventory, and the images that `pulled` finds among the facts. Each member gets four requests,
+//! and a further one for every 512 manifests that it reads for this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -9,14 +10,19 @@ use std::time::{Duration, SystemTime};
 use darter_common::lock::lock;
 use darter_config::Repositories;
 use darter_exchange::gossip::Member;
+use darter_facts::FactStore;
+use darter_facts::fact::Scope;
+use darter_facts::filter::FactFilter;
 use darter_facts::members::MemberClient;
-use darter_tracker::Digest;
+use darter_tracker::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::forecast::{Forecaster, HeldImage, OutageForecast, PullRoutes};
+use crate::holdings::{Holdings, Nodes};
 use crate::image::{CopyDetails, ImageCopy, ImageName, ImageSummary};
 use crate::inventory::Inventory;
 use crate::members::request_list;
+use crate::pulled::{self, PulledImage, PulledRepository};
 
 /// How long members may take to list their images.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +52,8 @@ pub struct ListedImage {
     pub digest: String,
     /// Its size.
     pub bytes: u64,
-    /// The number of nodes that have it.
+    /// The number of nodes and seeds that have all of it. With none, several of them may still have
+    /// its blobs between them.
     pub nodes: usize,
     /// The number of those nodes that keep it. For an index, the platform with the fewest keepers
     /// counts.
@@ -63,7 +70,11 @@ pub struct ListedImage {
 #[derive(Default)]
 struct CopyTotals {
     bytes: u64,
-    nodes: usize,
+    nodes: Nodes,
+    /// Whether a node's inventory has it.
+    is_in_inventory: bool,
+    /// See [`HeldImage::complete`].
+    complete: BTreeSet<(Scope, Digest)>,
     /// The number of nodes that keep the image, and list no platforms for it.
     keepers: usize,
     /// The number of keepers of each platform.
@@ -74,9 +85,10 @@ struct CopyTotals {
 }
 
 impl CopyTotals {
-    fn add(&mut self, copy: ImageCopy) {
+    fn add(&mut self, node: Option<NodeId>, copy: ImageCopy) {
         self.bytes = self.bytes.max(copy.summary.bytes);
-        self.nodes += 1;
+        self.nodes.insert(node);
+        self.is_in_inventory = true;
         self.keepers += usize::from(copy.summary.is_kept && copy.platforms.is_empty());
         for (platform, is_kept) in copy.platforms {
             *self.platform_keepers.entry(platform).or_default() += usize::from(is_kept);
@@ -90,6 +102,26 @@ impl CopyTotals {
         });
         self.details.manifests.extend(details.manifests);
         self.details.shared_at = self.details.shared_at.max(details.shared_at);
+    }
+
+    fn add_pulled(&mut self, image: PulledImage) {
+        self.bytes = self.bytes.max(image.bytes);
+        self.nodes.extend(image.nodes);
+        for (manifest, platform) in image.platforms {
+            let is_complete = image.complete.contains(&manifest);
+            // A manifest without a platform has its digest as its name.
+            if is_complete && platform != manifest.to_string() {
+                self.platform_keepers.entry(platform.clone()).or_default();
+            }
+            // A client may only have looked at a platform. That is worth no remark beside an
+            // inventory's image.
+            if is_complete || !self.is_in_inventory {
+                self.details.manifests.insert(manifest, platform);
+            }
+        }
+        let complete = image.complete.into_iter();
+        self.complete
+            .extend(complete.map(|manifest| (image.scope.clone(), manifest)));
     }
 }
 
@@ -109,14 +141,16 @@ impl Lister<'_> {
         proxy: &dyn PullRoutes,
         agent_image: Option<ImageName>,
     ) -> ImageListing {
-        let (totals, silent) = self.totals().await;
-        let held = held_images(&totals);
+        let all_facts = FactFilter::all();
+        let ((mut totals, silent), holdings, facts) = tokio::join!(
+            self.totals(),
+            Holdings::collect(&self.inventory.content, self.members),
+            self.inventory.facts.collect(&all_facts)
+        );
+        let pulled = self.pulled(proxy, &facts, &holdings, &totals).await;
+        add_pulled(&mut totals, pulled);
+        let held = held_images(&totals, &holdings);
         let forecaster = Forecaster::new(self.repositories, proxy, &held);
-        let facts = self
-            .inventory
-            .facts
-            .collect(&forecaster.filter(&held))
-            .await;
         let mut images = Vec::new();
         for (image, total) in held.into_iter().zip(totals.into_values()) {
             images.push(ListedImage {
@@ -124,7 +158,7 @@ impl Lister<'_> {
                 name: image.name,
                 digest: image.root.to_string(),
                 bytes: total.bytes,
-                nodes: total.nodes,
+                nodes: total.nodes.len(),
                 kept: total.keepers + total.platform_keepers.values().min().unwrap_or(&0),
                 platforms: total.platform_keepers.into_keys().collect(),
             });
@@ -138,23 +172,46 @@ impl Lister<'_> {
         }
     }
 
+    /// Returns the images that clients have pulled through any agent.
+    async fn pulled(
+        &self,
+        proxy: &dyn PullRoutes,
+        facts: &FactStore,
+        holdings: &Holdings,
+        totals: &Totals,
+    ) -> Vec<PulledImage> {
+        let known_names: Vec<&ImageName> = totals.keys().map(|(name, _)| name).collect();
+        let repositories = pulled::repositories(facts, proxy, known_names.into_iter());
+        let manifests = repositories.iter().flat_map(PulledRepository::manifests);
+        let manifests = manifests.collect();
+        let entries = holdings
+            .read_manifests(&self.inventory.content, self.members, manifests)
+            .await;
+        let mut images = Vec::new();
+        for repository in &repositories {
+            images.extend(repository.images(holdings, &entries));
+            tokio::task::consume_budget().await;
+        }
+        images
+    }
+
     /// Sums up the members' lists as they arrive. Also returns the members that have sent none.
     async fn totals(&self) -> (Totals, Vec<SocketAddr>) {
         let totals = Mutex::new(Totals::new());
-        let add = &|copies: Vec<ImageCopy>| {
+        let add = &|node: Option<NodeId>, copies: Vec<ImageCopy>| {
             let mut totals = lock(&totals);
             for copy in copies {
                 let key = (copy.summary.name.clone(), copy.summary.digest);
-                totals.entry(key).or_default().add(copy);
+                totals.entry(key).or_default().add(node, copy);
             }
         };
         let ask = |member: Member| async move {
-            add(request_list(self.members, member).await?);
+            add(Some(member.id), request_list(self.members, member).await?);
             Some(member.peer)
         };
         let (own, answered) =
             tokio::join!(self.own(), self.members.query_all(LISTING_TIMEOUT, ask));
-        add(own);
+        add(None, own);
         let addresses = self.members.others().into_iter().map(|member| member.peer);
         let silent = addresses
             .filter(|address| !answered.contains(address))
@@ -204,8 +261,47 @@ impl Lister<'_> {
     }
 }
 
+/// Adds the pulled images to those of the inventories. A digest gets no line of its own if it is a
+/// tag's target, or a platform of an index.
+fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
+    // If a tag has moved to an image that no node has, the line of its earlier image says so.
+    let names: BTreeSet<&ImageName> = totals.keys().map(|(name, _)| name).collect();
+    pulled.retain(|image| image.has_root || !names.contains(&image.name));
+    let mut included = BTreeSet::new();
+    let mut include = |name: &ImageName, root: Digest, platforms: &BTreeMap<Digest, String>| {
+        let digests = platforms.keys().copied().chain(name.tag().map(|_| root));
+        included.extend(digests.map(|digest| name.with_digest(digest)));
+    };
+    for ((name, root), total) in totals.iter() {
+        include(name, *root, &total.details.manifests);
+    }
+    for image in &pulled {
+        include(&image.name, image.root, &image.platforms);
+    }
+    // An inventory may list an image under a tag that has moved, or under another tag. What is
+    // known of its digest holds for those lines too.
+    let mut by_digest = BTreeMap::new();
+    for image in pulled {
+        if image.name.tag().is_none() {
+            by_digest.insert((image.name.clone(), image.scope.clone()), image.clone());
+        }
+        if !included.contains(&image.name) {
+            let key = (image.name.clone(), image.root);
+            totals.entry(key).or_default().add_pulled(image);
+        }
+    }
+    for ((name, root), total) in totals.iter_mut() {
+        let digest_name = name.with_digest(*root);
+        let first = (digest_name.clone(), Scope::for_server(""));
+        let in_all_scopes = by_digest.range(first..).map(|(_, image)| image);
+        for image in in_all_scopes.take_while(|image| image.name == digest_name) {
+            total.add_pulled(image.clone());
+        }
+    }
+}
+
 /// Converts the totals into the input of the forecast, in the same order.
-fn held_images(totals: &Totals) -> Vec<HeldImage> {
+fn held_images(totals: &Totals, holdings: &Holdings) -> Vec<HeldImage> {
     // In a shared repository, a name resolves to the image that got it last on any node.
     let mut latest = BTreeMap::new();
     for ((name, digest), total) in totals {
@@ -216,6 +312,9 @@ fn held_images(totals: &Totals) -> Vec<HeldImage> {
         name: name.clone(),
         root: *root,
         platforms: total.details.manifests.clone(),
+        is_in_inventory: total.is_in_inventory,
+        complete: total.complete.clone(),
+        may_be_elsewhere: holdings.is_partial,
         is_found_by_digest: total.details.shared_at.is_some(),
         found_by_name: latest[name].map(|(_, digest)| digest),
         has_earlier_holder: total.has_earlier_holder,

@@ -13,6 +13,8 @@ use darter_common::image::{
 use darter_swarm::tags::ManifestType;
 use darter_tracker::Digest;
 
+use crate::image::ImageContent;
+
 /// The supported manifest media types. No other content is treated as a manifest (S27).
 pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
     (OCI_MANIFEST, ManifestType::OciImage),
@@ -50,6 +52,16 @@ pub struct Descriptor {
     pub digest: Digest,
     /// The size in bytes according to the manifest; never zero.
     pub size: u64,
+}
+
+impl From<Descriptor> for ImageContent {
+    fn from(blob: Descriptor) -> Self {
+        Self {
+            digest: blob.digest,
+            length: blob.size,
+            manifest: None,
+        }
+    }
 }
 
 /// The blobs that a manifest lists.

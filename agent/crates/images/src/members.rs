@@ -14,7 +14,7 @@ use darter_facts::fact::{FactRequest, UsedLoginKey};
 use darter_facts::filter::FactFilter;
 use darter_facts::members::{MemberClient, ProbeRequest};
 use darter_swarm::times;
-use darter_tracker::NodeId;
+use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::FutureExt as _;
 use futures_util::future::FusedFuture as _;
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::image::{Image, ImageCopy, ImageName, KeepOrder, Platforms};
+use crate::image::{Image, ImageContent, ImageCopy, ImageName, KeepOrder, Platforms};
 use crate::plan::{UnpackPlan, UnpackState};
 
 /// Maximum number of images read from one member. The rest of its list is ignored.
@@ -75,6 +75,12 @@ pub(crate) enum ImageRequest {
     /// Gives the receiver the keys with which credentials were hashed under the cluster's former
     /// secrets. The reply is `true`.
     LoginKeys(Vec<UsedLoginKey>),
+    /// Requests the receiver's complete tasks. The reply is a `Some(Vec<Fingerprint>)` for each
+    /// group of them, then `None`.
+    ListTasks,
+    /// Has the receiver read the manifests in these tasks. The reply is a
+    /// `Some((TaskId, ManifestEntries))` for each that it has, then `None`.
+    ReadManifests(Vec<(TaskId, ImageContent)>),
 }
 
 /// A member's reply to a [`KeepOrder`].
@@ -122,7 +128,7 @@ pub(crate) async fn request_list(client: &MemberClient, member: Member) -> Optio
 }
 
 /// Sends a request whose reply is a list. Returns `None` if the member does not know the request.
-async fn request_items<T: DeserializeOwned>(
+pub(crate) async fn request_items<T: DeserializeOwned>(
     client: &MemberClient,
     member: Member,
     request: ImageRequest,
@@ -196,7 +202,7 @@ pub(crate) async fn request_unpack(
     }
 }
 
-/// Answers [`ImageRequest::List`], [`ImageRequest::ListPlatforms`] or [`ImageRequest::ListCopies`].
+/// Answers a request whose reply is a list, such as [`ImageRequest::List`].
 pub(crate) async fn send_list<T: Serialize + Sync>(
     mut stream: PeerStream,
     images: Vec<T>,

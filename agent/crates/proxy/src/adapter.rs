@@ -6,6 +6,7 @@ use darter_common::metrics::{Metrics, MissReason};
 use darter_common::table::LruTable;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::{ClientIdentity, Intent, PullError};
+use darter_swarm::verdict::Verdict;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Upstream, UpstreamRequest};
 use futures_util::future::BoxFuture;
@@ -43,9 +44,14 @@ pub(crate) trait Adapter: Send + Sync {
         None
     }
 
-    /// Returns the stale response that this policy allows the client, if the cluster has one. It
+    /// Returns the stale response that this policy allows the client, if the cluster has one. The
+    /// verdict says whether the upstream is down, or may only be limiting this client. This method
     /// may be called several times for one request, so it must neither serve nor record anything.
-    fn stale_response(&self, _: WhenRegistryDown) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    fn stale_response(
+        &self,
+        _: WhenRegistryDown,
+        _: Verdict,
+    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move { None })
     }
 

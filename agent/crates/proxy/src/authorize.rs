@@ -44,10 +44,10 @@ pub(crate) use self::headers::DIGEST;
 use self::headers::{default_blob_headers, default_manifest_headers, described_manifest};
 pub(crate) use self::issued::IssuedToken;
 use self::issued::IssuedTokens;
-pub(crate) use self::outage::{OutageGrants, StaleAccess};
+pub(crate) use self::outage::{OutageGrants, StaleAccess, StaleTerms};
 pub(crate) use self::principal::{OutageIdentity, Principal, Proof};
 use self::query::AccessQuery;
-pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem, claimed_task};
+pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
 use self::readers::BlobGrants;
 pub(crate) use self::verdicts::GRANT_TTL;
 use self::verdicts::VerdictCache;
@@ -144,6 +144,18 @@ impl Authorizer {
         match self.in_flight.join(query.clone(), check).await {
             JoinOutcome::Shared(verdict) | JoinOutcome::Private(verdict) => verdict,
         }
+    }
+
+    /// Like [`Self::check`], but always asks the registry.
+    pub(crate) async fn recheck(
+        &self,
+        request: &UpstreamRequest,
+        repository: &Repository,
+        item: RepositoryItem,
+    ) -> AccessVerdict {
+        let principal = self.principal_with_query(request, repository);
+        let query = AccessQuery::new(repository, &principal, item);
+        Box::pin(self.query_registry(request, &principal, &query, None)).await
     }
 
     /// Asks the registry, and records its response. `listed_length` is the blob's length in a

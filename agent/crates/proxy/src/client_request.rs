@@ -23,6 +23,7 @@ use http::{HeaderMap, HeaderName, Method, Uri};
 
 use crate::endpoint::Endpoint;
 use crate::links::LinkMap;
+use crate::node_identity::NodeIdentity;
 use crate::outcome::Refusal;
 use crate::range::{self, RangeRequest, RangeSpec};
 use crate::realm::RealmTarget;
@@ -78,6 +79,8 @@ pub(crate) struct ClientRequest {
     /// The scheme and host at which the client can reach the agent's own token service (`realm`),
     /// if it can.
     pub(crate) realm_origin: Option<String>,
+    /// The node identity, if the client is on the node and a provider matches its repository.
+    pub(crate) node_identity: Option<NodeIdentity>,
 }
 
 /// What the steps of one request tell each other.
@@ -90,6 +93,9 @@ pub(crate) struct RequestNotes {
     pub(crate) has_failed: AtomicBool,
     /// The body of a request for a token, which each attempt sends.
     pub(crate) token_form: OnceLock<Bytes>,
+    /// The request with a new password, if the registry has refused an old one of the node
+    /// identity.
+    pub(crate) renewed: OnceLock<UpstreamRequest>,
 }
 
 /// The kind of thing that a request is for. Each has an adapter.

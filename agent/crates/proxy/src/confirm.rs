@@ -61,8 +61,8 @@ impl Registries for Proxy {
     }
 }
 
-/// Sends a request without credentials. After a Bearer challenge, repeats it with an anonymous
-/// token.
+/// Sends a request without credentials, to which the pipeline adds the node identity if there is
+/// one. After a Bearer challenge, repeats it with an anonymous token.
 async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
     let (_, outcome) = pipeline
         .run(head.clone(), None, &confirmation_inbound())

@@ -30,6 +30,8 @@ use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
+use darter_facts::possession::claimed_task;
+use darter_swarm::verdict::Verdict;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{ProxyBody, UpstreamRequest, content_range};
 use futures_util::TryStreamExt as _;
@@ -45,7 +47,6 @@ use self::prepare::Preparation;
 pub(crate) use self::resource::HubResource;
 use self::stale::{FileBody, StaleContent, StaleHubResponse, StaleSearch};
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
-use crate::authorize::claimed_task;
 use crate::client_request::{CONDITIONS, ClientRequest, FileHints};
 use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
@@ -166,7 +167,11 @@ impl Adapter for HubRequest<'_> {
         })
     }
 
-    fn stale_response(&self, policy: WhenRegistryDown) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    fn stale_response(
+        &self,
+        policy: WhenRegistryDown,
+        _: Verdict,
+    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             let client_request = self.client_request;
             if client_request.is_no_cache()

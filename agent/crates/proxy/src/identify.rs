@@ -22,6 +22,7 @@ use darter_common::quirks::Quirks;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_config::{HostNames, HostPattern, WhenRegistryDown};
+use darter_kubelet::CredentialProviders;
 use darter_upstream::{Credentials, Owner, ProxyBody, Upstream, UpstreamRequest};
 use http::header::RANGE;
 use http::request::Parts;
@@ -66,6 +67,7 @@ pub(crate) struct Identifier {
     sealed_urls: SealedUrls,
     realm: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
+    pub(crate) credential_providers: Option<Arc<CredentialProviders>>,
     upstream: Arc<Upstream>,
 }
 
@@ -99,6 +101,7 @@ impl Identifier {
             sealed_urls: SealedUrls::new(settings.sealed_url_key),
             realm,
             outage_policies: settings.when_registry_down.clone(),
+            credential_providers: settings.credential_providers.clone(),
             upstream,
         })
     }
@@ -222,9 +225,13 @@ impl Identifier {
             realm_origin.filter(|_| !is_rewritten && !is_never_served_stale);
         self.choose_credentials(&mut client_request, inbound, sealed_url, sealed_password)?;
         for request in iter::once(&mut client_request).chain(&mut via) {
-            if node_credentials::may_use_certificate(inbound, has_gateway, request) {
+            if node_credentials::may_act_as_node(inbound, has_gateway, request) {
                 request.upstream_request.auth.certificate =
                     self.upstream.certificate_for(request.url());
+                if let Some(providers) = &self.credential_providers {
+                    request.node_identity =
+                        node_credentials::identity(providers, &self.upstream, request);
+                }
             }
         }
         Ok((client_request, via))
@@ -624,6 +631,7 @@ impl RawRequest {
             links,
             outage_policy: WhenRegistryDown::Deny,
             realm_origin: None,
+            node_identity: None,
         })
     }
 }

@@ -40,6 +40,7 @@ mod identify;
 mod index;
 mod links;
 mod listener;
+mod node_identity;
 mod open;
 mod other;
 mod outage;

@@ -188,6 +188,13 @@ impl Proxy {
         self.pipeline.resolver.members.get_or_init(|| reports);
     }
 
+    /// Returns why the node's credential providers do not work, and what to do about it.
+    #[must_use]
+    pub fn credential_provider_problem(&self) -> Option<String> {
+        let providers = self.pipeline.identifier.credential_providers.as_ref()?;
+        providers.problem()
+    }
+
     /// Saves which upstreams are down, for the successor in a hot restart.
     pub fn save_outages(&self) {
         self.pipeline.services().monitor.save_outages();

@@ -155,7 +155,7 @@ impl Pipeline {
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
         let identified = FileHints::take(&mut head.headers)
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
-        let (direct, via_cache) = match identified {
+        let (mut direct, via_cache) = match identified {
             Ok(requests) => requests,
             Err(refusal) => {
                 let failure = Failure::from(refusal);
@@ -163,6 +163,11 @@ impl Pipeline {
                 return Err(failure);
             }
         };
+        if let Some(identity) = &direct.node_identity
+            && (inbound.is_preheat || inbound.is_confirmation)
+        {
+            identity.sign_in(&mut direct.upstream_request).await;
+        }
         let direct = Arc::new(direct);
         let (client_request, mut outcome) =
             Box::pin(self.resolver.answer(&direct, via_cache.map(Arc::new))).await;

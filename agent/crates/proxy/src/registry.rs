@@ -3,20 +3,24 @@
 //! `lookup` finds a manifest while the registry is up. After a refusal, `withdraw` and `password`
 //! revoke what the cluster knows. In an outage a client gets the first of these that exists: an
 //! image of a `shared` repository, a stale response from `outage`, or a challenge from `sign_in`.
-//! `token` is the adapter for the realm that such challenges name.
+//! `token` is the adapter for the realm that such challenges name. After a pull,
+//! `identity_grants`, `possession` and `background_checks` get what a new node would need then.
 //!
 //! In these modules, a registry's *root* is its path `/v2/`. A request is *plain* if it has neither
 //! a range nor a condition.
 
 mod background_checks;
 mod challenges;
+mod cluster_job;
 mod complete;
 mod count;
 pub(crate) mod grants;
+mod identity_grants;
 mod lookup;
 mod manifest;
 mod outage;
 mod password;
+mod possession;
 mod referrers;
 pub(crate) mod request;
 pub(crate) mod shared;
@@ -29,6 +33,7 @@ mod withdraw;
 use darter_common::metrics::MissReason;
 use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
+use darter_swarm::verdict::Verdict;
 use darter_tracker::Digest;
 use darter_upstream::{Credentials, UpstreamError, is_redirect};
 use futures_util::future::BoxFuture;
@@ -38,7 +43,7 @@ use self::request::RegistryRequest;
 use self::withdraw::Denial;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant};
 use crate::authorize::headers::{API_VERSION, DIGEST, is_web_page, known_manifest_type};
-use crate::authorize::{AccessVerdict, Proof, RepositoryItem};
+use crate::authorize::{AccessVerdict, Proof, RepositoryItem, StaleTerms};
 use crate::client_request::{CONDITIONS, ClientRequest};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
 use crate::outage::{RouteInfo, SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT, StaleResponse};
@@ -106,6 +111,9 @@ impl Adapter for RegistryRequest<'_> {
 
     fn learn<'a>(&'a self, failure: &'a mut Failure) -> BoxFuture<'a, ()> {
         Box::pin(async move {
+            if identity_grants::may_have_expired(self, failure.status()).await {
+                return;
+            }
             let challenge = failure
                 .challenge()
                 .map(|response| response.headers().clone());
@@ -114,6 +122,7 @@ impl Adapter for RegistryRequest<'_> {
                 challenges.record(self.client_request, self.path, challenge);
             }
             if let Some(denial) = Denial::classify(self, failure) {
+                identity_grants::check_after_refusal(self);
                 withdraw::learn(self, denial).await;
             }
             if let Some(challenge) = &challenge {
@@ -170,19 +179,31 @@ impl Adapter for RegistryRequest<'_> {
         })
     }
 
-    fn stale_response(&self, policy: WhenRegistryDown) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    fn stale_response(
+        &self,
+        policy: WhenRegistryDown,
+        verdict: Verdict,
+    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             if let Some(stale) = shared::stale_response(self).await {
                 return Some(stale);
             }
-            if let Some(stale) = outage::stale_response(self, policy).await {
+            let configured = StaleTerms {
+                policy: self.repository.policy,
+                has_node_identity: self.client_request.node_identity.is_some(),
+            };
+            // A client can provoke a rate limit on itself, which must not widen its access.
+            let terms = StaleTerms {
+                policy,
+                has_node_identity: configured.has_node_identity && verdict == Verdict::Down,
+            };
+            if let Some(stale) = outage::stale_response(self, terms).await {
                 return Some(stale);
             }
-            let configured = self.repository.policy;
-            // `policy` is stricter than the configured one if the failure may be a rate limit. The
-            // configured policy still applies if only the registry's storage is down. That does not
-            // hold for a tag at a pull-through cache, because the registry may have a newer one.
-            if policy != configured
+            // The configured terms still apply if only the registry's storage is down. That does
+            // not hold for a tag at a pull-through cache, because the registry may have a newer
+            // one.
+            if terms != configured
                 && self.route_info()?.fallback_tag.is_none()
                 && let Some(stale) = outage::stale_response(self, configured).await
                 && outage::is_back_end_down(self).await
@@ -208,10 +229,18 @@ impl Adapter for RegistryRequest<'_> {
         })
     }
 
-    /// Repeats a request without the node's password, if the registry has responded to that
+    /// Repeats a request with a new password of the node identity, if the old one was refused.
+    ///
+    /// Otherwise repeats it without the node's password, if the registry has responded to that
     /// password with a 403 or 404. The result is usually a challenge, and only that makes the
     /// runtime send a pod's own secret.
     fn alternative_request(&self, failure: &Failure) -> Option<ClientRequest> {
+        if let Some(renewed) = self.client_request.notes.renewed.get() {
+            return Some(ClientRequest {
+                upstream_request: renewed.clone(),
+                ..self.client_request.clone()
+            });
+        }
         let request = &self.client_request.upstream_request;
         let Failure::Answered { status, .. } = failure else {
             return None;
@@ -307,6 +336,8 @@ async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
         request.record_name(resolved_tag.digest);
         request.record_repository();
         background_checks::check_blob(request, resolved_tag);
+        identity_grants::check_after_pull(request, resolved_tag.digest);
+        possession::prove_skipped_layers(request, resolved_tag);
         Box::pin(background_checks::check_platforms(request, resolved_tag)).await;
     }
     Ok(served.reply)

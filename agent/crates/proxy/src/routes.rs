@@ -43,7 +43,11 @@ impl PullRoutes for Proxy {
             let is_proxied = is_intercepted || !client_request.named.is_https();
             let reaches_registry = via.is_none() || is_proxied;
             let direct = reaches_registry.then_some(client_request);
-            for route in via.into_iter().chain(direct).filter_map(pull_route) {
+            for route in via
+                .into_iter()
+                .chain(direct)
+                .filter_map(|request| pull_route(self, request))
+            {
                 if !routes.contains(&route) {
                     routes.push(route);
                 }
@@ -71,12 +75,15 @@ fn identify(
         .ok()
 }
 
-fn pull_route(client_request: ClientRequest) -> Option<PullRoute> {
+fn pull_route(proxy: &Proxy, client_request: ClientRequest) -> Option<PullRoute> {
     let (repository, _) = Repository::from_request(
         &client_request.upstream_request,
         client_request.outage_policy,
     )?;
+    let grants = &proxy.pipeline.services().authorizer.outage_grants;
     Some(PullRoute {
+        has_node_identity: client_request.node_identity.is_some(),
+        node_identity: grants.node_identity_names(&repository),
         scope: repository.scope(),
         policy: repository.policy,
         is_trusted: client_request.is_trusted,

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use darter_common::host::host_aliases;
@@ -12,6 +13,7 @@ use darter_config::{
     Config, HostNames, HostPattern, HostPort, Redacted, RegistryConfig, RuleConfig, TlsIdentity,
     WhenRegistryDown,
 };
+use darter_kubelet::CredentialProviders;
 use darter_upstream::{ClientCertificate, ConnectionPolicy, UpstreamSettings};
 
 pub use crate::endpoint::EndpointSettings;
@@ -51,6 +53,8 @@ pub struct ProxySettings {
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long after their last confirmation credentials are still accepted during an outage.
     pub login_ttl: Option<Duration>,
+    /// The kubelet's image credential providers, which give the node its identity.
+    pub credential_providers: Option<Arc<CredentialProviders>>,
     /// The limits of the tables of grants.
     pub sizes: Sizes,
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
@@ -231,6 +235,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
             registry.when_registry_down
         }),
         login_ttl: config.credentials_ttl,
+        credential_providers: None,
         sizes: config.sizes,
         // Without a cluster secret, nothing that this process stores is useful to another one, so a
         // random secret will do.

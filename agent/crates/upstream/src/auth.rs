@@ -64,6 +64,8 @@ pub enum Owner {
     ClientWithHeaders,
     /// The node, whose operator has configured the password for the runtime.
     Node,
+    /// The node, whose credential provider has issued a short-lived password.
+    CredentialProvider,
 }
 
 /// The value of an `Authorization` header that the agent holds. It never prints.
@@ -120,7 +122,7 @@ impl Owner {
     pub fn is_node(self) -> bool {
         match self {
             Self::Client | Self::ClientWithHeaders => false,
-            Self::Node => true,
+            Self::Node | Self::CredentialProvider => true,
         }
     }
 }

@@ -20,7 +20,12 @@ use crate::certificate::CertificateId;
 const CERTIFICATE: HeaderName = HeaderName::from_static("darter-client-certificate");
 
 /// Every owner that has a [`prefix`].
-const OWNERS: [Owner; 3] = [Owner::Client, Owner::ClientWithHeaders, Owner::Node];
+const OWNERS: [Owner; 4] = [
+    Owner::Client,
+    Owner::ClientWithHeaders,
+    Owner::Node,
+    Owner::CredentialProvider,
+];
 
 /// Returns the start of the `Authorization` for an owner. A new owner belongs in [`OWNERS`] too.
 fn prefix(owner: Owner) -> &'static [u8] {
@@ -28,6 +33,7 @@ fn prefix(owner: Owner) -> &'static [u8] {
         Owner::Client => b"Delegated;",
         Owner::ClientWithHeaders => b"AllDelegated;",
         Owner::Node => b"NodeDelegated;",
+        Owner::CredentialProvider => b"ProviderDelegated;",
     }
 }
 

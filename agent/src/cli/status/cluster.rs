@@ -2,32 +2,63 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use darter_common::readable::{ByteSize, abbreviated_list, indented, sanitized};
+use darter_images::ImageListing;
 use darter_swarm::wire::{FailedCheck, NodeReport};
 use darter_tools::admin_client::AdminArgs;
+use futures_util::future::OptionFuture;
+use tokio::time::timeout;
 
 use super::pods::{self, PodProblems};
 use super::{StatusView, json_name, parse, percent, table};
 use crate::admin::{DownView, NodeCondition, NodeView};
+use crate::cli::images;
 use crate::rollout::problems::PodProblem;
 
 /// The problem that is shown for a node that does not answer.
 const SILENT: &str = "no answer. If the agent runs, `darter status` on that node names the cause";
 
-/// Returns the status of the cluster.
-pub(super) async fn view(agent: &AdminArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
-    let mut json = agent.get("/api/v1/cluster").await?;
+/// How long the status waits for the list of images. The agent waits as long for a node's report.
+const IMAGES_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Returns the status of the cluster. With `lists_images`, its text says what an outage would do.
+pub(super) async fn view(
+    agent: &AdminArgs,
+    pods: &PodProblems,
+    lists_images: bool,
+) -> anyhow::Result<StatusView> {
+    let (json, images) = tokio::join!(
+        agent.get("/api/v1/cluster"),
+        OptionFuture::from(lists_images.then(|| image_summary(agent)))
+    );
+    let mut json = json?;
     let mut nodes: Vec<NodeView> = parse(&json)?;
     if !pods.by_node.is_empty() {
         add_pod_problems(&mut nodes, &pods.by_node);
         json = serde_json::to_value(&nodes)?;
     }
+    let mut text = overview(&nodes);
+    if let Some(summary) = images.flatten() {
+        let _ = writeln!(text, "{summary}");
+    }
     Ok(StatusView {
-        text: overview(&nodes),
+        text,
         has_failure: !problems(&nodes).is_empty(),
         json,
     })
+}
+
+/// Returns the line about images. If their list takes long, the line refers to `darter images`.
+async fn image_summary(agent: &AdminArgs) -> Option<String> {
+    let Ok(listing) = timeout(IMAGES_TIMEOUT, agent.get("/api/v1/images")).await else {
+        let advice =
+            "`darter images` says which images a new node would start in a registry outage.";
+        return Some(advice.to_owned());
+    };
+    let listing: ImageListing = parse(&listing.ok()?).ok()?;
+    images::summary(&listing.images)
 }
 
 /// Adds each problem to its node. A node that the agents do not know gets a row of its own.

@@ -59,7 +59,12 @@ impl LoginScene {
             for image in images {
                 let (_, name) = image["name"].as_str()?.split_once('/')?;
                 let outage = &image["outage"];
-                found.insert(name, outage["gap"].as_str().or(outage["by_name"].as_str())?);
+                let outcome = outage["gap"].as_str().or(outage["by_name"].as_str())?;
+                // A tag that has moved also has a line for its new image, of which a node has only
+                // the manifest.
+                if !(name == "moved:1" && outcome == "incomplete") {
+                    found.insert(name, outcome);
+                }
             }
             found.retain(|name, _| !name.contains('@'));
             println!("{found:?}");

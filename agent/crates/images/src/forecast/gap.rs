@@ -20,7 +20,7 @@ pub enum OfflineGap {
     LoginsOff,
     /// Only containerd has it, and its registry is not trusted.
     Unnamed,
-    /// An untrusted registry has served it, so it is available only while agents' caches have it.
+    /// A blob is on none of the members that have replied, but another member may have it.
     Untracked,
     /// Its registry has not served its tag or a manifest to any agent.
     Unconfirmed,
@@ -32,6 +32,10 @@ pub enum OfflineGap {
     NoReader,
     /// It is on a member whose release cannot send its facts.
     EarlierRelease,
+    /// One of its blobs or manifests is on no node.
+    Incomplete,
+    /// It is private, and only the short-lived passwords of a cloud have pulled it.
+    ShortLived,
 }
 
 impl OfflineGap {
@@ -39,6 +43,7 @@ impl OfflineGap {
     pub(super) fn audience(self) -> Audience {
         match self {
             Self::Untracked | Self::EarlierRelease => Audience::Unknown,
+            Self::ShortLived => Audience::Login,
             _ => Audience::Nobody,
         }
     }
@@ -77,8 +82,8 @@ impl fmt::Display for OfflineGap {
                 "containerd's blobs are not served for its registry. Name that under `registries`"
             }
             Self::Untracked => {
-                "it is served only while the agents' caches have it. Name its registry under \
-                 `registries`"
+                "it may be incomplete, because a member did not answer or runs an earlier \
+                 release. Check `darter status --cluster`, and upgrade that member"
             }
             Self::Unconfirmed => {
                 "its registry has not confirmed it to any agent. Run `darter preheat IMAGE`, with \
@@ -96,12 +101,23 @@ impl fmt::Display for OfflineGap {
             Self::NoReader => {
                 "no client has a right to it: the registry has refused its clients, login_ttl \
                  has passed, or they fetched their tokens without the agent. Run \
-                 `darter preheat IMAGE` with the pods' login, or set when_registry_down to allow \
-                 for the registry"
+                 `darter preheat IMAGE` with the pods' login, set credential_provider on a \
+                 cloud's nodes, or set when_registry_down to allow for the registry"
             }
             Self::EarlierRelease => {
                 "a member of an earlier release has it, and cannot say who may pull it. Upgrade \
                  that member"
+            }
+            Self::Incomplete => {
+                "one of its layers or manifests is on no node. It was evicted, or no client \
+                 requested it because the runtime had it unpacked. Run `darter preheat IMAGE`, \
+                 and set `keep` for its repository under `repositories` so that it stays"
+            }
+            Self::ShortLived => {
+                "only short-lived passwords have pulled it, and a new node gets another one from \
+                 its cloud. Set credential_provider (credentialProvider in the chart), make sure \
+                 that the nodes' role may read it, and pull it again. Or set when_registry_down \
+                 to allow for the registry, which serves every client"
             }
         })
     }

@@ -3,7 +3,7 @@
 //! A node that keeps an image gets a copy of its facts, and hears of each withdrawal. It therefore
 //! asks the other members only about images for which its own facts are not enough.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -98,6 +98,9 @@ fn to_held_image(image: Image) -> Option<HeldImage> {
             .map(|digest| (digest, String::new()))
             .collect(),
         name: image.name,
+        is_in_inventory: true,
+        complete: BTreeSet::new(),
+        may_be_elsewhere: false,
         is_found_by_digest: true,
         found_by_name: Some(root),
         has_earlier_holder: false,

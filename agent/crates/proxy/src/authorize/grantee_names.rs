@@ -98,7 +98,13 @@ impl PasswordHasher {
             OutageIdentity::Token(token, _) => {
                 self.keyed_names(Grantee::Token, token.as_bytes(), repository)
             }
-            OutageIdentity::Credentials(password) => {
+            // The identity has no secret of its own, and the same name on all nodes.
+            OutageIdentity::Node => {
+                let registry = repository.registry.to_string();
+                let hash = blake3::derive_key("darter node identity v1", registry.as_bytes());
+                self.keyed_names(Grantee::Login, &hash, repository)
+            }
+            OutageIdentity::Credentials(password) | OutageIdentity::ShortLived(password) => {
                 let hash = self.hashes.get(&(repository.registry.clone(), password))?;
                 self.keyed_names(Grantee::Login, &hash, repository)
             }
@@ -113,7 +119,7 @@ impl PasswordHasher {
         identity: OutageIdentity,
     ) -> Vec<GranteeName> {
         let known = || self.known_names(repository, identity);
-        if let (None, OutageIdentity::Credentials(credential)) = (known(), identity) {
+        if let (None, Some(credential)) = (known(), identity.password()) {
             let hash_permit = self.hash_permit.clone().lock_owned().await;
             // Another request may have computed the hash during the wait.
             if known().is_none() {
@@ -135,7 +141,7 @@ impl PasswordHasher {
         {
             let mut deferred = lock(&self.deferred);
             let known = self.known_names(&repository, identity);
-            let (None, OutageIdentity::Credentials(credential)) = (&known, identity) else {
+            let (None, Some(credential)) = (&known, identity.password()) else {
                 drop(deferred);
                 return then(known.unwrap_or_default());
             };

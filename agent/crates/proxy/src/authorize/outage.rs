@@ -17,7 +17,9 @@ use darter_facts::FactStore;
 use darter_facts::access::{
     AccessRequest, CredentialName, Credentials, NotServed, RequiredGrant, may_serve,
 };
-use darter_facts::fact::{CREDENTIALS_TTL, Fact, FactValue, Grantee, MANIFESTS, Subject};
+use darter_facts::fact::{
+    CREDENTIALS_TTL, Fact, FactValue, Grantee, MANIFESTS, SHORT_LIVED, Subject,
+};
 use darter_tracker::Digest;
 use tokio::time::timeout;
 
@@ -48,6 +50,14 @@ const CHILDREN_MAX: usize = 1024;
 
 /// The levels of an image: a blob, the manifest that lists it, and the index that lists that.
 const IMAGE_LEVELS: usize = 3;
+
+/// The rules by which one request is judged in an outage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StaleTerms {
+    pub(crate) policy: WhenRegistryDown,
+    /// Whether the grants of the node identity count for the client, besides its own.
+    pub(crate) has_node_identity: bool,
+}
 
 /// The decision on whether a client may have a registry's content in an outage.
 pub(crate) enum StaleAccess {
@@ -169,6 +179,7 @@ impl OutageGrants {
                     ),
                 ),
             ),
+            OutageIdentity::ShortLived(_) => FactValue::Text(SHORT_LIVED.to_owned()),
             _ => FactValue::Yes,
         };
         let facts = self.facts.clone();
@@ -247,14 +258,7 @@ impl OutageGrants {
     ) -> AccessRequest {
         let mut credentials = Vec::new();
         if !identity.is_anonymous() {
-            let names = self.names(repository, identity).await;
-            let names = names.iter().map(|name| CredentialName {
-                in_repository: name.in_repository,
-                at_server: Some(name.at_registry),
-            });
-            credentials.push(Credentials {
-                names: names.collect(),
-            });
+            credentials.push(self.credentials(repository, identity).await);
         }
         AccessRequest {
             scope: repository.scope(),
@@ -266,13 +270,31 @@ impl OutageGrants {
         }
     }
 
+    async fn credentials(&self, repository: &Repository, identity: OutageIdentity) -> Credentials {
+        let names = self.names(repository, identity).await;
+        let names = names.iter().map(|name| CredentialName {
+            in_repository: name.in_repository,
+            at_server: Some(name.at_registry),
+        });
+        Credentials {
+            names: names.collect(),
+        }
+    }
+
+    /// Returns the names under which facts know the node identity in a repository.
+    pub(crate) fn node_identity_names(&self, repository: &Repository) -> Vec<Grantee> {
+        let names = self.hasher.known_names(repository, OutageIdentity::Node);
+        let names = names.into_iter().flatten();
+        names.map(|name| name.in_repository).collect()
+    }
+
     /// Fetches the relevant facts from the cluster, and decides whether a client may have a
     /// registry's content with `digest`. `subject` names the fact that the repository has the
     /// content. It is `None` for the empty blob, which every repository has.
     pub(crate) async fn check_stale_access(
         &self,
         repository: &Repository,
-        policy: WhenRegistryDown,
+        terms: StaleTerms,
         identity: OutageIdentity,
         subject: Option<Subject>,
         digest: Digest,
@@ -288,8 +310,12 @@ impl OutageGrants {
             RequiredGrant::Manifests
         };
         let mut request = self
-            .access_request(repository, policy, identity, needs)
+            .access_request(repository, terms.policy, identity, needs)
             .await;
+        if terms.has_node_identity && identity != OutageIdentity::Node {
+            let of_node = self.credentials(repository, OutageIdentity::Node).await;
+            request.credentials.push(of_node);
+        }
         let parent = |child: &Digest| self.parents.get(&(repository.clone(), identity, *child));
         // A grant for any manifest or index above the content covers it. A blob is no image itself.
         let lineage = std::iter::successors(Some(digest), parent).take(IMAGE_LEVELS);
@@ -312,8 +338,7 @@ impl OutageGrants {
     }
 
     /// Records that the manifest `digest` is the parent of all that it lists, for a client that has
-    /// got it in an outage. Only credentials have grants for single images, so other clients are
-    /// skipped.
+    /// got it in an outage.
     pub(super) fn record_children(
         &self,
         repository: &Repository,
@@ -321,8 +346,7 @@ impl OutageGrants {
         digest: Digest,
         body: &[u8],
     ) {
-        let (OutageIdentity::Credentials(_), Ok(manifest)) = (identity, Manifest::parse(body))
-        else {
+        let Ok(manifest) = Manifest::parse(body) else {
             return;
         };
         for child in manifest.listed_digests().take(CHILDREN_MAX) {
@@ -390,7 +414,7 @@ impl OutageGrants {
     }
 
     /// Returns whether the operator's settings allow grants to `identity` to be recorded.
-    fn records_grants(&self, repository: &Repository, identity: OutageIdentity) -> bool {
+    pub(crate) fn records_grants(&self, repository: &Repository, identity: OutageIdentity) -> bool {
         repository.allows_stale()
             && (identity.is_anonymous() || self.credentials_ttl != Some(Duration::ZERO))
     }

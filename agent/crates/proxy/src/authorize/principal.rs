@@ -3,12 +3,25 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use darter_common::clock::WallTime;
 use darter_facts::fact::SignInScheme;
 use darter_upstream::claims::{TokenClaims, bearer_token};
 use darter_upstream::{CredentialHash, UpstreamRequest, token};
 use http::header::{AUTHORIZATION, HeaderMap};
 use tokio::time::Instant;
+
+use crate::node_identity;
+
+/// The user names that go with a cloud's short-lived token: ECR's, two of Google's registries,
+/// and ACR's. docs/registries.md has the commands that print such tokens.
+const SHORT_LIVED_USERS: [&str; 4] = [
+    "AWS",
+    "_token",
+    "oauth2accesstoken",
+    "00000000-0000-0000-0000-000000000000",
+];
 
 /// A client of a registry.
 #[derive(Clone, Copy, Debug)]
@@ -32,6 +45,11 @@ pub(crate) enum OutageIdentity {
     Token(CredentialHash, u64),
     /// The clients with this password or other lasting secret, whatever token they have got for it.
     Credentials(CredentialHash),
+    /// Like [`Self::Credentials`], for a password whose user name marks it as a cloud's short-lived
+    /// token. Only the forecast treats it differently, so a client gains nothing by that name.
+    ShortLived(CredentialHash),
+    /// The node identity, with any password that a node's credential provider has issued.
+    Node,
 }
 
 /// How a request proves its identity.
@@ -68,13 +86,34 @@ impl OutageIdentity {
         if !request.has_credentials() {
             Self::AnonymousToken
         } else if request.has_authorization() {
-            Self::Credentials(credential)
+            Self::for_password(credential, &request.headers)
         } else {
             // The credentials are in other headers, such as a cookie. Each pull begins with a 401
             // to just those headers, which must not end the token's grants. The empty query gives
             // the token another identity.
             Self::Credentials(credential.with_query(Some("")))
         }
+    }
+
+    fn for_password(credential: CredentialHash, headers: &HeaderMap) -> Self {
+        if has_short_lived_password(headers) {
+            Self::ShortLived(credential)
+        } else {
+            Self::Credentials(credential)
+        }
+    }
+
+    /// Returns the hash of its password or other secret, which could be guessed.
+    pub(crate) fn password(self) -> Option<CredentialHash> {
+        match self {
+            Self::Credentials(hash) | Self::ShortLived(hash) => Some(hash),
+            Self::Bare | Self::AnonymousToken | Self::Token(..) | Self::Node => None,
+        }
+    }
+
+    /// Returns whether it gets a lasting grant for each image that it pulls.
+    pub(crate) fn has_image_grants(self) -> bool {
+        self == Self::Node || self.password().is_some()
     }
 
     pub(crate) fn is_anonymous(self) -> bool {
@@ -96,7 +135,12 @@ impl Principal {
     pub(crate) fn of(request: &UpstreamRequest) -> Self {
         let headers = &request.headers;
         let credential = request.credential_hash();
-        let (identity, proof) = if let Some(own) = request.undelegated() {
+        let (identity, proof) = if node_identity::is_used_by(request) {
+            (
+                OutageIdentity::Node,
+                Proof::Delegated { signed_in_at: None },
+            )
+        } else if let Some(own) = request.undelegated() {
             (
                 OutageIdentity::at_realm(&own),
                 Proof::Delegated { signed_in_at: None },
@@ -113,7 +157,10 @@ impl Principal {
             };
             (identity, Proof::ForeignToken { has_expired })
         } else if headers.contains_key(AUTHORIZATION) {
-            (OutageIdentity::Credentials(credential), Proof::Password)
+            (
+                OutageIdentity::for_password(credential, headers),
+                Proof::Password,
+            )
         } else if !request.has_credentials() {
             (OutageIdentity::Bare, Proof::Nothing)
         } else {
@@ -213,6 +260,17 @@ impl Principal {
     }
 }
 
+/// Returns whether the headers have a Basic password for one of the [`SHORT_LIVED_USERS`].
+fn has_short_lived_password(headers: &HeaderMap) -> bool {
+    let authorization = headers.get(AUTHORIZATION);
+    let encoded = authorization.and_then(|value| value.as_bytes().strip_prefix(b"Basic "));
+    let Some(pair) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) else {
+        return false;
+    };
+    let user = pair.split(|byte| *byte == b':').next().unwrap_or_default();
+    SHORT_LIVED_USERS.iter().any(|name| name.as_bytes() == user)
+}
+
 /// Converts the `exp` claim of a token.
 pub(super) fn unix_time(seconds: u64) -> WallTime {
     WallTime::default().plus(Duration::from_secs(seconds))
@@ -237,7 +295,6 @@ fn is_anonymous_token(
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
     use http::header::WWW_AUTHENTICATE;

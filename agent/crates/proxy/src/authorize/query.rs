@@ -8,6 +8,7 @@ use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Scope, Subject};
+use darter_facts::possession::scoped_task;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{CredentialHash, Upstream, UpstreamError, UpstreamRequest};
 use http::{HeaderMap, Response};
@@ -91,9 +92,7 @@ impl Repository {
     /// Returns a task for a digest that no other repository shares. `context` is the hash's domain
     /// separator.
     pub(crate) fn task(&self, context: &str, digest: Digest) -> Option<TaskId> {
-        let mut hasher = blake3::Hasher::new_derive_key(context);
-        hasher.update(format!("{}/{}", self.registry, self.name).as_bytes());
-        claimed_task(digest, &hasher)
+        scoped_task(context, &self.scope(), digest)
     }
 
     /// Returns the scope of its facts.
@@ -198,17 +197,5 @@ impl AccessQuery {
             identity: principal.identity,
             item,
         }
-    }
-}
-
-/// Returns the task for a digest that one upstream claims for its content. No other upstream shares
-/// that task. `hasher` must contain everything that identifies that upstream.
-pub(crate) fn claimed_task(digest: Digest, hasher: &blake3::Hasher) -> Option<TaskId> {
-    let mut name = [0; 16];
-    hasher.finalize_xof().fill(&mut name);
-    match digest {
-        Digest::Sha256(sha256) => Some(TaskId::claimed(sha256, name)),
-        // A task ID is too short for both a SHA-512 and an upstream name.
-        Digest::Sha512(_) => None,
     }
 }

@@ -52,7 +52,7 @@ impl BlobGrants {
             Proof::Delegated { signed_in_at } => signed_in_at.is_some(),
             proof => matches!(proof, Proof::IssuedToken { .. }),
         };
-        if has_token || !matches!(client.identity, OutageIdentity::Credentials(_)) {
+        if has_token || !client.identity.has_image_grants() {
             return false;
         }
         let mut identities = self.0.lock();

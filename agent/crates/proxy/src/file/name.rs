@@ -5,6 +5,7 @@
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;
+use darter_facts::possession::claimed_task;
 use darter_swarm::hash;
 use darter_tracker::TaskId;
 use darter_upstream::{FileVersion, UpstreamRequest};
@@ -13,7 +14,6 @@ use http::header::{
 };
 
 use super::signed::is_signature;
-use crate::authorize::claimed_task;
 use crate::client_request::FileHints;
 
 /// The domain separator for the task names of files.
@@ -202,6 +202,7 @@ pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: b
 mod tests {
     use std::collections::BTreeSet;
 
+    use darter_facts::possession::claimed_task;
     use darter_tracker::Digest;
 
     use super::*;

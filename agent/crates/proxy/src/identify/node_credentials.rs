@@ -1,13 +1,17 @@
-//! The node's own credentials: its client certificate, and the password that containerd has as a
-//! header in a `hosts.toml`.
+//! The node's own credentials: its client certificate, its identity at a cloud, and the password
+//! that containerd has as a header in a `hosts.toml`.
 //!
 //! containerd sends that header to whoever listens on the agent's port, and to token services too.
 //! So the password is sealed for the one server that it belongs to, and only an agent can open it.
 
+use std::sync::Arc;
+
+use darter_common::image::ImageName;
 use darter_common::quirks::Quirks;
 use darter_common::registry::Resource;
 use darter_common::server::{Server, ServerError};
-use darter_upstream::{Delegation, Owner};
+use darter_kubelet::CredentialProviders;
+use darter_upstream::{Delegation, Owner, Upstream};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 
@@ -15,6 +19,7 @@ use super::inbound::Inbound;
 use super::mirror::Mirror;
 use crate::client_request::{ClientRequest, Item};
 use crate::links::NAMESPACE;
+use crate::node_identity::NodeIdentity;
 use crate::realm::RealmKeys;
 use crate::settings::ProxySettings;
 
@@ -101,9 +106,32 @@ pub(super) fn redeem(keys: &RealmKeys, sealed: &str, client_request: &mut Client
     }
 }
 
-/// Returns whether a request may use the node's client certificate. Only a client on the node may.
-/// The endpoints, which pods share, never use it, and neither do the clients of a gateway.
-pub(super) fn may_use_certificate(
+/// Returns the node identity for a read of an image, if a provider matches its name.
+pub(super) fn identity(
+    providers: &Arc<CredentialProviders>,
+    upstream: &Upstream,
+    client_request: &ClientRequest,
+) -> Option<NodeIdentity> {
+    let Item::Registry(path) = &client_request.item else {
+        return None;
+    };
+    // The password goes only to the registry in the image's name, and never to a pull-through
+    // cache. A client cannot have it sent without TLS; only `insecure_http` can.
+    let registry = &client_request.contacted;
+    let with_tls = Server::https(&registry.authority()).ok()?.url("/")?;
+    let is_safe = *registry == client_request.named
+        && upstream.is_same_server(client_request.url(), &with_tls)
+        && client_request.url().query().is_none();
+    if !is_safe || !client_request.is_read() || client_request.is_anonymized() {
+        return None;
+    }
+    let name = ImageName::from_registry_path(&registry.authority(), path)?;
+    NodeIdentity::for_repository(providers, name.repository())
+}
+
+/// Returns whether a request may use the node's client certificate and its identity. Only a client
+/// on the node may. The endpoints, which pods share, never do, nor do the clients of a gateway.
+pub(super) fn may_act_as_node(
     inbound: &Inbound,
     has_gateway: bool,
     client_request: &ClientRequest,

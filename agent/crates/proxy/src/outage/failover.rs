@@ -20,7 +20,8 @@
 //! ```
 //! `allow` is the value of `when_registry_down` that serves clients without a grant. A client has a
 //! *fallback* if it turns to the registry by itself when the pull-through cache in front of that
-//! fails. A verdict is *final* if it is `Down` or `Limiting`.
+//! fails. A verdict is *final* if it is `Down` or `Limiting`. The node identity also serves
+//! clients without a grant of their own, so it takes the same phases as `allow`.
 //!
 //! [`Route`] has the rules for a single route, and `darter_swarm::verdict` those for its verdict.
 

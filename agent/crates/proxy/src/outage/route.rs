@@ -37,6 +37,8 @@ pub(crate) struct RouteConfig {
     pub(crate) info: RouteInfo,
     /// The operator's `when_registry_down`.
     pub(crate) policy: WhenRegistryDown,
+    /// Whether the client gets the grants of the node identity while the upstream is down.
+    pub(crate) has_node_identity: bool,
     /// Whether the request is for a registry's `/v2/`.
     pub(crate) is_root: bool,
     /// Whether the client uses the agent as a mirror, and so has other hosts to try after an error.
@@ -64,7 +66,8 @@ pub(crate) struct Suspicion {
     pub(crate) upstream: ProbeTarget,
     /// Whether the operator is told if it turns out to be down.
     pub(crate) is_shown: bool,
-    /// Whether other members must confirm the outage before the policy `allow` applies.
+    /// Whether other members must confirm the outage before the policy `allow` or the node
+    /// identity applies.
     pub(crate) asks_members: bool,
 }
 
@@ -170,7 +173,8 @@ impl Route {
         upstreams: &impl UpstreamView,
     ) -> Vec<Suspicion> {
         let info = &self.config.info;
-        let is_allow = self.config.policy == WhenRegistryDown::Allow;
+        let widens_access =
+            self.config.policy == WhenRegistryDown::Allow || self.config.has_node_identity;
         let mut suspicions = Vec::new();
 
         if self.verdict != Verdict::Healthy && !self.has_raised_suspicion {
@@ -182,7 +186,7 @@ impl Route {
                     suspicions.push(Suspicion {
                         upstream: upstream.clone(),
                         is_shown: is_needed && (info.is_trusted || may_serve_stale),
-                        asks_members: is_allow,
+                        asks_members: widens_access,
                     });
                 }
             }
@@ -201,7 +205,7 @@ impl Route {
                     upstream: fallback.clone(),
                     // Many networks never let their nodes reach the registry behind a cache.
                     is_shown: false,
-                    asks_members: is_allow && info.fallback.as_ref() == Some(fallback),
+                    asks_members: widens_access && info.fallback.as_ref() == Some(fallback),
                 });
             }
         }

@@ -10,7 +10,7 @@ use http::{HeaderValue, Method};
 
 use super::request::RegistryRequest;
 use super::withdraw::with_only_credentials;
-use crate::authorize::{OutageIdentity, RepositoryItem};
+use crate::authorize::RepositoryItem;
 
 /// Starts a background check of the client's access to one blob, unless it is known to read blobs
 /// here. Until that check succeeds, the client that has got `manifest` has a grant for manifests
@@ -75,9 +75,10 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
         let key = (repository.clone(), identity, item);
         // Credentials get a lasting grant per manifest, so another client's check is of no use to
         // them.
-        let is_confirmed = match identity {
-            OutageIdentity::Credentials(_) => state.confirmed_platforms.contains(&key),
-            _ => authorizer.knows(repository, item),
+        let is_confirmed = if identity.has_image_grants() {
+            state.confirmed_platforms.contains(&key)
+        } else {
+            authorizer.knows(repository, item)
         };
         if is_confirmed {
             continue;

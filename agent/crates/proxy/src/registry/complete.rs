@@ -9,17 +9,15 @@ use std::time::Duration;
 
 use darter_exchange::pull::BlobRequest;
 use darter_images::manifest::{Descriptor, ImageManifest};
-use darter_swarm::tags::{ManifestType, ResolvedTag};
 use darter_tracker::Digest;
 use futures_util::{TryFutureExt as _, TryStreamExt as _};
-use tokio::time::Instant;
 
+use super::cluster_job::ClusterJob;
 use super::request::RegistryRequest;
-use super::tags::TagQuery;
 use crate::authorize::RepositoryItem;
 
-/// How long the other nodes leave an image to the node that has claimed it.
-const CLAIM_TTL: Duration = Duration::from_secs(600);
+/// How long the other nodes leave an image to the node that has begun to fetch it.
+const JOB_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts to fetch the blobs of the manifest with this digest, unless another node does.
 pub(super) fn fetch_missing(
@@ -48,26 +46,11 @@ pub(super) fn fetch_missing(
     let blobs = request.services.blobs.clone();
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
-    // The claim reuses the resolution of tags, where a home lets only one member ask the registry
-    // and gives its result to the others. No real tag has this name, and only the presence of a
-    // result matters.
-    let claim = TagQuery::for_all_clients(&request.repository, &format!("(complete) {digest}"));
-    let placeholder = ResolvedTag {
-        digest,
-        media_type: ManifestType::OciImage,
-        length: 1,
-    };
+    let job = ClusterJob::new(homes, &request.repository, &format!("(complete) {digest}"));
     request.state.completions.spawn(async move {
-        if homes
-            .ask(claim.tag, claim.accepts, CLAIM_TTL)
-            .await
-            .is_some()
-        {
+        if !job.begin(JOB_INTERVAL).await {
             return;
         }
-        claim
-            .report(&*homes, Some((placeholder, Instant::now())))
-            .await;
         // An image counts as complete only if the registry has confirmed its blobs.
         for (item, blob) in &wanted {
             if !authorizer.knows(&repository, *item) {

@@ -17,9 +17,10 @@ use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
+use darter_facts::possession::readable_tasks;
 use darter_facts::tag;
 use darter_swarm::tags::ResolvedTag;
-use darter_tracker::Digest;
+use darter_tracker::{Digest, TaskId};
 use darter_upstream::ErrorClass;
 use http::header::ACCEPT;
 use http::{HeaderMap, Method, StatusCode};
@@ -28,12 +29,12 @@ use tokio::time::{sleep, timeout};
 use super::lookup::tag_query;
 use super::request::RegistryRequest;
 use super::withdraw::with_only_credentials;
-use super::{manifest, password, referrers};
+use super::{manifest, password, referrers, shared};
 use crate::adapter::Grant;
 use crate::authorize::headers::{
     accepts, accepts_index_for, default_blob_headers, default_manifest_headers,
 };
-use crate::authorize::{Principal, RepositoryItem, StaleAccess};
+use crate::authorize::{Principal, RepositoryItem, StaleAccess, StaleTerms};
 use crate::client_request::CONDITIONS;
 use crate::outage::{SILENCE_TIMEOUT, StaleResponse};
 use crate::outcome::{Failure, Reply};
@@ -43,17 +44,17 @@ use crate::{documents, open};
 /// several requests, because a single stray failure must not make the policy `allow` apply.
 const BACK_END_PAUSES_MS: [u64; 4] = [0, 200, 300, 500];
 
-/// Returns the stale response to a request, if the cluster has one and `policy` allows it.
+/// Returns the stale response to a request, if the cluster has one and `terms` allow it.
 pub(super) async fn stale_response<'a>(
     request: &'a RegistryRequest<'_>,
-    policy: WhenRegistryDown,
+    terms: StaleTerms,
 ) -> Option<StaleResponse<'a>> {
     let client_request = request.client_request;
     match request.path.resource {
-        Resource::Blob(digest) => stale_blob(request, policy, digest).await,
+        Resource::Blob(digest) => stale_blob(request, terms, digest).await,
         _ if !client_request.is_plain() || client_request.is_no_cache() => None,
-        Resource::Referrers(digest) => stale_referrers(request, policy, digest).await,
-        _ => stale_manifest(request, policy).await,
+        Resource::Referrers(digest) => stale_referrers(request, terms, digest).await,
+        _ => stale_manifest(request, terms).await,
     }
 }
 
@@ -113,8 +114,8 @@ pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
         WhenRegistryDown::Seen => {
             "the registry has failed. The cluster knows the image, but when_registry_down is seen, \
              and this login has neither pulled it nor been let into the repository within \
-             login_ttl, or was refused since. If each node has a login of its own, set allow for \
-             that registry"
+             login_ttl, or was refused since. If each node gets a password of its own from its \
+             cloud, set credential_provider. `darter images` says who would get each image"
         }
     };
     let services = request.services;
@@ -132,7 +133,7 @@ pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
 /// manifest that the content is, or refers to.
 async fn permitted_fact(
     request: &RegistryRequest<'_>,
-    policy: WhenRegistryDown,
+    terms: StaleTerms,
     subject: Option<Subject>,
     digest: Digest,
 ) -> Option<Fact> {
@@ -143,8 +144,7 @@ async fn permitted_fact(
         _ => request.principal(),
     };
     let grants = request.outage_grants();
-    let decision =
-        grants.check_stale_access(&request.repository, policy, identity, subject, digest);
+    let decision = grants.check_stale_access(&request.repository, terms, identity, subject, digest);
     match decision.await {
         StaleAccess::Granted(fact) => Some(fact),
         StaleAccess::Withheld => withhold(request),
@@ -161,7 +161,7 @@ fn withhold<T>(request: &RegistryRequest<'_>) -> Option<T> {
 
 async fn stale_blob<'a>(
     request: &'a RegistryRequest<'_>,
-    policy: WhenRegistryDown,
+    terms: StaleTerms,
     digest: Digest,
 ) -> Option<StaleResponse<'a>> {
     let client_request = request.client_request;
@@ -174,16 +174,22 @@ async fn stale_blob<'a>(
     let headers = default_blob_headers(&digest);
     // No fact lists the empty blob, and no node has to store it.
     if digest == sha256([]) && client_request.is_plain() {
-        permitted_fact(request, policy, None, digest).await?;
+        permitted_fact(request, terms, None, digest).await?;
         return Some(StaleResponse::ready(Ok(Reply::head(headers, 0))));
     }
-    let fact = permitted_fact(request, policy, Some(Subject::Blob(digest)), digest).await?;
+    let fact = permitted_fact(request, terms, Some(Subject::Blob(digest)), digest).await?;
     let &FactValue::Blob(_, length) = fact.value()? else {
         return None;
     };
-    let length = Some(length);
-    let content = request.blob(digest, Ok(Grant { length, headers }));
+    let grant = Grant {
+        length: Some(length),
+        headers,
+    };
+    let content = request.blob(digest, Ok(grant));
     Some(StaleResponse::new(Some(fact.confirmed_at), async move {
+        if let Some(tasks) = proved_tasks(request, digest, length).await {
+            return serve_any(request, digest, length, tasks).await.transpose();
+        }
         match open::open(request.services, &content).await {
             // No node has delivered the blob, so `open` has asked the upstream in vain.
             Err(Failure::Answered { .. } | Failure::Upstream(_)) => None,
@@ -192,13 +198,51 @@ async fn stale_blob<'a>(
     }))
 }
 
+/// Returns the tasks that may have a blob, if its repository has proved that it has the bytes (see
+/// `possession`).
+async fn proved_tasks(
+    request: &RegistryRequest<'_>,
+    digest: Digest,
+    length: u64,
+) -> Option<Vec<TaskId>> {
+    let copies = request.state.images.as_ref()?.copies();
+    if request.client_request.is_trusted || copies.is_complete(request.task(digest)?, length) {
+        return None;
+    }
+    let scope = request.repository.scope();
+    let subject = Subject::possession(digest);
+    let [proof] = request.fetch_facts(&scope, [subject]).await;
+    proof.value()?;
+    Some(readable_tasks(&scope, digest, &proof))
+}
+
+/// Serves a blob from the first of `tasks` that a node has. They are read from the nodes only,
+/// because the repository must not supply the bytes of other repositories' tasks.
+async fn serve_any(
+    request: &RegistryRequest<'_>,
+    digest: Digest,
+    length: u64,
+    tasks: Vec<TaskId>,
+) -> Result<Option<Reply>, Failure> {
+    let Some(images) = &request.state.images else {
+        return Ok(None);
+    };
+    let range = shared::requested_range(request, length)?;
+    let read = range.clone().unwrap_or(0..length);
+    let opened = images.copies().open_any(tasks, length, read).await;
+    Ok(opened.map(|(task, bytes)| {
+        let headers = default_blob_headers(&digest);
+        shared::reply(request, task, bytes, headers, range, length)
+    }))
+}
+
 async fn stale_referrers<'a>(
     request: &'a RegistryRequest<'_>,
-    policy: WhenRegistryDown,
+    terms: StaleTerms,
     digest: Digest,
 ) -> Option<StaleResponse<'a>> {
     let subject = referrers::subject(request, digest)?;
-    let fact = permitted_fact(request, policy, Some(subject), digest).await?;
+    let fact = permitted_fact(request, terms, Some(subject), digest).await?;
     Some(StaleResponse::new(Some(fact.confirmed_at), async move {
         let saved = fact.response()?;
         let body = documents::read(request.services, &request.repository, saved).await?;
@@ -209,18 +253,18 @@ async fn stale_referrers<'a>(
 
 async fn stale_manifest<'a>(
     request: &'a RegistryRequest<'_>,
-    policy: WhenRegistryDown,
+    terms: StaleTerms,
 ) -> Option<StaleResponse<'a>> {
     tag_query(request)?;
     let (digest, tagged_at) = match request.item() {
-        _ if policy == WhenRegistryDown::Deny => return withhold(request),
+        _ if terms.policy == WhenRegistryDown::Deny => return withhold(request),
         Some(item) => (item.digest, None),
         None => {
             let (resolved_tag, confirmed_at) = resolve_tag(request).await?;
             (resolved_tag.digest, Some(confirmed_at))
         }
     };
-    let fact = permitted_fact(request, policy, Some(Subject::Manifest(digest)), digest).await?;
+    let fact = permitted_fact(request, terms, Some(Subject::Manifest(digest)), digest).await?;
     let resolved_tag = fact.manifest()?;
     let upstream_request = request.request_for(RepositoryItem::manifest(digest))?;
     let headers = default_manifest_headers(&digest, resolved_tag.media_type);

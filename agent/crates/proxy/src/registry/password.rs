@@ -68,7 +68,7 @@ pub(super) async fn revoke_if_wrong(
     test: Option<PasswordTest>,
 ) {
     let registry = repository.root();
-    if !matches!(identity, OutageIdentity::Credentials(_)) || !registry.allows_stale() {
+    if identity.password().is_none() || !registry.allows_stale() {
         return;
     }
     let authorizer = &services.authorizer;

@@ -11,6 +11,7 @@ use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_common::server::Server;
 use darter_exchange::pull::ClientIdentity;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
+use darter_facts::possession::own_task;
 use darter_images::{ImageName, Images};
 use darter_swarm::tags::{TagId, TagUpdate};
 use darter_tracker::{Digest, TaskId};
@@ -31,9 +32,6 @@ use crate::client_request::ClientRequest;
 /// How often a registry gets a GET for a manifest that is in use.
 pub(super) const COUNT_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Domain separator for the task names of registries that are not trusted.
-const CONTEXT: &str = "darter: a repository of a registry that nobody named";
-
 /// How many stale responses for tags are remembered, and for how long. A tool that deletes an image
 /// does so right after it has resolved the tag.
 const SERVED_STALE_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
@@ -46,6 +44,11 @@ const COMPLETIONS_MAX: usize = 16;
 /// The number of tasks of `background_checks`, and likewise of `count`, that run at one time. A
 /// further check is skipped until its client's next request.
 const CHECKS_MAX: usize = 64;
+
+/// The number of manifests that `identity_grants`, and likewise `possession`, works on at one time.
+/// A node that starts may pull a hundred images, with three requests each. A further manifest is
+/// skipped until its next pull.
+const PULLS_MAX: usize = 512;
 
 /// How many results of `background_checks` are remembered, and for how long. A forgotten check is
 /// repeated.
@@ -71,6 +74,12 @@ pub(crate) struct RegistryState {
     pub(crate) images: Option<Arc<Images>>,
     /// The downloads of blobs that clients have left out of kept images.
     pub(crate) completions: BackgroundTasks,
+    /// The tasks of `identity_grants`.
+    pub(super) identity_checks: BackgroundTasks,
+    /// The tasks of `possession`.
+    pub(super) proofs: BackgroundTasks,
+    /// The manifests whose layers `possession` is working on, or has recently dealt with.
+    pub(super) examined_manifests: Arc<Expiring<(Repository, Digest)>>,
     /// The manifests for which the registry has recently got a GET, or is about to.
     pub(super) counted: Expiring<TagId>,
     /// The tasks that send those GETs.
@@ -93,6 +102,9 @@ impl RegistryState {
             challenges: Challenges::default(),
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
+            identity_checks: BackgroundTasks::new(PULLS_MAX),
+            proofs: BackgroundTasks::new(PULLS_MAX),
+            examined_manifests: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             counted: Expiring::new(CONFIRMED_MAX, COUNT_INTERVAL),
             counts: BackgroundTasks::new(CHECKS_MAX),
             sealed_passwords: Expiring::new(SEALED_MAX, SEALED_TTL),
@@ -235,7 +247,7 @@ impl<'a> RegistryRequest<'a> {
         if self.client_request.is_trusted {
             return Some(TaskId::blob(digest));
         }
-        self.repository.task(CONTEXT, digest)
+        own_task(&self.repository.scope(), digest)
     }
 
     /// Returns the client's request for other content of the same repository.

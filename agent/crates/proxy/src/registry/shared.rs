@@ -9,10 +9,14 @@
 //! See the `images` crate for locating images, and `outage` for other repositories during an
 //! outage.
 
+use std::ops::Range;
+
 use darter_common::quirks::{Quirk, Quirks};
 use darter_common::readable::error_chain;
+use darter_exchange::pull::BlobStream;
 use darter_images::manifest::MANIFEST_TYPES;
 use darter_images::{ImageContent, ImageName, Images};
+use darter_tracker::TaskId;
 use darter_upstream::UpstreamRequest;
 use darter_upstream::token;
 use http::{HeaderMap, Method};
@@ -132,17 +136,9 @@ async fn serve(
     if !request.client_request.is_get() {
         return Ok(Some(Reply::head(headers, part.length)));
     }
-    let ranges = resolve_ranges(
-        &range::requested(request.client_request.headers()),
-        part.length,
-    )?;
-    if ranges.len() > 1 {
-        return Err(Refusal::UnservableRanges);
-    }
-    let range = ranges.first().cloned().unwrap_or(0..part.length);
-    let count = range.end - range.start;
-    let sent = &request.services.metrics.client_bytes;
-    let bytes = images.open(part, range).await.inspect_err(|error| {
+    let range = requested_range(request, part.length)?;
+    let read = range.clone().unwrap_or(0..part.length);
+    let bytes = images.open(part, read).await.inspect_err(|error| {
         let part = part.digest.to_string();
         let error = error_chain(error);
         tracing::warn!(
@@ -151,9 +147,37 @@ async fn serve(
             "a node has the image, but one of its parts could not be fetched"
         );
     });
-    Ok(bytes.ok().map(|bytes| {
-        let body = body::from_swarm(bytes, Some(count), part.task(), sent.clone());
-        let response = range::ranged_response(body, headers, ranges.first(), part.length);
-        Reply::new(response, ServedFrom::Swarm(Some(part.task())))
-    }))
+    let reply = |bytes| reply(request, part.task(), bytes, headers, range, part.length);
+    Ok(bytes.ok().map(reply))
+}
+
+/// Returns the client's one range of a blob with this length, or `None` if it wants all of it.
+pub(super) fn requested_range(
+    request: &RegistryRequest<'_>,
+    length: u64,
+) -> Result<Option<Range<u64>>, Refusal> {
+    let requested = range::requested(request.client_request.headers());
+    let mut ranges = resolve_ranges(&requested, length)?;
+    if ranges.len() > 1 {
+        return Err(Refusal::UnservableRanges);
+    }
+    Ok(ranges.pop())
+}
+
+/// Returns the reply with the `bytes` of a task, or of a range of it.
+pub(super) fn reply(
+    request: &RegistryRequest<'_>,
+    task: TaskId,
+    bytes: BlobStream,
+    headers: HeaderMap,
+    range: Option<Range<u64>>,
+    length: u64,
+) -> Reply {
+    let count = range
+        .as_ref()
+        .map_or(length, |range| range.end - range.start);
+    let sent = request.services.metrics.client_bytes.clone();
+    let body = body::from_swarm(bytes, Some(count), task, sent);
+    let response = range::ranged_response(body, headers, range.as_ref(), length);
+    Reply::new(response, ServedFrom::Swarm(Some(task)))
 }

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
+use darter_swarm::verdict::Verdict;
 use darter_upstream::{UpstreamError, UpstreamRequest, token};
 use futures_util::future::BoxFuture;
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL};
@@ -112,7 +113,11 @@ impl Adapter for TokenRequest<'_> {
         })
     }
 
-    fn stale_response(&self, _: WhenRegistryDown) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
+    fn stale_response(
+        &self,
+        _: WhenRegistryDown,
+        _: Verdict,
+    ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             let reply = self.substitute_token(&TokenForm::parse(self.client_request))?;
             Some(StaleResponse::ready(Ok(reply)))

@@ -305,7 +305,7 @@ pub(super) fn with_only_credentials(mut upstream_request: UpstreamRequest) -> Up
 
 /// Returns whether a response has the distribution specification's error for a missing blob. That
 /// for a missing repository is `NAME_UNKNOWN`.
-fn is_blob_unknown(response: &Response<Bytes>) -> bool {
+pub(super) fn is_blob_unknown(response: &Response<Bytes>) -> bool {
     let error = serde_json::from_slice::<serde_json::Value>(response.body());
     error.is_ok_and(|error| error["errors"][0]["code"] == "BLOB_UNKNOWN")
 }

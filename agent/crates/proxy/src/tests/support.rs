@@ -90,6 +90,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         port_remotes: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
         login_ttl: Some(CREDENTIALS_TTL),
+        credential_providers: None,
         sizes: Sizes {
             credentials_hash_kib: 8,
             ..Sizes::DEFAULT

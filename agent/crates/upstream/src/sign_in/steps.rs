@@ -107,13 +107,14 @@ pub(super) enum Next {
 
 impl Signer {
     /// Returns how long a refused password is locked out. A client's own password never is, because
-    /// the client can correct it, and decides itself how often to try.
+    /// the client can correct it, and decides itself how often to try. Nor is a credential
+    /// provider's, which belongs to no account that a registry could lock.
     pub(super) fn lockout(self) -> Option<Duration> {
         match self {
             Self::File => Some(FILE_LOCKOUT),
             Self::Delegated { owner, .. } => match owner {
                 Owner::Node => Some(NODE_LOCKOUT),
-                Owner::Client | Owner::ClientWithHeaders => None,
+                Owner::Client | Owner::ClientWithHeaders | Owner::CredentialProvider => None,
             },
             Self::Anonymous => None,
         }

@@ -157,6 +157,7 @@ impl Case {
         RouteConfig {
             info,
             policy: self.policy,
+            has_node_identity: false,
             is_root: false,
             is_mirrored: self.is_mirrored || self.fallback.is_some(),
             is_anonymized: id == Via,

@@ -125,6 +125,7 @@ impl Driver<'_> {
         Some(RouteConfig {
             info: self.adapters.for_request(request).route_info()?,
             policy: request.outage_policy,
+            has_node_identity: request.node_identity.is_some(),
             is_root: request.resource() == Some(&Resource::Root),
             is_mirrored: request.is_mirrored(),
             is_anonymized: request.is_anonymized(),

@@ -34,7 +34,10 @@ impl StaleResponder<'_> {
     pub(super) async fn look_up(&self, candidates: &[CandidateRequest]) -> Option<StaleKind> {
         for (candidate, request) in candidates {
             let adapter = self.adapters.for_request(request);
-            if let Some(stale) = adapter.stale_response(candidate.policy).await {
+            if let Some(stale) = adapter
+                .stale_response(candidate.policy, candidate.verdict)
+                .await
+            {
                 return match stale.confirmed_at {
                     Some(_) => Some(StaleKind::Content),
                     None => Some(StaleKind::SignIn),
@@ -80,7 +83,9 @@ impl StaleResponder<'_> {
         let StaleResponse {
             confirmed_at,
             serve,
-        } = adapter.stale_response(candidate.policy).await?;
+        } = adapter
+            .stale_response(candidate.policy, candidate.verdict)
+            .await?;
         let mut outcome = serve.await?;
 
         let services = &self.adapters.services;

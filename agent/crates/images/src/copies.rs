@@ -1,0 +1,172 @@
+//! Finds and reads the copies of a blob that came from other repositories, for the proofs of
+//! possession that `darter_facts::possession` describes.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use darter_exchange::pull::{BlobStream, Pulls};
+use darter_facts::FactStore;
+use darter_facts::fact::{Scope, Subject};
+use darter_facts::possession;
+use darter_facts::store::image_repository;
+use darter_tracker::TaskId;
+use futures_util::TryStreamExt as _;
+
+use crate::content::{self, ContentStore};
+use crate::image::{ImageContent, ImageName};
+
+/// A task with the content of a blob, which another repository or the runtime has filled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OtherCopy {
+    /// The task.
+    pub task: TaskId,
+    /// Whether another repository of the same registry has served these bytes.
+    pub is_from_same_registry: bool,
+    /// Whether it is complete on this node. Otherwise a peer may have it.
+    pub is_local: bool,
+}
+
+/// The copies of blobs, on this node and its peers.
+pub struct BlobCopies<'a> {
+    pub(crate) content: &'a ContentStore,
+    pub(crate) facts: &'a FactStore,
+    pub(crate) pulls: &'a Arc<Pulls>,
+}
+
+impl BlobCopies<'_> {
+    /// Returns whether this node has a task, or any of it.
+    #[must_use]
+    pub fn has_begun(&self, task: TaskId) -> bool {
+        self.content.has_begun(task)
+    }
+
+    /// Returns whether this node has all of a task.
+    #[must_use]
+    pub fn is_complete(&self, task: TaskId, length: u64) -> bool {
+        self.content.is_complete(task, length)
+    }
+
+    /// Returns the copies of a blob or manifest that this node has, or that its clients may have
+    /// got through it, from anywhere but `repository`. Those from the same registry come first,
+    /// and among them the local ones.
+    pub async fn others(&self, repository: &Scope, content: ImageContent) -> Vec<OtherCopy> {
+        let shared = content.task();
+        let is_shared_here = self.content.has_all(&[content]).await;
+        let mut copies = Vec::new();
+        let mut add = |task: TaskId, is_from_same_registry: bool| {
+            let is_local = if task == shared {
+                is_shared_here
+            } else {
+                self.content.is_complete(task, content.length)
+            };
+            let copy = OtherCopy {
+                task,
+                is_from_same_registry,
+                is_local,
+            };
+            if !copies.contains(&copy) {
+                copies.push(copy);
+            }
+        };
+        for (other, task) in self.tasks_in_repositories(content) {
+            if other != *repository {
+                add(task, other.server == repository.server);
+            }
+        }
+        if is_shared_here {
+            add(shared, false);
+        }
+        copies.sort_by_key(|copy| (!copy.is_from_same_registry, !copy.is_local));
+        copies
+    }
+
+    /// Returns the tasks that hold some content for each repository that is known to have it.
+    fn tasks_in_repositories(&self, content: ImageContent) -> Vec<(Scope, TaskId)> {
+        let digest = content.digest;
+        let listed = match content.manifest {
+            Some(_) => Subject::Manifest(digest),
+            None => Subject::Blob(digest),
+        };
+        let proof = Subject::possession(digest);
+        self.facts.read_all(|scopes| {
+            let mut found = Vec::new();
+            for (scope, facts) in scopes
+                .iter()
+                .filter(|(_, facts)| facts.contains_key(&listed))
+            {
+                if image_repository(facts).is_some() {
+                    found.push((scope.clone(), content.task()));
+                    continue;
+                }
+                let proof = facts.get(&proof).cloned().unwrap_or_default();
+                for task in possession::readable_tasks(scope, digest, &proof) {
+                    found.push((scope.clone(), task));
+                }
+            }
+            found
+        })
+    }
+
+    /// Returns the tasks and lengths of an image's manifests that this node has got from
+    /// `repository`.
+    pub(crate) async fn own_manifests(
+        &self,
+        repository: &Scope,
+        name: &ImageName,
+    ) -> Vec<(TaskId, u64)> {
+        let subject = match name.digest() {
+            Some(digest) => Subject::Manifest(digest),
+            None => Subject::Tag(name.tag().unwrap_or_default().to_owned()),
+        };
+        let Some(root) = self.facts.get(repository, &subject).manifest() else {
+            return Vec::new();
+        };
+        let root = ImageContent::from(root);
+        let mut manifests = vec![root];
+        if let Some(task) = possession::own_task(repository, root.digest) {
+            let entries = self.content.entries(task, root).await.into_iter().flatten();
+            let entries = entries.map(|(entry, _)| entry);
+            manifests.extend(entries.filter(|entry| entry.manifest.is_some()));
+        }
+        let if_complete = |manifest: ImageContent| {
+            let task = possession::own_task(repository, manifest.digest)?;
+            self.is_complete(task, manifest.length)
+                .then_some((task, manifest.length))
+        };
+        manifests.into_iter().filter_map(if_complete).collect()
+    }
+
+    /// Reads a manifest that is complete on this node.
+    pub async fn read_manifest(&self, task: TaskId, length: u64) -> Option<Vec<u8>> {
+        self.content.read_cached(task, length).await
+    }
+
+    /// Reads a short range of a task from this node or its peers.
+    pub async fn read(&self, task: TaskId, length: u64, range: Range<u64>) -> Option<Vec<u8>> {
+        let mut chunks = self.pulls.open_from_peers(task, length, range).await.ok()?;
+        let mut bytes = Vec::new();
+        while let Some(chunk) = chunks.try_next().await.ok()? {
+            bytes.extend_from_slice(&chunk);
+        }
+        Some(bytes)
+    }
+
+    /// Opens the first of `tasks` that this node has, or else the first that its peers deliver.
+    pub async fn open_any(
+        &self,
+        mut tasks: Vec<TaskId>,
+        length: u64,
+        range: Range<u64>,
+    ) -> Option<(TaskId, BlobStream)> {
+        tasks.sort_by_key(|task| !self.content.is_complete(*task, length));
+        let (last, others) = tasks.split_last()?;
+        // One at a time, because each pull reserves space for the whole blob.
+        for &task in others {
+            if let Ok(bytes) = content::open_once(self.pulls, task, length, range.clone()).await {
+                return Some((task, bytes));
+            }
+        }
+        let bytes = content::open(self.pulls, *last, length, range).await.ok()?;
+        Some((*last, bytes))
+    }
+}

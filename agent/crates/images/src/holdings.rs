@@ -1,0 +1,144 @@
+//! Which nodes have which tasks, and what the manifests among those list. `darter images` needs
+//! that for the images whose blobs are spread over several nodes, or have a task per repository.
+//!
+//! Reading a manifest through the swarm would copy it to this node. So a member that has it reads
+//! it, and replies with its entries.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use darter_common::lock::lock;
+use darter_exchange::gossip::Member;
+use darter_facts::members::MemberClient;
+use darter_tracker::{NodeId, TaskId};
+
+use crate::content::ContentStore;
+use crate::image::{Fingerprint, ImageContent, ManifestEntries};
+use crate::members::{ImageRequest, request_items};
+
+/// How long members may take to reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The fingerprints in one frame.
+const FRAME_FINGERPRINTS: usize = 8192;
+
+/// The most frames of fingerprints that a node sends, which is a quarter of a million tasks. Its
+/// further tasks count as absent.
+const FRAMES_MAX: usize = 32;
+
+/// The manifests in one request, which then fits into a frame.
+const REQUEST_MANIFESTS: usize = 512;
+
+/// The most entries of a manifest that fit into a frame. A longer manifest counts as absent.
+const ENTRIES_MAX: usize = 512;
+
+/// A set of nodes. `None` is this node.
+pub(crate) type Nodes = BTreeSet<Option<NodeId>>;
+
+/// The complete tasks of all nodes.
+#[derive(Default)]
+pub(crate) struct Holdings {
+    /// The nodes that have replied. `None` is this node.
+    nodes: Vec<Option<NodeId>>,
+    /// The positions in `nodes` of each task's holders.
+    holders: HashMap<Fingerprint, Vec<u32>>,
+    /// Whether a member has not replied, as those of release 0.4.0 and earlier cannot.
+    pub(crate) is_partial: bool,
+}
+
+impl Holdings {
+    /// Asks all members for their tasks.
+    pub(crate) async fn collect(content: &ContentStore, members: &MemberClient) -> Self {
+        let holdings = Mutex::new(Self::default());
+        lock(&holdings).add(None, own_fingerprints(content));
+        let shared = &holdings;
+        let ask = |member: Member| async move {
+            let frames = request_items(members, member, ImageRequest::ListTasks).await?;
+            lock(shared).add(Some(member.id), frames);
+            Some(())
+        };
+        let asked = members.others().len();
+        let replied = members.query_all(REPLY_TIMEOUT, ask).await.len();
+        Self {
+            is_partial: replied < asked,
+            ..std::mem::take(&mut lock(&holdings))
+        }
+    }
+
+    pub(crate) fn add(&mut self, node: Option<NodeId>, frames: Vec<Vec<Fingerprint>>) {
+        let position = self.nodes.len() as u32;
+        self.nodes.push(node);
+        for fingerprint in frames.into_iter().take(FRAMES_MAX).flatten() {
+            self.holders.entry(fingerprint).or_default().push(position);
+        }
+    }
+
+    /// Returns the nodes that have any of these tasks.
+    pub(crate) fn holders(&self, tasks: &[TaskId]) -> Nodes {
+        let positions = tasks.iter().flat_map(|task| self.positions(task));
+        let node = |position: &u32| self.nodes[*position as usize];
+        positions.map(node).collect()
+    }
+
+    fn positions(&self, task: &TaskId) -> &[u32] {
+        let positions = self.holders.get(&Fingerprint::of(task));
+        positions.map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the entries of those manifests that some node has.
+    pub(crate) async fn read_manifests(
+        &self,
+        content: &ContentStore,
+        members: &MemberClient,
+        manifests: BTreeMap<TaskId, ImageContent>,
+    ) -> BTreeMap<TaskId, ManifestEntries> {
+        let mut by_holder: BTreeMap<Option<NodeId>, Vec<(TaskId, ImageContent)>> = BTreeMap::new();
+        for (task, manifest) in manifests {
+            // This node comes first, and then the member that has replied soonest.
+            if let Some(position) = self.positions(&task).first() {
+                let holder = self.nodes[*position as usize];
+                by_holder.entry(holder).or_default().push((task, manifest));
+            }
+        }
+        let by_holder = &by_holder;
+        let ask = |member: Member| async move {
+            let mut found = Vec::new();
+            for batch in by_holder.get(&Some(member.id))?.chunks(REQUEST_MANIFESTS) {
+                let request = ImageRequest::ReadManifests(batch.to_vec());
+                found.extend(request_items(members, member, request).await?);
+            }
+            Some(found)
+        };
+        let local = by_holder.get(&None).cloned().unwrap_or_default();
+        let (own, others) = tokio::join!(
+            read_own_manifests(content, local),
+            members.query_all(REPLY_TIMEOUT, ask)
+        );
+        others.into_iter().flatten().chain(own).collect()
+    }
+}
+
+/// Returns the fingerprints of this node's complete tasks, in groups that fit into a frame.
+pub(crate) fn own_fingerprints(content: &ContentStore) -> Vec<Vec<Fingerprint>> {
+    let tasks = content.complete_tasks();
+    let frame = |tasks: &[TaskId]| tasks.iter().map(Fingerprint::of).collect();
+    let frames = tasks.chunks(FRAME_FINGERPRINTS).take(FRAMES_MAX);
+    frames.map(frame).collect()
+}
+
+/// Returns the entries of those manifests that are complete on this node.
+pub(crate) async fn read_own_manifests(
+    content: &ContentStore,
+    manifests: Vec<(TaskId, ImageContent)>,
+) -> Vec<(TaskId, ManifestEntries)> {
+    let mut found = Vec::new();
+    for (task, manifest) in manifests {
+        if let Some(entries) = content.entries(task, manifest).await
+            && entries.len() <= ENTRIES_MAX
+        {
+            found.push((task, entries));
+        }
+    }
+    found
+}

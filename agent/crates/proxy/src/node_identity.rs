@@ -1,0 +1,83 @@
+//! The *node identity*: the cloud role behind the passwords that the kubelet's image credential
+//! providers issue.
+//!
+//! The agent signs in with it only for its own requests. A client on the node gets the identity's
+//! grants only while the registry is down (see `registry::identity_grants`).
+
+use std::sync::Arc;
+
+use darter_kubelet::{CredentialProviders, Renewal};
+use darter_upstream::{Delegation, Owner, UpstreamRequest, keep_credentials};
+use http::header::AUTHORIZATION;
+
+/// The node identity for one repository that a provider matches.
+#[derive(Clone)]
+pub(crate) struct NodeIdentity {
+    providers: Arc<CredentialProviders>,
+    /// The repository as image names spell it.
+    repository: String,
+}
+
+/// What a refusal of the node identity means.
+pub(crate) enum RefusalCause {
+    /// Its password may have expired. This is the same request with a new one.
+    OldPassword(Box<UpstreamRequest>),
+    /// The registry has refused the identity itself.
+    Identity,
+    /// The provider has failed, so the agent cannot tell.
+    Unknown,
+}
+
+impl NodeIdentity {
+    /// Returns the identity, if a provider matches the repository.
+    pub(crate) fn for_repository(
+        providers: &Arc<CredentialProviders>,
+        repository: &str,
+    ) -> Option<Self> {
+        providers.matches(repository).then(|| Self {
+            providers: providers.clone(),
+            repository: repository.to_owned(),
+        })
+    }
+
+    /// Makes the agent sign in with the identity. Returns `false`, and leaves the request as it is,
+    /// if that has credentials of its own or the provider has no password.
+    pub(crate) async fn sign_in(&self, request: &mut UpstreamRequest) -> bool {
+        let mut own_credentials = request.headers.clone();
+        keep_credentials(&mut own_credentials);
+        let delegation = request.auth.delegation();
+        let has_password = delegation.is_some_and(|delegation| delegation.password.is_some());
+        if has_password || !own_credentials.is_empty() {
+            return false;
+        }
+        let Some(password) = self.providers.password(&self.repository).await else {
+            return false;
+        };
+        request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));
+        true
+    }
+
+    /// Finds out why the registry has refused a request that [`Self::sign_in`] has prepared.
+    /// Registries refuse an expired password as they do a role without permission.
+    pub(crate) async fn explain_refusal(&self, refused: &UpstreamRequest) -> RefusalCause {
+        let own = refused.undelegated();
+        let Some(password) = own.and_then(|mut own| own.headers.remove(AUTHORIZATION)) else {
+            return RefusalCause::Unknown;
+        };
+        match self.providers.renew(&self.repository, &password).await {
+            Renewal::Renewed(password) => {
+                let mut request = refused.clone();
+                request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));
+                RefusalCause::OldPassword(Box::new(request))
+            }
+            Renewal::Current => RefusalCause::Identity,
+            Renewal::Unavailable => RefusalCause::Unknown,
+        }
+    }
+}
+
+/// Returns whether a request signs in with the node identity.
+pub(crate) fn is_used_by(request: &UpstreamRequest) -> bool {
+    let delegation = request.auth.delegation();
+    delegation.is_some_and(|delegation| delegation.owner == Owner::CredentialProvider)
+}

@@ -1,0 +1,54 @@
+//! Lets one member do a piece of background work that every member would otherwise repeat.
+//!
+//! It reuses the resolution of tags, where a home lets only one member ask the registry and gives
+//! its result to the others. Only the presence of a result matters here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darter_swarm::tags::{ManifestType, ResolvedTag, TagUpdate};
+use darter_tracker::Digest;
+use tokio::time::Instant;
+
+use super::tags::{TagHomes, TagQuery};
+use crate::authorize::Repository;
+
+/// The result that tells the other members that the work has begun.
+const BEGUN: ResolvedTag = ResolvedTag {
+    digest: Digest::Sha256([0; 32]),
+    media_type: ManifestType::OciImage,
+    length: 1,
+};
+
+/// Work for one repository.
+pub(super) struct ClusterJob {
+    homes: Arc<dyn TagHomes>,
+    query: TagQuery,
+}
+
+impl ClusterJob {
+    /// Names a job. `name` must begin with a bracket, so that no real tag has it.
+    pub(super) fn new(homes: Arc<dyn TagHomes>, repository: &Repository, name: &str) -> Self {
+        Self {
+            homes,
+            query: TagQuery::for_all_clients(repository, name),
+        }
+    }
+
+    /// Returns whether this node must do the work, because no member has begun it within
+    /// `interval`.
+    pub(super) async fn begin(&self, interval: Duration) -> bool {
+        let TagQuery { tag, accepts, .. } = self.query;
+        if self.homes.ask(tag, accepts, interval).await.is_some() {
+            return false;
+        }
+        let begun = Some((BEGUN, Instant::now()));
+        self.query.report(&*self.homes, begun).await;
+        true
+    }
+
+    /// Leaves the work to the next member that wants to begin it.
+    pub(super) async fn give_up(&self) {
+        self.homes.tell(self.query.tag, TagUpdate::Forget).await;
+    }
+}

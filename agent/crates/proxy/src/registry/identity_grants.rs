@@ -1,0 +1,231 @@
+//! Finds out which images the node identity may read, so that a new node gets those in an outage.
+//!
+//! Each kubelet pulls with a short-lived password of its own, which the agent cannot tell from a
+//! pod's secret, and which no other node will ever send. So after such a pull, one node requests
+//! the image with a password from its own credential provider. The registry's response is recorded
+//! for [`OutageIdentity::Node`], which is the same on all nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use darter_common::registry::{Resource, sibling_url};
+use darter_facts::fact::Subject;
+use darter_tracker::Digest;
+use darter_upstream::UpstreamRequest;
+use http::{HeaderMap, StatusCode};
+use tokio::time::{sleep, timeout};
+
+use super::cluster_job::ClusterJob;
+use super::request::RegistryRequest;
+use super::withdraw::{is_blob_unknown, with_only_credentials};
+use crate::authorize::{AccessVerdict, Authorizer, OutageIdentity, Repository, RepositoryItem};
+use crate::node_identity::{self, NodeIdentity, RefusalCause};
+
+/// How often the cluster checks the identity's access to a manifest that is in use.
+const PULL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// How often it checks the access to a repository that refuses the nodes' clients.
+const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a check may take, including a run of the provider. No client waits for it.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A check needs one of the repository's blobs. On the first pull, none is known until the client
+/// has got from the index to an image's manifest. These are the pauses, in milliseconds, before
+/// each look for one.
+const WITNESS_PAUSES_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
+
+/// Starts a check of the identity's access to a manifest that a client on this node has just got
+/// with credentials.
+pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) {
+    let name = format!("(node identity) {manifest}");
+    if let Some(check) = IdentityCheck::new(request, &name, Some(manifest)) {
+        let work = check.run(PULL_CHECK_INTERVAL);
+        request.state.identity_checks.spawn(work);
+    }
+}
+
+/// Starts a check of the identity's access to a repository that has just refused a client on this
+/// node. If that client is the kubelet, the node's role has lost its permission.
+pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
+    if let Some(check) = IdentityCheck::new(request, "(node identity)", None) {
+        let work = async move {
+            let grants = &check.authorizer.outage_grants;
+            if grants
+                .is_accepted(&check.repository, OutageIdentity::Node)
+                .await
+            {
+                check.run(REFUSAL_CHECK_INTERVAL).await;
+            }
+        };
+        request.state.identity_checks.spawn(work);
+    }
+}
+
+/// Returns whether the `status` of a failed request of the agent's own may be due to an expired
+/// password of the node identity. It then says nothing about the identity's grants. If the provider
+/// has a new password, the request with that one is noted for a second attempt.
+pub(super) async fn may_have_expired(
+    request: &RegistryRequest<'_>,
+    status: Option<StatusCode>,
+) -> bool {
+    let client_request = request.client_request;
+    let refused = &client_request.upstream_request;
+    let Some(identity) = &client_request.node_identity else {
+        return false;
+    };
+    if !node_identity::is_used_by(refused) || !status.is_some_and(is_about_password) {
+        return false;
+    }
+    match identity.explain_refusal(refused).await {
+        RefusalCause::OldPassword(renewed) => {
+            client_request.notes.renewed.get_or_init(|| *renewed);
+            true
+        }
+        RefusalCause::Unknown => true,
+        RefusalCause::Identity => false,
+    }
+}
+
+/// Returns whether a registry may send this status for an expired password. ECR uses 400 and 403
+/// (see `sign_in::steps` in the crate `darter_upstream`).
+fn is_about_password(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 400 | 401 | 403)
+}
+
+/// The registry's response to the node identity.
+enum CheckResult {
+    Granted,
+    Refused,
+    /// The registry or the provider has failed.
+    Unknown,
+}
+
+/// One check of the identity's access.
+struct IdentityCheck {
+    authorizer: Arc<Authorizer>,
+    identity: NodeIdentity,
+    repository: Repository,
+    /// A request to the repository that has nothing of the client.
+    request: UpstreamRequest,
+    /// The manifest to check, besides a blob.
+    manifest: Option<Digest>,
+    job: ClusterJob,
+}
+
+impl IdentityCheck {
+    /// Returns `None` unless a client on a node with an identity has used other credentials.
+    fn new(request: &RegistryRequest<'_>, name: &str, manifest: Option<Digest>) -> Option<Self> {
+        let client_request = request.client_request;
+        let identity = client_request.node_identity.clone()?;
+        let client = request.principal().identity;
+        let applies = !client.is_anonymous()
+            && client != OutageIdentity::Node
+            && client_request.bypass.is_none()
+            && request
+                .outage_grants()
+                .records_grants(&request.repository, OutageIdentity::Node);
+        if !applies {
+            return None;
+        }
+        let mut own = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
+        own.auth.certificate = client_request.upstream_request.auth.certificate;
+        let homes = request.state.tags.homes.clone();
+        Some(Self {
+            authorizer: request.services.authorizer.clone(),
+            identity,
+            repository: request.repository.clone(),
+            request: with_only_credentials(own),
+            manifest,
+            job: ClusterJob::new(homes, &request.repository, name),
+        })
+    }
+
+    /// Carries out the check, unless a member has begun it within `interval`.
+    async fn run(self, interval: Duration) {
+        if !self.job.begin(interval).await {
+            return;
+        }
+        match timeout(CHECK_TIMEOUT, self.ask_with_valid_password()).await {
+            // The authorizer has recorded the grants.
+            Ok(CheckResult::Granted) => {}
+            Ok(CheckResult::Refused) => {
+                let repository = &self.repository;
+                tracing::info!(
+                    registry = %repository.registry,
+                    repository = repository.name,
+                    "the node's role may not read this repository, so its images need their pull \
+                     secret in an outage"
+                );
+                let refused = [OutageIdentity::Node];
+                self.authorizer.revoke(repository, &refused).await;
+                // An operator who then grants the permission must not have to wait for an hour.
+                sleep(REFUSAL_CHECK_INTERVAL).await;
+                self.job.give_up().await;
+            }
+            Ok(CheckResult::Unknown) | Err(_) => self.job.give_up().await,
+        }
+    }
+
+    async fn ask_with_valid_password(&self) -> CheckResult {
+        let mut request = self.request.clone();
+        let Some(blob) = self.wait_for_witness().await else {
+            return CheckResult::Unknown;
+        };
+        if !self.identity.sign_in(&mut request).await {
+            return CheckResult::Unknown;
+        }
+        let result = self.ask(&request, blob).await;
+        if !matches!(result, CheckResult::Refused) {
+            return result;
+        }
+        match self.identity.explain_refusal(&request).await {
+            RefusalCause::OldPassword(renewed) => self.ask(&renewed, blob).await,
+            RefusalCause::Identity => CheckResult::Refused,
+            RefusalCause::Unknown => CheckResult::Unknown,
+        }
+    }
+
+    async fn wait_for_witness(&self) -> Option<Digest> {
+        let grants = &self.authorizer.outage_grants;
+        for pause in WITNESS_PAUSES_MS.map(Duration::from_millis) {
+            sleep(pause).await;
+            let known = grants.get(&self.repository, &Subject::Witness);
+            if let Some(blob) = known.value() {
+                return blob.digest();
+            }
+        }
+        grants.witness(&self.repository).await
+    }
+
+    /// Requests the manifest, and then one byte of a blob. A role that may only push gets
+    /// manifests too.
+    async fn ask(&self, signed_in: &UpstreamRequest, blob: Digest) -> CheckResult {
+        let manifest = self
+            .manifest
+            .map(|digest| (Resource::Manifest(digest), RepositoryItem::manifest(digest)));
+        let blob = (Resource::Blob(blob), RepositoryItem::blob(blob));
+        for (resource, item) in manifest.into_iter().chain([blob]) {
+            let Some(url) = sibling_url(&signed_in.url, resource) else {
+                return CheckResult::Unknown;
+            };
+            let request = UpstreamRequest {
+                url,
+                ..signed_in.clone()
+            };
+            // A cached grant would hide that the role has lost its permission.
+            match self
+                .authorizer
+                .recheck(&request, &self.repository, item)
+                .await
+            {
+                AccessVerdict::Granted { .. } => {}
+                AccessVerdict::Refused(response) if !is_blob_unknown(&response) => {
+                    return CheckResult::Refused;
+                }
+                _ => return CheckResult::Unknown,
+            }
+        }
+        CheckResult::Granted
+    }
+}

@@ -1,0 +1,231 @@
+//! Layers that a runtime skips, and what `darter images` says of images that no node has whole.
+
+use std::fs;
+
+use darter_common::hash::sha256;
+use darter_testing::digest;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::{Cloud, layer, replace, start_agents};
+use crate::stage::{KIB, MIB, Stage, ask, run};
+use crate::{wait, wire};
+
+/// Has node 0 pull `api`, and pushes `web`, which has the same base layer. Returns that layer.
+async fn pull_base(stage: &Stage, cloud: &Cloud) -> Vec<u8> {
+    let base = layer("base", 3 * MIB);
+    for name in ["api", "web"] {
+        cloud.registry().push(name, &[&base, &layer(name, KIB)]);
+    }
+    cloud.pull(stage, 0, "api").run().await.unwrap();
+    base
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_base_layer_from_another_repository_is_proved_once_by_samples() {
+    let mut stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    let base = pull_base(&stage, &cloud).await;
+    cloud.pull(&stage, 1, "api").run().await.unwrap();
+    for at in [0, 1] {
+        let pull = cloud.pull(&stage, at, "web").skipping(&base);
+        pull.run().await.unwrap();
+    }
+    let expected = [("api", "anybody"), ("web", "anybody")];
+    let images = cloud.forecasts(&stage, 2, &expected).await;
+    assert!(images.iter().all(|image| image["nodes"] == 2), "{images:?}");
+    let requests = cloud.requests("web", &base);
+    let lengths = Vec::from_iter(requests.iter().map(|seen| seen.range().unwrap().len()));
+    assert_eq!(lengths, [64 * 1024; 4]);
+
+    // The node that has got the proof may leave.
+    replace(&mut stage, 0).await;
+    cloud.registry().failure = Some(503);
+    let range = cloud
+        .pull(&stage, 2, "web")
+        .with_header("range", "bytes=5-9");
+    let blob = format!("blobs/{}", digest("sha256", &base));
+    assert_eq!(range.send(Method::GET, &blob).await.unwrap(), base[5..10]);
+    for name in ["web", "api"] {
+        assert_eq!(cloud.pull(&stage, 0, name).run().await, Ok(()), "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_layer_is_proved_against_a_peer_if_the_node_has_only_its_snapshot() {
+    let mut stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    let base = pull_base(&stage, &cloud).await;
+    for name in ["api", "web"] {
+        let pull = cloud.pull(&stage, 1, name).skipping(&base);
+        pull.run().await.unwrap();
+    }
+    cloud.forecasts(&stage, 2, &[("web", "anybody")]).await;
+    assert_eq!(cloud.requests("web", &base).len(), 4);
+    cloud.registry().failure = Some(503);
+    replace(&mut stage, 2).await;
+    assert_eq!(cloud.pull(&stage, 2, "web").run().await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_registry_without_ranges_proves_a_layer_by_serving_it() {
+    let stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    cloud.registry().ignores_ranges = true;
+    let base = pull_base(&stage, &cloud).await;
+    let pull = cloud.pull(&stage, 0, "web").skipping(&base);
+    pull.run().await.unwrap();
+    cloud.forecasts(&stage, 2, &[("web", "anybody")]).await;
+    cloud.registry().failure = Some(503);
+    assert_eq!(cloud.pull(&stage, 2, "web").run().await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_image_that_the_runtime_has_whole_is_available_after_one_lookup() {
+    let mut stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    let layers = [layer("large", 2 * MIB), layer("small", KIB)];
+    cloud.registry().push("app", &[&layers[0], &layers[1]]);
+    let blobs = stage.cluster.directory().join("runtime");
+    fs::create_dir_all(blobs.join("sha256")).unwrap();
+    for bytes in &cloud.registry().content.contents() {
+        fs::write(blobs.join("sha256").join(sha256(bytes).hex()), bytes).unwrap();
+    }
+    let with_runtime = |config: &mut Value| config["cache"]["runtime_blobs"] = json!(blobs);
+    for at in [0, 1] {
+        stage.restart(at, &[], with_runtime).await;
+    }
+    stage.ready().await;
+    let lookup = cloud.pull(&stage, 0, "app");
+    lookup.send(Method::HEAD, "manifests/1").await.unwrap();
+    cloud.forecasts(&stage, 2, &[("app", "anybody")]).await;
+    // Another runtime's copy serves once the node that has downloaded the layers is gone.
+    let lookup = cloud.pull(&stage, 1, "app");
+    lookup.send(Method::GET, "manifests/1").await.unwrap();
+    wait::until("both runtimes count", async || {
+        cloud.forecasts(&stage, 2, &[("app", "anybody")]).await[0]["nodes"] == 2
+    })
+    .await;
+    stage.stop(0).await;
+    cloud.registry().failure = Some(503);
+    assert_eq!(cloud.pull(&stage, 2, "app").run().await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_repository_that_only_lists_a_foreign_layer_gets_nothing() {
+    let stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    let other = Cloud::start(&stage).await;
+    let base = pull_base(&stage, &cloud).await;
+    let blob = format!("blobs/{}", digest("sha256", &base));
+    // Samples would almost never find a single wrong byte.
+    let mut near_copy = base.clone();
+    near_copy[1000] ^= 1;
+    let thieves = [
+        (&cloud, "lister", None),
+        (&cloud, "guesser", Some(layer("guess", 3 * MIB))),
+        (&other, "lister", None),
+        (&other, "copier", Some(near_copy)),
+    ];
+    for (thief, name, bytes) in &thieves {
+        thief.registry().list(name, &[&base]);
+        let planted = bytes
+            .clone()
+            .map(|bytes| (format!("/v2/{name}/{blob}"), bytes));
+        thief.registry().planted.extend(planted);
+        let pull = thief.pull(&stage, 0, name).skipping(&base);
+        pull.run().await.unwrap();
+        wait::until("the agent asks for a proof", async || {
+            !thief.requests(name, &base).is_empty()
+        })
+        .await;
+    }
+    // This proof begins after the others.
+    let pull = cloud.pull(&stage, 0, "web").skipping(&base);
+    pull.run().await.unwrap();
+    cloud.forecasts(&stage, 2, &[("web", "anybody")]).await;
+    for (thief, name, _) in &thieves {
+        thief.forecasts(&stage, 2, &[(name, "incomplete")]).await;
+    }
+    for thief in [&cloud, &other] {
+        thief.registry().failure = Some(503);
+    }
+    for (thief, name, _) in thieves {
+        for at in [0, 2] {
+            let got = thief.pull(&stage, at, name).send(Method::GET, &blob).await;
+            assert!(got.is_err(), "{name} on node {at}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_layer_that_no_node_has_is_not_fetched_and_the_list_says_what_helps() {
+    let stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    let base = layer("base", 2 * MIB);
+    for name in ["api", "web"] {
+        cloud.registry().push(name, &[&base, &layer(name, KIB)]);
+        let pull = cloud.pull(&stage, 0, name).skipping(&base);
+        pull.run().await.unwrap();
+    }
+    let expected = [("api", "incomplete"), ("web", "incomplete")];
+    cloud.forecasts(&stage, 1, &expected).await;
+    let output = run(stage.agent(1), &["images"]).await;
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        text.contains("nobody (incomplete)") && text.contains("`keep`"),
+        "{text}"
+    );
+    assert!(cloud.requests("web", &base).is_empty());
+    let image = format!("{}/web:1", cloud.server.address);
+    let preheat = run(stage.agent(1), &["preheat", &image]).await;
+    assert!(preheat.status.success(), "{preheat:?}");
+    cloud.forecasts(&stage, 2, &[("web", "anybody")]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_image_that_only_seeds_have_is_listed_and_served() {
+    for is_named in [false, true] {
+        let mut stage = start_agents().await;
+        let cloud = Cloud::start(&stage).await;
+        let address = cloud.server.address.to_string();
+        if is_named {
+            let entry = json!({"insecure_http": true});
+            let name_registry = |config: &mut Value| config["registries"][&address] = entry.clone();
+            stage.restart_all(name_registry).await;
+        }
+        stage.make_home(1).await;
+        cloud.registry().push("app", &[&layer("app", 2 * MIB)]);
+        cloud.pull(&stage, 0, "app").run().await.unwrap();
+        wait::until("the seed counts", async || {
+            cloud.forecasts(&stage, 2, &[("app", "anybody")]).await[0]["nodes"] == 2
+        })
+        .await;
+        replace(&mut stage, 0).await;
+        let images = cloud.forecasts(&stage, 2, &[("app", "anybody")]).await;
+        assert_eq!(images[0]["nodes"], 1);
+        let listing: Value = ask(stage.agent(2), "/api/v1/images").await;
+        assert_eq!(listing["images"], json!(images));
+        cloud.registry().failure = Some(503);
+        assert_eq!(cloud.pull(&stage, 2, "app").run().await, Ok(()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_image_is_pinned_with_its_manifest() {
+    let mut stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    cloud.registry().push("app", &[&layer("app", MIB)]);
+    let entry = json!({"app": {"source": format!("{}/app:1", cloud.server.address)}});
+    let hold = |config: &mut Value| config["hold"] = entry;
+    stage.restart(0, &[], hold).await;
+    wait::until("the entry is ready", async || {
+        let entries: Value = ask(stage.agent(0), "/api/v1/hold").await;
+        entries[0]["is_ready"] == true
+    })
+    .await;
+    let manifest = cloud.registry().content.tagged("app", "1");
+    let path = format!("/api/v1/tasks/{}", sha256(manifest));
+    let removal = wire::send(&stage.admin_port(0), Method::DELETE, &path, &[]).await;
+    assert_eq!(removal.status, 409);
+}
