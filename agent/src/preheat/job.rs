@@ -401,7 +401,7 @@ impl PreheatJob {
         let name = self.source.image_name();
         let mut tasks = tasks.to_vec();
         if let Some(name) = &name {
-            tasks.extend(images.manifests(name).await);
+            tasks.extend(images.manifests(name, &*context.proxy).await);
         }
         let report = members::fetch(commander, reports, &mut members, &tasks, done).await;
         if let Some(name) = &name {
