@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime};
 use darter_common::hash::sha256;
 use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_exchange::pull::{BlobStream, PullError, Pulls};
-use darter_store::Store;
 use darter_store::verify::BlobHasher;
+use darter_store::{Blob, BlobStatus, Store};
 use darter_swarm::tags::ManifestType;
 use darter_tracker::{Digest, TaskId};
 use futures_util::{StreamExt as _, stream};
@@ -209,6 +209,12 @@ impl ContentStore {
     pub(crate) fn is_complete(&self, task: TaskId, length: u64) -> bool {
         let stored = self.store.peek(&task);
         stored.is_some_and(|(geometry, held)| geometry.length() == length && held.is_full())
+    }
+
+    /// Returns whether the cache has all of a task, and has checked its digest.
+    pub(crate) fn is_verified(&self, task: TaskId, length: u64) -> bool {
+        let is_checked = |blob: Arc<Blob>| blob.status() == BlobStatus::Complete;
+        self.is_complete(task, length) && self.store.find(&task).is_some_and(is_checked)
     }
 
     /// Returns whether the cache has any piece of a task.

@@ -20,7 +20,8 @@ use crate::image::{ImageContent, ImageName};
 pub struct OtherCopy {
     /// The task.
     pub task: TaskId,
-    /// Whether another repository of the same registry has served these bytes.
+    /// Whether it is the task of another repository of the same registry. Until its digest has
+    /// matched, it may have any bytes that this registry has sent.
     pub is_from_same_registry: bool,
     /// Whether it is complete on this node. Otherwise a peer may have it.
     pub is_local: bool,
@@ -70,7 +71,7 @@ impl BlobCopies<'_> {
         };
         for (other, task) in self.tasks_in_repositories(content) {
             if other != *repository {
-                add(task, other.server == repository.server);
+                add(task, is_same_registry(&other, repository));
             }
         }
         if is_shared_here {
@@ -141,7 +142,15 @@ impl BlobCopies<'_> {
         self.content.read_cached(task, length).await
     }
 
-    /// Reads a short range of a task from this node or its peers.
+    /// Returns whether this node has a task and has checked its digest. It fetches the task from
+    /// its peers if necessary.
+    pub async fn fetch_and_verify(&self, task: TaskId, length: u64) -> bool {
+        self.content.is_verified(task, length)
+            || self.pulls.fetch_from_peers(task, length).await == Ok(true)
+    }
+
+    /// Reads a short range of a task from this node or its peers. No digest covers the result,
+    /// unless [`Self::fetch_and_verify`] has succeeded.
     pub async fn read(&self, task: TaskId, length: u64, range: Range<u64>) -> Option<Vec<u8>> {
         let mut chunks = self.pulls.open_from_peers(task, length, range).await.ok()?;
         let mut bytes = Vec::new();
@@ -158,7 +167,7 @@ impl BlobCopies<'_> {
         length: u64,
         range: Range<u64>,
     ) -> Option<(TaskId, BlobStream)> {
-        tasks.sort_by_key(|task| !self.content.is_complete(*task, length));
+        tasks.sort_by_key(|task| !self.content.is_verified(*task, length));
         let (last, others) = tasks.split_last()?;
         // One at a time, because each pull reserves space for the whole blob.
         for &task in others {
@@ -169,4 +178,11 @@ impl BlobCopies<'_> {
         let bytes = content::open(self.pulls, *last, length, range).await.ok()?;
         Some((*last, bytes))
     }
+}
+
+/// Returns whether two repositories belong to one registry. A repository below a path prefix may be
+/// a folder of files that any user of its server has uploaded.
+fn is_same_registry(one: &Scope, other: &Scope) -> bool {
+    let has_prefix = |scope: &Scope| scope.repository.starts_with('/');
+    one.server == other.server && !has_prefix(one) && !has_prefix(other)
 }

@@ -66,7 +66,7 @@ impl Holdings {
         }
     }
 
-    pub(crate) fn add(&mut self, node: Option<NodeId>, frames: Vec<Vec<Fingerprint>>) {
+    fn add(&mut self, node: Option<NodeId>, frames: Vec<Vec<Fingerprint>>) {
         let position = self.nodes.len() as u32;
         self.nodes.push(node);
         for fingerprint in frames.into_iter().take(FRAMES_MAX).flatten() {
@@ -86,36 +86,53 @@ impl Holdings {
         positions.map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the entries of those manifests that some node has.
+    /// Returns the entries of those manifests that some node has. If a member does not reply, the
+    /// holdings count as partial from then on.
     pub(crate) async fn read_manifests(
-        &self,
+        &mut self,
         content: &ContentStore,
         members: &MemberClient,
         manifests: BTreeMap<TaskId, ImageContent>,
     ) -> BTreeMap<TaskId, ManifestEntries> {
         let mut by_holder: BTreeMap<Option<NodeId>, Vec<(TaskId, ImageContent)>> = BTreeMap::new();
-        for (task, manifest) in manifests {
-            // This node comes first, and then the member that has replied soonest.
-            if let Some(position) = self.positions(&task).first() {
-                let holder = self.nodes[*position as usize];
+        for (turn, (task, manifest)) in manifests.into_iter().enumerate() {
+            if let Some(holder) = self.choose_reader(&task, turn) {
                 by_holder.entry(holder).or_default().push((task, manifest));
             }
         }
-        let by_holder = &by_holder;
+        let local = by_holder.remove(&None).unwrap_or_default();
+        let found = Mutex::new(BTreeMap::new());
+        let shared = &found;
+        let by_member = &by_holder;
         let ask = |member: Member| async move {
-            let mut found = Vec::new();
-            for batch in by_holder.get(&Some(member.id))?.chunks(REQUEST_MANIFESTS) {
+            for batch in by_member.get(&Some(member.id))?.chunks(REQUEST_MANIFESTS) {
                 let request = ImageRequest::ReadManifests(batch.to_vec());
-                found.extend(request_items(members, member, request).await?);
+                let entries: Vec<(TaskId, ManifestEntries)> =
+                    request_items(members, member, request).await?;
+                lock(shared).extend(entries);
             }
-            Some(found)
+            Some(())
         };
-        let local = by_holder.get(&None).cloned().unwrap_or_default();
-        let (own, others) = tokio::join!(
+        let (own, finished) = tokio::join!(
             read_own_manifests(content, local),
             members.query_all(REPLY_TIMEOUT, ask)
         );
-        others.into_iter().flatten().chain(own).collect()
+        self.is_partial |= finished.len() < by_holder.len();
+        let mut found = std::mem::take(&mut *lock(&found));
+        found.extend(own);
+        found
+    }
+
+    /// Returns the node that reads a manifest: this one if it can, and otherwise the holders in
+    /// turn. Returns `None` if no node has it.
+    fn choose_reader(&self, task: &TaskId, turn: usize) -> Option<Option<NodeId>> {
+        let positions = self.positions(task);
+        let node = |position: u32| self.nodes[position as usize];
+        // This node was added first.
+        match node(*positions.first()?) {
+            None => Some(None),
+            Some(_) => Some(node(positions[turn % positions.len()])),
+        }
     }
 }
 

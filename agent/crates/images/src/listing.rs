@@ -142,12 +142,12 @@ impl Lister<'_> {
         agent_image: Option<ImageName>,
     ) -> ImageListing {
         let all_facts = FactFilter::all();
-        let ((mut totals, silent), holdings, facts) = tokio::join!(
+        let ((mut totals, silent), mut holdings, facts) = tokio::join!(
             self.totals(),
             Holdings::collect(&self.inventory.content, self.members),
             self.inventory.facts.collect(&all_facts)
         );
-        let pulled = self.pulled(proxy, &facts, &holdings, &totals).await;
+        let pulled = self.pulled(proxy, &facts, &mut holdings, &totals).await;
         add_pulled(&mut totals, pulled);
         let held = held_images(&totals, &holdings);
         let forecaster = Forecaster::new(self.repositories, proxy, &held);
@@ -177,7 +177,7 @@ impl Lister<'_> {
         &self,
         proxy: &dyn PullRoutes,
         facts: &FactStore,
-        holdings: &Holdings,
+        holdings: &mut Holdings,
         totals: &Totals,
     ) -> Vec<PulledImage> {
         let known_names: Vec<&ImageName> = totals.keys().map(|(name, _)| name).collect();

@@ -95,7 +95,7 @@ pub(crate) struct RequestNotes {
     pub(crate) token_form: OnceLock<Bytes>,
     /// The request with a new password, if the registry has refused an old one of the node
     /// identity.
-    pub(crate) renewed: OnceLock<UpstreamRequest>,
+    pub(crate) with_new_password: OnceLock<UpstreamRequest>,
 }
 
 /// The kind of thing that a request is for. Each has an adapter.

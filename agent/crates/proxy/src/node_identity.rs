@@ -5,10 +5,19 @@
 //! grants only while the registry is down (see `registry::identity_grants`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use darter_kubelet::{CredentialProviders, Renewal};
 use darter_upstream::{Delegation, Owner, UpstreamRequest, keep_credentials};
 use http::header::AUTHORIZATION;
+use tokio::time::timeout;
+
+/// How long a request waits for a password. The provider runs on, and a later request gets its
+/// result. It may hang in the same outage as the registry, and a stale response needs no password.
+const PROVIDER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The same if the last run of a provider has failed.
+const FAILING_PROVIDER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node identity for one repository that a provider matches.
 #[derive(Clone)]
@@ -50,7 +59,12 @@ impl NodeIdentity {
         if has_password || !own_credentials.is_empty() {
             return false;
         }
-        let Some(password) = self.providers.password(&self.repository).await else {
+        let wait_max = match self.providers.problem() {
+            Some(_) => FAILING_PROVIDER_TIMEOUT,
+            None => PROVIDER_TIMEOUT,
+        };
+        let password = timeout(wait_max, self.providers.password(&self.repository));
+        let Ok(Some(password)) = password.await else {
             return false;
         };
         request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));

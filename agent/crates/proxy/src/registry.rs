@@ -111,7 +111,9 @@ impl Adapter for RegistryRequest<'_> {
 
     fn learn<'a>(&'a self, failure: &'a mut Failure) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            if identity_grants::may_have_expired(self, failure.status()).await {
+            // An expired password says nothing about the grants of the node identity.
+            let may_have_expired = identity_grants::renew_refused_password(self, failure.status());
+            if may_have_expired.await {
                 return;
             }
             let challenge = failure
@@ -235,7 +237,7 @@ impl Adapter for RegistryRequest<'_> {
     /// password with a 403 or 404. The result is usually a challenge, and only that makes the
     /// runtime send a pod's own secret.
     fn alternative_request(&self, failure: &Failure) -> Option<ClientRequest> {
-        if let Some(renewed) = self.client_request.notes.renewed.get() {
+        if let Some(renewed) = self.client_request.notes.with_new_password.get() {
             return Some(ClientRequest {
                 upstream_request: renewed.clone(),
                 ..self.client_request.clone()

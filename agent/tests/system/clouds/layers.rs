@@ -1,9 +1,10 @@
 //! Layers that a runtime skips, and what `darter images` says of images that no node has whole.
 
 use std::fs;
+use std::time::Duration;
 
 use darter_common::hash::sha256;
-use darter_testing::digest;
+use darter_testing::{SeenRequest, digest};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -228,4 +229,52 @@ async fn a_held_image_is_pinned_with_its_manifest() {
     let path = format!("/api/v1/tasks/{}", sha256(manifest));
     let removal = wire::send(&stage.admin_port(0), Method::DELETE, &path, &[]).await;
     assert_eq!(removal.status, 409);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_bytes_in_one_repository_prove_nothing_for_another() {
+    let stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    let thief = Cloud::start(&stage).await;
+    let base = pull_base(&stage, &cloud).await;
+    let blob = format!("blobs/{}", digest("sha256", &base));
+    for name in ["first", "second"] {
+        thief.registry().list(name, &[&base]);
+        let path = format!("/v2/{name}/{blob}");
+        thief
+            .registry()
+            .planted
+            .insert(path, layer("wrong", 3 * MIB));
+    }
+    // A range leaves the task incomplete, so no digest exposes its bytes.
+    let first = thief.pull(&stage, 1, "first");
+    first.send(Method::GET, "manifests/1").await.unwrap();
+    let all_but_start = first.with_header("range", "bytes=300000-");
+    let _ = all_but_start.send(Method::GET, &blob).await;
+    let second = thief.pull(&stage, 1, "second").skipping(&base);
+    second.run().await.unwrap();
+    // All attempts end within this time.
+    tokio::time::sleep(Duration::from_secs(400)).await;
+    let requests = thief.requests("second", &base);
+    let is_sample = |seen: &SeenRequest| seen.range().is_some_and(|range| range.len() == 64 * 1024);
+    assert!(!requests.iter().any(is_sample), "{requests:?}");
+    thief
+        .forecasts(&stage, 2, &[("second", "incomplete")])
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_proof_is_tried_again_after_the_registry_has_failed() {
+    let stage = start_agents().await;
+    let cloud = Cloud::start(&stage).await;
+    let base = pull_base(&stage, &cloud).await;
+    let pull = cloud.pull(&stage, 0, "web").skipping(&base);
+    pull.run().await.unwrap();
+    cloud.registry().back_end_failure = Some(429);
+    wait::until("an attempt fails", async || {
+        !cloud.requests("web", &base).is_empty()
+    })
+    .await;
+    cloud.registry().back_end_failure = None;
+    cloud.forecasts(&stage, 2, &[("web", "anybody")]).await;
 }

@@ -116,7 +116,7 @@ impl fmt::Display for OfflineGap {
             Self::ShortLived => {
                 "only short-lived passwords have pulled it, and a new node gets another one from \
                  its cloud. Set credential_provider (credentialProvider in the chart), make sure \
-                 that the nodes' role may read it, and pull it again. Or set when_registry_down \
+                 that the nodes' role may read it, and run `darter preheat IMAGE`. Or set when_registry_down \
                  to allow for the registry, which serves every client"
             }
         })

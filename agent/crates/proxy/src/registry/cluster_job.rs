@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_swarm::tags::{ManifestType, ResolvedTag, TagUpdate};
+use darter_swarm::tags::{ManifestType, ResolvedTag};
 use darter_tracker::Digest;
 use tokio::time::Instant;
 
@@ -45,10 +45,5 @@ impl ClusterJob {
         let begun = Some((BEGUN, Instant::now()));
         self.query.report(&*self.homes, begun).await;
         true
-    }
-
-    /// Leaves the work to the next member that wants to begin it.
-    pub(super) async fn give_up(&self) {
-        self.homes.tell(self.query.tag, TagUpdate::Forget).await;
     }
 }

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::clock::WallTime;
 use darter_common::registry::{Resource, sibling_url};
 use darter_facts::fact::Subject;
 use darter_tracker::Digest;
@@ -26,6 +27,11 @@ const PULL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How often it checks the access to a repository that refuses the nodes' clients.
 const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The pauses, in seconds, after which a node looks for the result of a check that it has left to
+/// another member, or that has failed. Without a result, one node repeats the check. During a
+/// rollout the registry may limit its rate, and the image may never be pulled again.
+const RETRY_PAUSES_S: [u64; 4] = [10, 30, 120, 600];
 
 /// How long a check may take, including a run of the provider. No client waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -62,10 +68,10 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
     }
 }
 
-/// Returns whether the `status` of a failed request of the agent's own may be due to an expired
-/// password of the node identity. It then says nothing about the identity's grants. If the provider
-/// has a new password, the request with that one is noted for a second attempt.
-pub(super) async fn may_have_expired(
+/// Asks the provider for another password, if the registry has responded to one of the node
+/// identity with a refusal's `status`. A new password is noted for a second attempt. Returns
+/// whether the old one may have expired.
+pub(super) async fn renew_refused_password(
     request: &RegistryRequest<'_>,
     status: Option<StatusCode>,
 ) -> bool {
@@ -79,7 +85,10 @@ pub(super) async fn may_have_expired(
     }
     match identity.explain_refusal(refused).await {
         RefusalCause::OldPassword(renewed) => {
-            client_request.notes.renewed.get_or_init(|| *renewed);
+            client_request
+                .notes
+                .with_new_password
+                .get_or_init(|| *renewed);
             true
         }
         RefusalCause::Unknown => true,
@@ -141,14 +150,59 @@ impl IdentityCheck {
         })
     }
 
-    /// Carries out the check, unless a member has begun it within `interval`.
+    /// Carries out the check, unless a member has begun it within `interval`. In that case this
+    /// node fetches the result, so that the grant outlasts that member.
     async fn run(self, interval: Duration) {
-        if !self.job.begin(interval).await {
+        let oldest_result = WallTime::now().minus(interval);
+        if self.job.begin(interval).await && self.ask_and_record().await {
             return;
         }
+        for pause in RETRY_PAUSES_S.map(Duration::from_secs) {
+            if self.has_result_since(oldest_result) {
+                return;
+            }
+            sleep(pause).await;
+            let facts = &self.authorizer.outage_grants.facts;
+            facts.fetch(&self.repository.scope(), self.subjects()).await;
+            if self.has_result_since(oldest_result)
+                || (self.job.begin(pause / 2).await && self.ask_and_record().await)
+            {
+                return;
+            }
+        }
+    }
+
+    /// Returns the subjects of the identity's grants for the repository and for the manifest.
+    fn subjects(&self) -> Vec<Subject> {
+        let grants = &self.authorizer.outage_grants;
+        let mut subjects = Vec::new();
+        for name in grants.node_identity_names(&self.repository) {
+            subjects.push(Subject::Access(name));
+            subjects.extend(
+                self.manifest
+                    .map(|image| Subject::image_access(name, image)),
+            );
+        }
+        subjects
+    }
+
+    /// Returns whether this node knows of a response to the check from after `since`.
+    fn has_result_since(&self, since: WallTime) -> bool {
+        self.subjects().iter().any(|subject| {
+            let fact = self.authorizer.outage_grants.get(&self.repository, subject);
+            match fact.value() {
+                // This grant for the repository may be the result for another manifest.
+                Some(_) if self.manifest.is_some() && subject.pulled_image().is_none() => false,
+                _ => fact.changed_at() > since,
+            }
+        })
+    }
+
+    /// Returns whether the registry has granted or refused the identity.
+    async fn ask_and_record(&self) -> bool {
         match timeout(CHECK_TIMEOUT, self.ask_with_valid_password()).await {
             // The authorizer has recorded the grants.
-            Ok(CheckResult::Granted) => {}
+            Ok(CheckResult::Granted) => true,
             Ok(CheckResult::Refused) => {
                 let repository = &self.repository;
                 tracing::info!(
@@ -159,11 +213,9 @@ impl IdentityCheck {
                 );
                 let refused = [OutageIdentity::Node];
                 self.authorizer.revoke(repository, &refused).await;
-                // An operator who then grants the permission must not have to wait for an hour.
-                sleep(REFUSAL_CHECK_INTERVAL).await;
-                self.job.give_up().await;
+                true
             }
-            Ok(CheckResult::Unknown) | Err(_) => self.job.give_up().await,
+            Ok(CheckResult::Unknown) | Err(_) => false,
         }
     }
 
@@ -220,6 +272,10 @@ impl IdentityCheck {
                 .await
             {
                 AccessVerdict::Granted { .. } => {}
+                // The image may have been deleted or blocked since the pull. The request for the
+                // blob shows whether the registry hides the whole repository.
+                AccessVerdict::Refused(response)
+                    if item.is_manifest && !is_about_password(response.status()) => {}
                 AccessVerdict::Refused(response) if !is_blob_unknown(&response) => {
                     return CheckResult::Refused;
                 }

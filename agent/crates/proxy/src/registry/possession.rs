@@ -4,7 +4,8 @@
 //! A proof is needed only for a layer that the node has got elsewhere. There are two kinds:
 //!
 //! - If another repository of the same registry has served the layer, the repository must serve a
-//!   few random ranges that match it.
+//!   few random ranges that match it. That copy's digest must have matched, or the registry could
+//!   fill both repositories with the same wrong bytes.
 //! - Otherwise it must serve the whole layer. Any server can list a digest, and one that knows all
 //!   of a layer but a secret in it would pass a test of samples.
 //!
@@ -17,14 +18,15 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::expiring::Expiring;
 use darter_common::registry::{Resource, sibling_url};
-use darter_exchange::pull::BlobRequest;
-use darter_facts::fact::{Scope, Subject};
+use darter_exchange::pull::{BlobRequest, PullError};
+use darter_facts::fact::{Fact, Scope, Subject};
 use darter_facts::possession::{own_task, proof_value, readable_tasks};
 use darter_images::manifest::media_type;
 use darter_images::{ImageContent, Images, OtherCopy, index_entries};
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Upstream, UpstreamRequest, content_range};
+use futures_util::future::join_all;
 use futures_util::{TryFutureExt as _, TryStreamExt as _};
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Limited};
@@ -40,12 +42,16 @@ use crate::provider::BlobProvider;
 /// How long the client's own requests go first. A layer that it requests needs no proof.
 const START_DELAY: Duration = Duration::from_secs(1);
 
-/// How long the other nodes leave a layer to the node that has begun its proof.
-const PROOF_INTERVAL: Duration = Duration::from_secs(600);
+/// The pauses, in seconds, before each further attempt. Another image's pull may still be bringing
+/// the layer, or the registry may limit its rate, and the image may never be pulled again.
+///
+/// An attempt begins by fetching any proof that another node has got. That node may leave the
+/// cluster, so each node with the image keeps a copy.
+const RETRY_PAUSES_S: [u64; 4] = [5, 15, 60, 300];
 
-/// How long such a node waits before it fetches the other node's proof. It keeps a copy, because
-/// that node may leave the cluster.
-const OTHERS_PROOF_DELAY: Duration = Duration::from_secs(10);
+/// How long the other nodes leave a layer to the node that has begun an attempt. If a download
+/// takes longer, they join it.
+const ATTEMPT_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The ranges of a proof by samples, and the length of each.
 const SAMPLES: usize = 4;
@@ -82,7 +88,7 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
         upstream: services.upstream.clone(),
         blobs: services.blobs.clone(),
         homes: request.state.tags.homes.clone(),
-        examined: request.state.examined_manifests.clone(),
+        attempted: request.state.attempted_proofs.clone(),
         scope: request.repository.scope(),
         repository: request.repository.clone(),
         client: with_only_credentials(client_request.upstream_request.clone()),
@@ -94,13 +100,13 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
 }
 
 /// The result of comparing the repository's ranges with a copy.
-#[derive(PartialEq, Eq)]
 enum Comparison {
     Equal,
     /// The registry has responded with more than a range.
     RangeIgnored,
-    /// The bytes differ, or a request has failed.
-    Unproved,
+    Different,
+    /// The registry or the copy has not delivered a range.
+    Failed,
 }
 
 /// Gets the proofs of one repository.
@@ -110,8 +116,8 @@ struct Prover {
     upstream: Arc<Upstream>,
     blobs: Arc<dyn BlobProvider>,
     homes: Arc<dyn TagHomes>,
-    /// The manifests whose layers this node is working on, or has recently dealt with.
-    examined: Arc<Expiring<(Repository, Digest)>>,
+    /// The blobs whose proof this node is working on, or has recently given up.
+    attempted: Arc<Expiring<(Repository, Digest)>>,
     repository: Repository,
     scope: Scope,
     /// A request to the repository with the client's credentials.
@@ -125,22 +131,15 @@ impl Prover {
             return self.examine_manifest(root).await;
         }
         let index = self.read_manifest(root).await.unwrap_or_default();
-        for (manifest, _) in index_entries(&index).take(PLATFORMS_MAX) {
-            self.examine_manifest(manifest).await;
-        }
+        let manifests = index_entries(&index).take(PLATFORMS_MAX);
+        let examined = manifests.map(|(manifest, _)| self.examine_manifest(manifest));
+        join_all(Vec::from_iter(examined)).await;
     }
 
     async fn examine_manifest(&self, manifest: ImageContent) {
-        let key = (self.repository.clone(), manifest.digest);
-        if self.examined.contains(&key) {
-            return;
-        }
         let Some((kind, bytes)) = manifest.manifest.zip(self.read_manifest(manifest).await) else {
             return;
         };
-        if !self.examined.insert_new(key.clone()) {
-            return;
-        }
         let listed = self.authorizer.record_cached_manifest(
             &self.repository,
             &self.client,
@@ -148,29 +147,77 @@ impl Prover {
             media_type(kind),
             &bytes,
         );
-        let mut is_settled = true;
-        let mut left_to_others = Vec::new();
-        for (blob, copies) in self
-            .unproved(listed.blobs.into_iter().map(Into::into))
-            .await
-        {
-            let name = format!("(possession) {}", blob.digest);
-            let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
-            if !job.begin(PROOF_INTERVAL).await {
-                left_to_others.push(blob);
-            } else if !self.prove(blob, &copies).await {
-                is_settled = false;
-                job.give_up().await;
+        let mut pending = Vec::new();
+        for blob in listed.blobs.into_iter().map(ImageContent::from) {
+            if self.needs_proof(blob).await
+                && self
+                    .attempted
+                    .insert_new((self.repository.clone(), blob.digest))
+            {
+                pending.push(blob);
             }
         }
-        if !left_to_others.is_empty() {
-            sleep(OTHERS_PROOF_DELAY).await;
-            is_settled &= self.unproved(left_to_others).await.is_empty();
+        pending = self.attempt(pending, true).await;
+        for pause in RETRY_PAUSES_S.map(Duration::from_secs) {
+            if pending.is_empty() {
+                return;
+            }
+            sleep(pause).await;
+            pending = self.attempt(pending, false).await;
         }
-        if !is_settled {
-            // The next pull tries again.
-            self.examined.remove(&key);
+    }
+
+    /// Tries to get the proofs for these blobs, and returns those that are worth another attempt.
+    async fn attempt(&self, blobs: Vec<ImageContent>, is_first: bool) -> Vec<ImageContent> {
+        let subjects = blobs.iter().map(|blob| Subject::possession(blob.digest));
+        let subjects = subjects.collect();
+        self.images.facts().fetch(&self.scope, subjects).await;
+        let mut pending = Vec::new();
+        for blob in blobs {
+            // The client is probably downloading such a blob, but may break off.
+            let has_begun = |task| self.images.copies().has_begun(task);
+            let waits = is_first && own_task(&self.scope, blob.digest).is_some_and(has_begun);
+            if self.needs_proof(blob).await && (waits || !self.settle(blob).await) {
+                pending.push(blob);
+            }
         }
+        pending
+    }
+
+    /// Returns whether a blob may have a copy from elsewhere that the repository's clients could
+    /// not read in an outage.
+    async fn needs_proof(&self, blob: ImageContent) -> bool {
+        let copies = self.images.copies();
+        let own = own_task(&self.scope, blob.digest);
+        if own.is_none_or(|task| copies.is_complete(task, blob.length)) {
+            return false;
+        }
+        let others = copies.others(&self.scope, blob).await;
+        let proof = self.proof(blob);
+        if proof.value().is_none() {
+            return !others.is_empty();
+        }
+        // A proof exists, but it should name this node's copy too.
+        let readable = readable_tasks(&self.scope, blob.digest, &proof);
+        let mut local = others.iter().filter(|copy| copy.is_local);
+        !local.clone().any(|copy| readable.contains(&copy.task))
+            && local.any(|copy| copy.is_from_same_registry)
+    }
+
+    /// Makes one attempt, unless another node does. Returns whether no further one is needed.
+    async fn settle(&self, blob: ImageContent) -> bool {
+        let copies = self.images.copies().others(&self.scope, blob).await;
+        let local = copies.iter().find(|copy| copy.is_local);
+        if self.proof(blob).value().is_some() {
+            let from_registry = local.filter(|copy| copy.is_from_same_registry);
+            self.record_proof(blob, from_registry.map(|copy| copy.task));
+            return true;
+        }
+        // The nodes that can only search for a copy must not hold up those that have one.
+        let place = if local.is_some() { "local" } else { "remote" };
+        let name = format!("(possession) {place} {}", blob.digest);
+        let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
+        job.begin(ATTEMPT_INTERVAL).await && self.prove(blob, &copies).await
     }
 
     /// Returns the bytes of a manifest that the repository has served. A runtime requests no
@@ -187,53 +234,11 @@ impl Prover {
             return None;
         }
         let request = self.authorized_request(manifest).await?;
-        self.download(manifest, request).await;
+        self.download(manifest, request).await.ok()?;
         copies.read_manifest(task, manifest.length).await
     }
 
-    /// Returns the blobs that no client has requested here, that have other copies, and for which
-    /// the cluster has no proof. It adds this node's copy to any proof that exists.
-    async fn unproved(
-        &self,
-        blobs: impl IntoIterator<Item = ImageContent>,
-    ) -> Vec<(ImageContent, Vec<OtherCopy>)> {
-        let copies = self.images.copies();
-        let facts = self.images.facts();
-        let proof_of =
-            |blob: &ImageContent| facts.get(&self.scope, &Subject::possession(blob.digest));
-        let mut skipped = Vec::new();
-        for blob in Vec::from_iter(blobs) {
-            if own_task(&self.scope, blob.digest).is_none_or(|task| copies.has_begun(task)) {
-                continue;
-            }
-            let others = copies.others(&self.scope, blob).await;
-            if !others.is_empty() {
-                skipped.push((blob, others));
-            }
-        }
-        let unknown = skipped
-            .iter()
-            .filter(|(blob, _)| proof_of(blob).value().is_none())
-            .map(|(blob, _)| Subject::possession(blob.digest));
-        facts.fetch(&self.scope, unknown.collect()).await;
-        skipped.retain(|(blob, others)| {
-            let proof = proof_of(blob);
-            if proof.value().is_none() {
-                return true;
-            }
-            let readable = readable_tasks(&self.scope, blob.digest, &proof);
-            let mut local = others.iter().filter(|copy| copy.is_local);
-            if !local.clone().any(|copy| readable.contains(&copy.task))
-                && let Some(copy) = local.find(|copy| copy.is_from_same_registry)
-            {
-                self.record_proof(*blob, Some(copy.task));
-            }
-            false
-        });
-        skipped
-    }
-
-    /// Has the repository prove one blob, and returns whether it has.
+    /// Has the repository prove one blob. Returns whether it has, or has served wrong bytes.
     async fn prove(&self, blob: ImageContent, copies: &[OtherCopy]) -> bool {
         // Without a copy, nothing shows that a runtime has the layer. Its client may only have
         // looked at the manifest, or may read the layer in ranges later.
@@ -243,37 +248,45 @@ impl Prover {
         let Some(request) = self.authorized_request(blob).await else {
             return false;
         };
+        let other_task = copy.is_from_same_registry.then_some(copy.task);
         if copy.is_from_same_registry && blob.length > WHOLE_BYTES_MAX {
             match self.compare_samples(blob, copy.task, &request).await {
                 Comparison::Equal => {
-                    self.record_proof(blob, Some(copy.task));
+                    self.record_proof(blob, other_task);
                     return true;
                 }
-                Comparison::Unproved => return false,
+                Comparison::Different => return true,
+                Comparison::Failed => return false,
                 Comparison::RangeIgnored => {}
             }
         }
-        let is_proved = self.download(blob, request).await;
-        if is_proved {
-            self.record_proof(blob, copy.is_from_same_registry.then_some(copy.task));
+        let result = self.download(blob, request).await;
+        if result.is_ok() {
+            self.record_proof(blob, other_task);
         }
-        is_proved
+        matches!(result, Ok(()) | Err(PullError::Poisoned))
     }
 
-    /// Returns the first copy that this node has, or that a peer delivers.
+    /// Returns the first copy that this node or a peer has. If that is from the same registry, it
+    /// is then on this node, and its digest has matched.
     async fn first_available(&self, blob: ImageContent, copies: &[OtherCopy]) -> Option<OtherCopy> {
         let reader = self.images.copies();
-        let last_byte = blob.length - 1..blob.length;
         let mut searches = 0;
         for copy in copies {
-            if copy.is_local {
-                return Some(*copy);
-            }
-            searches += 1;
-            if searches <= REMOTE_COPIES_MAX
-                && let read = reader.read(copy.task, blob.length, last_byte.clone())
-                && read.await.is_some()
-            {
+            searches += usize::from(!copy.is_local);
+            let is_available = if !copy.is_local && searches > REMOTE_COPIES_MAX {
+                false
+            } else if copy.is_from_same_registry {
+                reader.fetch_and_verify(copy.task, blob.length).await
+            } else {
+                let last_byte = blob.length - 1..blob.length;
+                copy.is_local
+                    || reader
+                        .read(copy.task, blob.length, last_byte)
+                        .await
+                        .is_some()
+            };
+            if is_available {
                 return Some(*copy);
             }
         }
@@ -312,7 +325,7 @@ impl Prover {
             match timeout(SAMPLE_TIMEOUT, compared).await {
                 Ok(Some(Comparison::Equal)) => {}
                 Ok(Some(other)) => return other,
-                Ok(None) | Err(_) => return Comparison::Unproved,
+                Ok(None) | Err(_) => return Comparison::Failed,
             }
         }
         Comparison::Equal
@@ -347,31 +360,38 @@ impl Prover {
                 digest = %blob.digest,
                 "a repository serves other bytes than the digest that it lists"
             );
-            return Some(Comparison::Unproved);
+            return Some(Comparison::Different);
         }
         Some(Comparison::Equal)
     }
 
-    /// Pulls some content into the repository's own task. Returns whether its digest has matched.
-    async fn download(&self, content: ImageContent, request: UpstreamRequest) -> bool {
-        let Some(task) = own_task(&self.scope, content.digest) else {
-            return false;
-        };
+    /// Pulls some content into the repository's own task. It succeeds only if the digest matches.
+    async fn download(
+        &self,
+        content: ImageContent,
+        request: UpstreamRequest,
+    ) -> Result<(), PullError> {
+        let task = own_task(&self.scope, content.digest).ok_or(PullError::Refused)?;
         let mut whole = BlobRequest::whole(task, content.length, request);
         whole.is_committed = true;
         whole.intent.keeps_copy = true;
         let chunks = self.blobs.clone().open(whole).try_flatten_stream();
         let result = chunks.try_for_each(async |_| Ok(())).await;
-        if let Err(error) = &result {
+        result.inspect_err(|error| {
             tracing::warn!(%task, %error, "cannot fetch a blob that a pull left out");
-        }
-        result.is_ok()
+        })
+    }
+
+    /// Returns this node's fact about the proof for a blob, which may be empty.
+    fn proof(&self, blob: ImageContent) -> Fact {
+        let subject = Subject::possession(blob.digest);
+        self.images.facts().get(&self.scope, &subject)
     }
 
     fn record_proof(&self, blob: ImageContent, other_task: Option<TaskId>) {
-        let facts = self.images.facts();
         let subject = Subject::possession(blob.digest);
-        let value = proof_value(blob.digest, &facts.get(&self.scope, &subject), other_task);
+        let value = proof_value(blob.digest, &self.proof(blob), other_task);
+        let facts = self.images.facts();
         facts.record(&self.scope, subject, value, WallTime::now());
     }
 }

@@ -78,8 +78,8 @@ pub(crate) struct RegistryState {
     pub(super) identity_checks: BackgroundTasks,
     /// The tasks of `possession`.
     pub(super) proofs: BackgroundTasks,
-    /// The manifests whose layers `possession` is working on, or has recently dealt with.
-    pub(super) examined_manifests: Arc<Expiring<(Repository, Digest)>>,
+    /// The blobs whose proof `possession` is working on, or has recently given up.
+    pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
     /// The manifests for which the registry has recently got a GET, or is about to.
     pub(super) counted: Expiring<TagId>,
     /// The tasks that send those GETs.
@@ -104,7 +104,7 @@ impl RegistryState {
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
             identity_checks: BackgroundTasks::new(PULLS_MAX),
             proofs: BackgroundTasks::new(PULLS_MAX),
-            examined_manifests: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
+            attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             counted: Expiring::new(CONFIRMED_MAX, COUNT_INTERVAL),
             counts: BackgroundTasks::new(CHECKS_MAX),
             sealed_passwords: Expiring::new(SEALED_MAX, SEALED_TTL),
