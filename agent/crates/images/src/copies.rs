@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use darter_exchange::pull::{BlobStream, Pulls};
 use darter_facts::FactStore;
-use darter_facts::fact::{Scope, Subject};
+use darter_facts::fact::{Fact, FactValue, Scope, Subject};
 use darter_facts::possession;
 use darter_facts::store::image_repository;
 use darter_tracker::TaskId;
@@ -88,13 +88,19 @@ impl BlobCopies<'_> {
             Some(_) => Subject::Manifest(digest),
             None => Subject::Blob(digest),
         };
+        // A manifest can list a false length. A pull with that would disturb the real clients.
+        let has_same_length = |fact: &Fact| match &fact.last_value {
+            Some(FactValue::Blob(_, length)) => *length == content.length,
+            Some(FactValue::Manifest(manifest)) => manifest.length == content.length,
+            _ => false,
+        };
         let proof = Subject::possession(digest);
         self.facts.read_all(|scopes| {
             let mut found = Vec::new();
-            for (scope, facts) in scopes
-                .iter()
-                .filter(|(_, facts)| facts.contains_key(&listed))
-            {
+            for (scope, facts) in scopes {
+                if !facts.get(&listed).is_some_and(has_same_length) {
+                    continue;
+                }
                 if image_repository(facts).is_some() {
                     found.push((scope.clone(), content.task()));
                     continue;

@@ -2,6 +2,7 @@
 //! from its standard output.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -28,6 +29,11 @@ const MESSAGE_CHARS_MAX: usize = 400;
 
 /// A word of this length in a message may be a token. An AWS secret key is this long.
 const TOKEN_CHARS_MIN: usize = 40;
+
+/// A provider does not get the agent's variables that begin with one of these. A cloud's would make
+/// it sign in with the role of the agent's pod, and not with the node's. The agent's own may hold
+/// the cluster's secret.
+const WITHHELD_VARIABLES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "DARTER_"];
 
 /// One entry of the kubelet's configuration.
 pub(crate) struct Plugin {
@@ -124,6 +130,8 @@ impl Plugin {
     async fn output(&self, request: String) -> Result<Vec<u8>, PluginError> {
         let child = Command::new(&self.program)
             .args(&self.args)
+            .env_clear()
+            .envs(std::env::vars_os().filter(|(name, _)| is_inherited(name)))
             .envs(self.env.iter().cloned())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -201,6 +209,12 @@ impl Drop for ProcessGroup {
             kill_process_group(group, Signal::KILL).ok();
         }
     }
+}
+
+fn is_inherited(variable: &OsStr) -> bool {
+    let name = variable.as_encoded_bytes();
+    let mut prefixes = WITHHELD_VARIABLES.iter();
+    !prefixes.any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
 /// Reads up to one byte more than is allowed.

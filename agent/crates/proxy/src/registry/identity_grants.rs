@@ -17,7 +17,7 @@ use http::{HeaderMap, StatusCode};
 use tokio::time::{sleep, timeout};
 
 use super::cluster_job::ClusterJob;
-use super::request::RegistryRequest;
+use super::request::{REFUSED_CHECK_INTERVAL, RegistryRequest};
 use super::withdraw::{is_blob_unknown, with_only_credentials};
 use crate::authorize::{AccessVerdict, Authorizer, OutageIdentity, Repository, RepositoryItem};
 use crate::node_identity::{self, NodeIdentity, RefusalCause};
@@ -26,7 +26,7 @@ use crate::node_identity::{self, NodeIdentity, RefusalCause};
 const PULL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How often it checks the access to a repository that refuses the nodes' clients.
-const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pauses, in seconds, after which a node looks for the result of a check that it has left to
 /// another member, or that has failed. Without a result, one node repeats the check. During a
@@ -45,7 +45,10 @@ const WITNESS_PAUSES_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 /// with credentials.
 pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) {
     let name = format!("(node identity) {manifest}");
-    if let Some(check) = IdentityCheck::new(request, &name, Some(manifest)) {
+    let started = &request.state.started_identity_checks;
+    if let Some(check) = IdentityCheck::new(request, &name, Some(manifest))
+        && started.insert_new((request.repository.clone(), manifest))
+    {
         let work = check.run(PULL_CHECK_INTERVAL);
         request.state.identity_checks.spawn(work);
     }
@@ -61,10 +64,10 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
                 .is_accepted(&check.repository, OutageIdentity::Node)
                 .await
             {
-                check.run(REFUSAL_CHECK_INTERVAL).await;
+                check.run(RECHECK_INTERVAL).await;
             }
         };
-        request.state.identity_checks.spawn(work);
+        request.state.identity_rechecks.spawn(work);
     }
 }
 
@@ -153,18 +156,19 @@ impl IdentityCheck {
     /// Carries out the check, unless a member has begun it within `interval`. In that case this
     /// node fetches the result, so that the grant outlasts that member.
     async fn run(self, interval: Duration) {
-        let oldest_result = WallTime::now().minus(interval);
+        let started_at = WallTime::now();
+        let has_result = || self.has_result(started_at, interval);
         if self.job.begin(interval).await && self.ask_and_record().await {
             return;
         }
         for pause in RETRY_PAUSES_S.map(Duration::from_secs) {
-            if self.has_result_since(oldest_result) {
+            if has_result() {
                 return;
             }
             sleep(pause).await;
             let facts = &self.authorizer.outage_grants.facts;
             facts.fetch(&self.repository.scope(), self.subjects()).await;
-            if self.has_result_since(oldest_result)
+            if has_result()
                 || (self.job.begin(pause / 2).await && self.ask_and_record().await)
             {
                 return;
@@ -186,14 +190,16 @@ impl IdentityCheck {
         subjects
     }
 
-    /// Returns whether this node knows of a response to the check from after `since`.
-    fn has_result_since(&self, since: WallTime) -> bool {
+    /// Returns whether this node knows of a response that is recent enough for a check that has
+    /// `started_at`.
+    fn has_result(&self, started_at: WallTime, interval: Duration) -> bool {
         self.subjects().iter().any(|subject| {
             let fact = self.authorizer.outage_grants.get(&self.repository, subject);
             match fact.value() {
                 // This grant for the repository may be the result for another manifest.
                 Some(_) if self.manifest.is_some() && subject.pulled_image().is_none() => false,
-                _ => fact.changed_at() > since,
+                Some(_) => fact.confirmed_at > started_at.minus(interval),
+                None => fact.withdrawn_at > started_at.minus(interval.min(REFUSED_CHECK_INTERVAL)),
             }
         })
     }
@@ -272,8 +278,9 @@ impl IdentityCheck {
                 .await
             {
                 AccessVerdict::Granted { .. } => {}
-                // The image may have been deleted or blocked since the pull. The request for the
-                // blob shows whether the registry hides the whole repository.
+                // The image may have been deleted since the pull. The request for the blob shows
+                // whether the registry hides the whole repository. After a 403 that request is not
+                // sent, because its grant would cover the refused manifest too.
                 AccessVerdict::Refused(response)
                     if item.is_manifest && !is_about_password(response.status()) => {}
                 AccessVerdict::Refused(response) if !is_blob_unknown(&response) => {

@@ -99,6 +99,15 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
     });
 }
 
+/// The result of an attempt to get a proof.
+#[derive(PartialEq, Eq)]
+enum Attempt {
+    /// The proof exists, or the repository has served wrong bytes.
+    Done,
+    /// A later attempt may succeed.
+    Retry,
+}
+
 /// The result of comparing the repository's ranges with a copy.
 enum Comparison {
     Equal,
@@ -116,7 +125,8 @@ struct Prover {
     upstream: Arc<Upstream>,
     blobs: Arc<dyn BlobProvider>,
     homes: Arc<dyn TagHomes>,
-    /// The blobs whose proof this node is working on, or has recently given up.
+    /// The blobs whose proof this node is working on, or for which the repository has recently
+    /// served wrong bytes.
     attempted: Arc<Expiring<(Repository, Digest)>>,
     repository: Repository,
     scope: Scope,
@@ -165,6 +175,11 @@ impl Prover {
             sleep(pause).await;
             pending = self.attempt(pending, false).await;
         }
+        // The next pull may have better credentials, or find a copy.
+        for blob in pending {
+            self.attempted
+                .remove(&(self.repository.clone(), blob.digest));
+        }
     }
 
     /// Tries to get the proofs for these blobs, and returns those that are worth another attempt.
@@ -177,7 +192,7 @@ impl Prover {
             // The client is probably downloading such a blob, but may break off.
             let has_begun = |task| self.images.copies().has_begun(task);
             let waits = is_first && own_task(&self.scope, blob.digest).is_some_and(has_begun);
-            if self.needs_proof(blob).await && (waits || !self.settle(blob).await) {
+            if self.needs_proof(blob).await && (waits || self.attempt_one(blob).await == Attempt::Retry) {
                 pending.push(blob);
             }
         }
@@ -204,20 +219,23 @@ impl Prover {
             && local.any(|copy| copy.is_from_same_registry)
     }
 
-    /// Makes one attempt, unless another node does. Returns whether no further one is needed.
-    async fn settle(&self, blob: ImageContent) -> bool {
+    /// Makes one attempt, unless another node does.
+    async fn attempt_one(&self, blob: ImageContent) -> Attempt {
         let copies = self.images.copies().others(&self.scope, blob).await;
         let local = copies.iter().find(|copy| copy.is_local);
         if self.proof(blob).value().is_some() {
             let from_registry = local.filter(|copy| copy.is_from_same_registry);
             self.record_proof(blob, from_registry.map(|copy| copy.task));
-            return true;
+            return Attempt::Done;
         }
         // The nodes that can only search for a copy must not hold up those that have one.
         let place = if local.is_some() { "local" } else { "remote" };
         let name = format!("(possession) {place} {}", blob.digest);
         let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
-        job.begin(ATTEMPT_INTERVAL).await && self.prove(blob, &copies).await
+        if !job.begin(ATTEMPT_INTERVAL).await {
+            return Attempt::Retry;
+        }
+        self.prove(blob, &copies).await
     }
 
     /// Returns the bytes of a manifest that the repository has served. A runtime requests no
@@ -238,33 +256,36 @@ impl Prover {
         copies.read_manifest(task, manifest.length).await
     }
 
-    /// Has the repository prove one blob. Returns whether it has, or has served wrong bytes.
-    async fn prove(&self, blob: ImageContent, copies: &[OtherCopy]) -> bool {
+    /// Has the repository prove one blob.
+    async fn prove(&self, blob: ImageContent, copies: &[OtherCopy]) -> Attempt {
         // Without a copy, nothing shows that a runtime has the layer. Its client may only have
         // looked at the manifest, or may read the layer in ranges later.
         let Some(copy) = self.first_available(blob, copies).await else {
-            return false;
+            return Attempt::Retry;
         };
         let Some(request) = self.authorized_request(blob).await else {
-            return false;
+            return Attempt::Retry;
         };
         let other_task = copy.is_from_same_registry.then_some(copy.task);
         if copy.is_from_same_registry && blob.length > WHOLE_BYTES_MAX {
             match self.compare_samples(blob, copy.task, &request).await {
                 Comparison::Equal => {
                     self.record_proof(blob, other_task);
-                    return true;
+                    return Attempt::Done;
                 }
-                Comparison::Different => return true,
-                Comparison::Failed => return false,
+                Comparison::Different => return Attempt::Done,
+                Comparison::Failed => return Attempt::Retry,
                 Comparison::RangeIgnored => {}
             }
         }
-        let result = self.download(blob, request).await;
-        if result.is_ok() {
-            self.record_proof(blob, other_task);
+        match self.download(blob, request).await {
+            Ok(()) => {
+                self.record_proof(blob, other_task);
+                Attempt::Done
+            }
+            Err(PullError::Poisoned) => Attempt::Done,
+            Err(_) => Attempt::Retry,
         }
-        matches!(result, Ok(()) | Err(PullError::Poisoned))
     }
 
     /// Returns the first copy that this node or a peer has. If that is from the same registry, it

@@ -32,6 +32,11 @@ use crate::client_request::ClientRequest;
 /// How often a registry gets a GET for a manifest that is in use.
 pub(super) const COUNT_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// How often the access of the node identity to a manifest is checked while the registry refuses
+/// it, since the operator may be granting the permission. A node also starts no further check of a
+/// manifest within this time.
+pub(super) const REFUSED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
 /// How many stale responses for tags are remembered, and for how long. A tool that deletes an image
 /// does so right after it has resolved the tag.
 const SERVED_STALE_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
@@ -74,11 +79,16 @@ pub(crate) struct RegistryState {
     pub(crate) images: Option<Arc<Images>>,
     /// The downloads of blobs that clients have left out of kept images.
     pub(crate) completions: BackgroundTasks,
-    /// The tasks of `identity_grants`.
+    /// The tasks of `identity_grants` that follow a pull.
     pub(super) identity_checks: BackgroundTasks,
+    /// The manifests for which such a task has just started.
+    pub(super) started_identity_checks: Expiring<(Repository, Digest)>,
+    /// Its tasks that follow a refusal. Pulls must not crowd these out, because they end grants.
+    pub(super) identity_rechecks: BackgroundTasks,
     /// The tasks of `possession`.
     pub(super) proofs: BackgroundTasks,
-    /// The blobs whose proof `possession` is working on, or has recently given up.
+    /// The blobs whose proof `possession` is working on, or for which the repository has
+    /// recently served wrong bytes.
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
     /// The manifests for which the registry has recently got a GET, or is about to.
     pub(super) counted: Expiring<TagId>,
@@ -103,6 +113,8 @@ impl RegistryState {
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
             identity_checks: BackgroundTasks::new(PULLS_MAX),
+            started_identity_checks: Expiring::new(CONFIRMED_MAX, REFUSED_CHECK_INTERVAL),
+            identity_rechecks: BackgroundTasks::new(PULLS_MAX),
             proofs: BackgroundTasks::new(PULLS_MAX),
             attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             counted: Expiring::new(CONFIRMED_MAX, COUNT_INTERVAL),
