@@ -50,6 +50,12 @@ crio: false
 # not with `helm template`, because `kubectl apply` would run them at once. Set true for Argo CD.
 cleanup: auto
 
+# Lets the agents run the kubelet's image credential provider: eks, gke or aks. On other platforms,
+# give the paths in the kubelet's two flags, as {config: PATH, binDir: PATH}. hold and preheats then
+# need no Secret. In an outage, every client on a node's loopback gets the private images that the
+# nodes' identity could read. Read "Cloud registries" in docs/registries.md first.
+credentialProvider: null
+
 # The key of a taint that new nodes start with. Each agent removes it from its node once it is
 # ready, so the node's first images come from peers. Grants permission to patch nodes. README.md
 # explains how to taint new nodes.

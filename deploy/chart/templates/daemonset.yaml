@@ -23,6 +23,12 @@
 {{- $snapshots := and .Values.unpack (print (dir (dir $blobs)) "/io.containerd.snapshotter.v1.overlayfs") }}
 {{- $surges := include "darter.surges" . }}
 {{- $readsHoldOnce := include "darter.image.readsHoldOnce" . }}
+{{- if .Values.config.credential_provider }}
+{{- fail "config.credential_provider is for hosts: in the chart, set credentialProvider" }}
+{{- end }}
+{{- if and .Values.credentialProvider $readsHoldOnce }}
+{{- fail "image.tag names a release up to 0.4.0, which lacks credentialProvider: remove the tag" }}
+{{- end }}
 # deploy/kustomize/base/daemonset.yaml has the reasons for these settings. `cargo xtask deploy` compares the two.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -136,6 +142,9 @@ spec:
             - {name: node-dns, mountPath: /etc/resolv.conf, readOnly: true}
             {{- end }}
         {{- end }}
+        {{- if .Values.credentialProvider }}
+        {{- include "darter.provider.container" . | nindent 8 }}
+        {{- end }}
       containers:
         - name: agent
           {{- include "darter.container" . | nindent 10 }}
@@ -185,6 +194,9 @@ spec:
             {{- end }}
             {{- if .Values.nodeCAs }}
             - {name: SSL_CERT_FILE, value: /etc/darter/node-cas.crt}
+            {{- end }}
+            {{- if .Values.credentialProvider }}
+            {{- include "darter.provider.env" . | nindent 12 }}
             {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
@@ -244,6 +256,9 @@ spec:
             {{- if .Values.nodeCAs }}
             - {name: node-cas, mountPath: /etc/darter/node-cas.crt, readOnly: true}
             {{- end }}
+            {{- if .Values.credentialProvider }}
+            {{- include "darter.provider.mounts" . | nindent 12 }}
+            {{- end }}
       volumes:
         {{- include "darter.volumes" . | nindent 8 }}
         {{- with include "darter.hold.volumes" . | trim }}
@@ -276,6 +291,9 @@ spec:
         {{- with .Values.nodeCAs }}
         - name: node-cas
           hostPath: {path: {{ . | quote }}, type: File}
+        {{- end }}
+        {{- if .Values.credentialProvider }}
+        {{- include "darter.provider.volumes" . | nindent 8 }}
         {{- end }}
         {{- if or .Values.containerd .Values.crio }}
         {{- include "darter.containerd.volumes" . | nindent 8 }}
