@@ -3,6 +3,7 @@
 mod environment;
 mod finish;
 pub mod install;
+mod provider;
 pub(crate) mod termination;
 
 use std::fs;
@@ -17,6 +18,7 @@ use darter_runtimes::pod::ContainerdArgs;
 use tokio::signal::unix::{SignalKind, signal};
 
 pub use environment::PodEnvironment;
+use provider::ProviderArgs;
 
 /// The resolver configuration that the kubelet has made for this pod.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -44,6 +46,9 @@ pub enum PodCommand {
     /// Point the node's containerd or CRI-O at the agent, like `darter node configure`. Errors are
     /// only reported, so that the agent still starts.
     Containerd(ContainerdArgs),
+    /// Copy the kubelet's image credential provider, so that the agent's user can run it. Errors
+    /// are only reported, so that the agent still starts.
+    CredentialProvider(ProviderArgs),
     /// Wait until a DaemonSet in this namespace is ready on all nodes, then delete it. If it
     /// stops making progress, report the nodes that it has not reached.
     Finish {
@@ -86,6 +91,11 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
         }
         PodCommand::Containerd(args) => {
             let report = darter_runtimes::pod::configure(args).await;
+            print_error(&report);
+            termination::write_message(&report);
+        }
+        PodCommand::CredentialProvider(args) => {
+            let report = provider::copy(args);
             print_error(&report);
             termination::write_message(&report);
         }
