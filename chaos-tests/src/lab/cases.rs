@@ -519,6 +519,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         run: |world| Box::pin(cluster::earlier(world)),
     },
     LabCase {
+        name: "cluster-cloud",
+        tools: cluster::TOOLS,
+        run: |world| Box::pin(cluster::cloud(world)),
+    },
+    LabCase {
         name: "systemd",
         tools: systemd::TOOLS,
         run: |world| Box::pin(service::systemd(world)),

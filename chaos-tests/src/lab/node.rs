@@ -4,7 +4,7 @@
 //! The API server and the controllers are in `kubernetes`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -58,6 +58,10 @@ const START_DEADLINE: Duration = Duration::from_secs(60);
 pub(crate) struct KubeletNode {
     pub(crate) host: Host,
     pub(crate) etc: Etc,
+    /// The directory that contains the node's private directories.
+    pub(crate) folder: PathBuf,
+    /// Further flags for the kubelet, for settings that its configuration file lacks.
+    pub(crate) kubelet_flags: Vec<String>,
     /// Keeps the node's mount namespace alive.
     files: Daemon,
     cgroup: String,
@@ -113,6 +117,8 @@ impl KubeletNode {
         Ok(Self {
             host,
             etc,
+            folder: dir,
+            kubelet_flags: Vec::new(),
             files,
             cgroup,
             containerd: None,
@@ -177,6 +183,7 @@ impl KubeletNode {
         let run = run.arg(format!("--kubeconfig={}", cluster.admin().display()));
         let run = run.arg(format!("--node-ip={}", self.host.address));
         let run = run.arg(format!("--hostname-override={}", self.host.name));
+        let run = run.args(&self.kubelet_flags);
         self.kubelet = Some(Daemon::start(&name, run, &world.log(&name))?);
         self.proxy = Some(self.start_proxy(world, cluster)?);
         let is_ready = || async {

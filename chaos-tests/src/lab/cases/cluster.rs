@@ -1,9 +1,10 @@
 //! darter installed from its chart, in a Kubernetes cluster with real kubelets and containerd.
 //!
-//! `fresh`, `busy`, `stop_first`, `rendered` and `earlier` each play one case. The other modules
-//! are their set-up.
+//! `fresh`, `busy`, `stop_first`, `rendered`, `earlier` and `cloud` each play one case. The other
+//! modules are their set-up.
 
 mod busy;
+mod cloud;
 mod crash;
 mod earlier;
 mod fresh;
@@ -35,6 +36,7 @@ pub(super) const TOOLS: &[&str] = &[
     "ctr",
     "runc",
     "dnsmasq",
+    "nginx",
 ];
 
 pub(super) async fn fresh(world: &mut World) -> Result<String> {
@@ -55,4 +57,8 @@ pub(super) async fn rendered(world: &mut World) -> Result<String> {
 
 pub(super) async fn earlier(world: &mut World) -> Result<String> {
     Site::run(world, earlier::play).await
+}
+
+pub(super) async fn cloud(world: &mut World) -> Result<String> {
+    Site::run(world, cloud::play).await
 }

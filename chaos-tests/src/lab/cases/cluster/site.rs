@@ -109,10 +109,23 @@ impl Site {
         name: &str,
         kubelet: &Value,
     ) -> Result<()> {
+        self.add_prepared_node(world, name, kubelet, |_| Ok(()))
+            .await
+    }
+
+    /// Like [`Site::add_node`], but calls `prepare` before anything runs on the node.
+    pub(super) async fn add_prepared_node(
+        &mut self,
+        world: &mut World,
+        name: &str,
+        kubelet: &Value,
+        prepare: fn(&mut KubeletNode) -> Result<()>,
+    ) -> Result<()> {
         let node = KubeletNode::new(world, name, &self.containerd, &self.ca).await?;
         self.nodes.push(node);
         let node = self.nodes.last_mut().context("no node")?;
         node.etc.resolve_through(self.registry.host.address)?;
+        prepare(node)?;
         node.start_containerd(world).await?;
         node.join(world, &self.cluster, kubelet).await
     }

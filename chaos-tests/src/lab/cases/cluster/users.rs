@@ -226,7 +226,7 @@ pub(super) async fn loads(site: &Site, node: &str) -> Result<Loads> {
 }
 
 /// Describes a pod with the label `app` and one container, which the scheduler places on `node`.
-fn pod(app: &str, name: &str, node: &str, container: &Value) -> Value {
+pub(super) fn pod(app: &str, name: &str, node: &str, container: &Value) -> Value {
     let mut container = container.clone();
     container["name"] = json!("main");
     json!({
