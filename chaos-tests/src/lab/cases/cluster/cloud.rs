@@ -17,6 +17,7 @@ use super::users::{self, NAMESPACE};
 use crate::lab::etc::AUTHORITIES;
 use crate::lab::image::{LabImage, TAG};
 use crate::lab::netns::Host;
+use crate::lab::node::KubeletNode;
 use crate::lab::world::World;
 
 /// The node that pulls while the registry works, one that only holds, and the one that joins.
@@ -97,7 +98,13 @@ async fn push_images(world: &World, site: &Site) -> Result<()> {
 }
 
 async fn add_node(world: &mut World, site: &mut Site, name: &str) -> Result<()> {
-    site.add_prepared_node(world, name, &json!({}), provider::install)
+    let prepare = async |node: &mut KubeletNode| {
+        // With the chart's `min_free`, `hold` would find no room on a well-filled machine.
+        let disk = ["-t", "tmpfs", "-o", "size=1g", "tmpfs", "/var/lib/darter"];
+        node.run("mount").args(disk).output().await?;
+        provider::install(node)
+    };
+    site.add_prepared_node(world, name, &json!({}), prepare)
         .await
 }
 

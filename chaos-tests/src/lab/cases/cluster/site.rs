@@ -109,7 +109,7 @@ impl Site {
         name: &str,
         kubelet: &Value,
     ) -> Result<()> {
-        self.add_prepared_node(world, name, kubelet, |_| Ok(()))
+        self.add_prepared_node(world, name, kubelet, async |_| Ok(()))
             .await
     }
 
@@ -119,13 +119,13 @@ impl Site {
         world: &mut World,
         name: &str,
         kubelet: &Value,
-        prepare: fn(&mut KubeletNode) -> Result<()>,
+        prepare: impl AsyncFnOnce(&mut KubeletNode) -> Result<()>,
     ) -> Result<()> {
         let node = KubeletNode::new(world, name, &self.containerd, &self.ca).await?;
         self.nodes.push(node);
         let node = self.nodes.last_mut().context("no node")?;
         node.etc.resolve_through(self.registry.host.address)?;
-        prepare(node)?;
+        prepare(node).await?;
         node.start_containerd(world).await?;
         node.join(world, &self.cluster, kubelet).await
     }
