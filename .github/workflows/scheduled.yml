@@ -56,6 +56,7 @@ jobs:
           - cluster-stop-first
           - cluster-rendered
           - cluster-upgrade
+          - cluster-cloud
           - systemd
           - year
           - way-back
@@ -66,6 +67,7 @@ jobs:
           - case: ${{ !vars.LAB_RUNNER && 'cluster-stop-first' }}
           - case: ${{ !vars.LAB_RUNNER && 'cluster-rendered' }}
           - case: ${{ !vars.LAB_RUNNER && 'cluster-upgrade' }}
+          - case: ${{ !vars.LAB_RUNNER && 'cluster-cloud' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-slow' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-herd' }}
           # These need more disk space than they have.

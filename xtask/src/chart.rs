@@ -1,6 +1,7 @@
 //! Checks that the Helm chart matches the kustomizations, by rendering both and comparing the
 //! objects, and that neither grants more rights to nodes than it needs.
 
+mod provider;
 mod rollout;
 
 use std::collections::BTreeMap;
@@ -56,6 +57,7 @@ const OWN: &[&str] = &[
     "alerts.enabled=true",
     "cleanup=true",
     "containerd=k3s",
+    "credentialProvider=aks",
     "crio=true",
     "dashboard.enabled=true",
     "enabled=true",
@@ -94,6 +96,7 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
     reuse_released_values(helm, &chart)?;
     run_first_image(helm, &chart)?;
     give_crio_ports(helm, &chart)?;
+    provider::check(helm, &chart)?;
     rollout::check(helm, &chart)?;
     let mut all = vec![(OLDEST, published(helm)?)];
     for minor in [OLDEST, POLICIES_SINCE - 1, POLICIES_SINCE] {
@@ -386,7 +389,8 @@ fn reuse_released_values(helm: &str, chart: &Path) -> Result<()> {
         fs::copy(&released, copy.join("values.yaml"))?;
         let all = [&UPGRADED[..], &added].concat();
         let empty = ["models=true", "config.endpoints=null"];
-        for values in [&[][..], &UPGRADED, &all, &empty] {
+        let provider = ["credentialProvider=eks"];
+        for values in [&[][..], &UPGRADED, &all, &empty, &provider] {
             // Reused limits stay, and the agent's buffer follows that of memory.
             let limits = ["resources.limits.memory=1Gi", "config.cache.min_free=25%"];
             let values = &[values, &limits].concat();

@@ -40,6 +40,9 @@ const MACHINE_PATHS: [&str; 4] = [
     concat!("/tmp/", "wt"),
 ];
 
+/// Begins like one of those, but is the same on every node of GKE.
+const GKE_HOME: &str = "/home/kubernetes/";
+
 /// Dependencies that only files below certain paths may use.
 const CONFINED: [Confined; 5] = [
     Confined {
@@ -242,7 +245,7 @@ fn names_a_crate(code: &str, name: &str) -> bool {
 fn begins_a_path(line: &str, start: &str) -> bool {
     let inside = |c: char| c.is_alphanumeric() || matches!(c, '_' | '-' | '.');
     line.match_indices(start)
-        .any(|(at, _)| !line[..at].ends_with(inside))
+        .any(|(at, _)| !line[..at].ends_with(inside) && !line[at..].starts_with(GKE_HOME))
 }
 
 /// Whether the line contains `word` as a whole word.

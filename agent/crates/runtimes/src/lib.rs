@@ -54,6 +54,7 @@ use problem::Problem;
 pub use problem::{PROBLEMS_FILE, forget_problems};
 use record::ChangeRecord;
 use root::FsRoot;
+pub use root::locate_below;
 use setup::{RuntimePlan, RuntimeSetup};
 
 /// Paths that show that a host pulls through the CRI, and not only with `ctr` or nerdctl.

@@ -23,6 +23,13 @@ pub(super) struct FsRoot {
     overlay: BTreeMap<PathBuf, Option<String>>,
 }
 
+/// Returns where a host's file lies below `root`, with its symlinks resolved as the host would.
+#[must_use]
+pub fn locate_below(root: &Path, path: &Path) -> PathBuf {
+    let root = FsRoot::new(root);
+    root.locate(&root.resolved(path))
+}
+
 impl FsRoot {
     pub(super) fn new(folder: &Path) -> Self {
         Self {
