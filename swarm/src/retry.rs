@@ -3,6 +3,9 @@
 //! If a pull gives up before its client has received anything, the request bypasses the swarm and
 //! the client gets the upstream's own response. A client in the middle of a download would only see
 //! it break off, so its pull keeps trying for longer.
+//!
+//! After a 429, a client without any bytes does not wait for the retries, unless the swarm's own
+//! requests may have caused the limit, or a peer may deliver (`Downloader::is_rate_limited_alone`).
 
 use std::time::{Duration, Instant};
 
@@ -145,6 +148,8 @@ pub(crate) struct RetryPolicy {
     retry_at: Option<Instant>,
     /// The time since which the upstream has only asked for pauses.
     paused_since: Option<Instant>,
+    /// Whether the last failure was a rate limit.
+    is_rate_limited: bool,
 }
 
 impl RetryPolicy {
@@ -159,6 +164,7 @@ impl RetryPolicy {
             is_refused: false,
             retry_at: None,
             paused_since: None,
+            is_rate_limited: false,
         }
     }
 
@@ -172,6 +178,7 @@ impl RetryPolicy {
     ) {
         let backoff = backoff(times::PULSE, self.attempts, times::TIMEOUT);
         self.attempts += 1;
+        self.is_rate_limited = !is_replaced && matches!(error_class, ErrorClass::Limited(_));
         self.paused_since = error_class
             .pause()
             .map(|_| self.paused_since.unwrap_or(now));
@@ -224,6 +231,14 @@ impl RetryPolicy {
     /// Returns whether the upstream refuses, or has failed repeatedly since the last piece.
     pub(crate) fn is_failing(&self) -> bool {
         self.is_refused || self.failure_count >= FAILURES_MAX
+    }
+
+    /// Returns whether the pull is waiting out a rate limit, and is old enough for the other members
+    /// of a herd to have joined it.
+    pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
+        self.is_rate_limited
+            && self.retry_at.is_some_and(|at| now < at)
+            && now >= self.started_at + times::SIGN_OF_LIFE
     }
 
     /// Returns the end of the current backoff.
@@ -426,6 +441,23 @@ mod tests {
                 policy.poll_give_up(&pull, now).is_some()
             };
             assert_eq!((0..600).find(ends), breaks.then_some(60));
+        }
+    }
+
+    #[test]
+    fn only_the_pause_after_a_429_counts_as_a_rate_limit() {
+        for (error_class, is_replaced, millis, expected) in [
+            (ErrorClass::Limited(SECOND), false, 300, true),
+            (ErrorClass::Limited(SECOND), false, 100, false),
+            (ErrorClass::Limited(SECOND), false, 1000, false),
+            (ErrorClass::Limited(SECOND), true, 300, false),
+            (ErrorClass::Overloaded(SECOND), false, 300, false),
+        ] {
+            let start = Instant::now();
+            let mut policy = RetryPolicy::new(0, start);
+            policy.record_failure(error_class, is_replaced, start);
+            let waits = policy.waits_for_rate_limit(start + Duration::from_millis(millis));
+            assert_eq!(waits, expected, "{error_class:?} {is_replaced} {millis}");
         }
     }
 

@@ -543,6 +543,16 @@ impl Downloader {
         self.origin.policy.is_failing() && !self.have().contains(piece) && !self.is_offered(piece)
     }
 
+    /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
+    /// That is so if this node has no other request there, and no peer takes part in the pull.
+    #[must_use]
+    pub fn is_rate_limited_alone(&self, now: Instant) -> bool {
+        self.origin.policy.waits_for_rate_limit(now)
+            && self.origin.open_count() + self.origin.fetching_elsewhere == 0
+            && self.neighbours.is_empty()
+            && !self.link.is_unanswered()
+    }
+
     /// Returns the ranges that a new run of a scattered pull consists of. Such a run needs no
     /// [`Action::ReadNextPiece`], and its pieces may arrive in any order.
     #[must_use]

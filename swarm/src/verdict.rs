@@ -293,10 +293,16 @@ impl Attempts {
         let next_attempt = now + pause.max(PAUSE);
         let is_worth_waiting =
             pause <= PAUSE_WAITED_MAX && next_attempt < self.started_at() + self.timeout;
-        self.next_attempt = is_worth_waiting.then_some(next_attempt);
+        self.next_attempt = Some(next_attempt);
         if !is_worth_waiting {
-            self.streak.confirmed_at.get_or_insert(now);
+            self.give_up(now);
         }
+    }
+
+    /// Ends the attempts, as if the upstream had failed for long enough.
+    pub fn give_up(&mut self, now: Instant) {
+        self.next_attempt = None;
+        self.streak.confirmed_at.get_or_insert(now);
     }
 
     /// Returns whether the last failure was a 429, which only a working upstream sends.

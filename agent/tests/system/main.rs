@@ -78,6 +78,8 @@ mod private;
 mod protocols;
 mod proxied;
 mod ranges;
+mod redirects;
+mod refusals;
 mod release;
 mod released;
 mod replaced;

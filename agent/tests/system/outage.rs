@@ -308,6 +308,31 @@ async fn past_a_dead_cache(policy: &str) {
     assert!(tokio::time::timeout(wait::PATIENCE, request).await.is_err());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_client_that_may_use_only_the_cache_is_served_without_the_registry() {
+    let mut stage = Stage::start(StagePlan::default()).await;
+    let (registry, _) = troubled_registry(&stage, |_| false).await;
+    let (cache, cache_trouble) = troubled_registry(&stage, |_| false).await;
+    let registries = json!({
+        registry.address.to_string(): {"insecure_http": true, "via": cache.url("")},
+        cache.address.to_string(): {"insecure_http": true},
+    });
+    stage
+        .restart_all(|config| config["registries"] = registries.clone())
+        .await;
+    let path = format!("{TAG_PATH}?ns={}", registry.address);
+    let headers = [
+        ("authorization", "Basic a"),
+        ("cache-control", darter_common::cache_control::NO_FALLBACK),
+    ];
+    for (at, trouble) in [(0, 0), (1, 503), (1, 429), (1, HANGS)] {
+        cache_trouble.store(trouble, Ordering::Relaxed);
+        let reply = wire::get(&stage.mirror(at), &path, &headers).await;
+        assert_eq!(reply.status, 200, "{trouble}");
+    }
+    assert_eq!(registry.connections(), 0);
+}
+
 /// Returns a token from the realm that the registry's root names.
 async fn sign_in(way: &RequestPath, password: &str) -> String {
     let root = wire::get(way, "/v2/", &[]).await;

@@ -5,6 +5,11 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
+/// darter's own directive for requests. It says that the client never turns to the registry behind
+/// a pull-through cache. Caches and earlier releases ignore an unknown directive, whereas an unknown
+/// header would count as a credential.
+pub const NO_FALLBACK: &str = "darter-no-fallback";
+
 /// What a request or a response allows a shared cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheControl {
@@ -18,6 +23,8 @@ pub struct CacheControl {
     pub is_private: bool,
     /// The response may be shared although its request had credentials.
     pub is_public: bool,
+    /// The request has [`NO_FALLBACK`].
+    pub has_no_fallback: bool,
 }
 
 impl CacheControl {
@@ -38,6 +45,7 @@ impl CacheControl {
                 ("no-store", _) => control.no_store = true,
                 ("private", _) => control.is_private = true,
                 ("public" | "s-maxage" | "must-revalidate", _) => control.is_public = true,
+                (NO_FALLBACK, _) => control.has_no_fallback = true,
                 _ => {}
             }
         }

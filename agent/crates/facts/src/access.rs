@@ -139,6 +139,12 @@ pub fn may_serve(
     {
         return Err(NotServed::for_missing(content));
     }
+    if let Some(manifest) = content.and_then(Fact::manifest)
+        && let get = facts.get(&request.scope, &Subject::manifest_get(manifest.digest))
+        && get.is_withdrawn()
+    {
+        return Err(NotServed::Withdrawn);
+    }
     if request.policy == WhenRegistryDown::Allow {
         return Ok(Grounds::Policy);
     }

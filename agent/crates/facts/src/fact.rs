@@ -30,6 +30,9 @@ pub const SHORT_LIVED: &str = "short-lived";
 /// which have no space.
 const POSSESSION: &str = "(possession) ";
 
+/// The start of the text in [`Subject::manifest_get`], which the manifest's digest follows.
+pub(crate) const MANIFEST_GET: &str = "GET ";
+
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Scope {
@@ -150,7 +153,8 @@ pub enum Subject {
     /// itself, such as the list of outages for its successor. See also [`Self::possession`].
     Document(String),
     /// With a URL: whether an agent has reached that token service. With a path: the baseline for
-    /// probes, which is what a probe of that path gets while the server is up.
+    /// probes, which is what a probe of that path gets while the server is up. For other texts, see
+    /// [`Self::manifest_get`].
     Realm(String),
 }
 
@@ -181,6 +185,14 @@ impl Subject {
             Self::Document(text) => text.strip_prefix(POSSESSION)?.parse().ok(),
             _ => None,
         }
+    }
+
+    /// Returns the subject of the registry's response to a GET of a manifest. A scanner may refuse
+    /// that while a HEAD still confirms [`Self::Manifest`]. It has no variant of its own, because
+    /// release 0.4.0 could not read a message or a file with one.
+    #[must_use]
+    pub fn manifest_get(manifest: Digest) -> Self {
+        Self::Realm(format!("{MANIFEST_GET}{manifest}"))
     }
 
     /// Returns the subject of the same tag for the other kind of client, if this is a tag.
@@ -314,6 +326,12 @@ impl Fact {
         } else {
             None
         }
+    }
+
+    /// Returns whether the upstream's newest response is a withdrawal.
+    #[must_use]
+    pub fn is_withdrawn(&self) -> bool {
+        !self.is_empty() && self.value().is_none()
     }
 
     /// Returns the value, if it is a manifest and has not been withdrawn.

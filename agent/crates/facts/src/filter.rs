@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fact::{Grantee, Subject};
+use crate::fact::{Grantee, MANIFEST_GET, Subject};
 
 /// With this many bytes per word, the rate of false positives is 1 in 32.
 const BYTES_PER_WORD: usize = 4;
@@ -62,6 +62,9 @@ impl FactFilter {
             }
             Subject::Manifest(digest) => self.has(&digest.to_string()),
             Subject::Name => true,
+            Subject::Realm(text) => text
+                .strip_prefix(MANIFEST_GET)
+                .is_some_and(|digest| self.has(digest)),
             _ => subject.possessed_blob().is_some(),
         }
     }

@@ -166,9 +166,18 @@ impl FactStore {
         join_all(fetches).await;
     }
 
+    /// Fetches what the scope's homes know about a subject. Unlike [`Self::fetch`], this asks no
+    /// other member, so it suits the requests to a working upstream.
+    pub async fn fetch_from_homes(&self, scope: &Scope, subject: Subject) {
+        self.exchange.compare_with_homes(scope, subject).await;
+    }
+
     /// Fetches the cluster's newest facts about `content`, and those that `may_serve` needs for
     /// `request`.
     pub async fn fetch_for_access(&self, request: &AccessRequest, mut content: Vec<Subject>) {
+        if let Some(&Subject::Manifest(digest)) = content.first() {
+            content.push(Subject::manifest_get(digest));
+        }
         content.extend(request.grant_subjects());
         let server = request.scope.root();
         tokio::join!(

@@ -7,6 +7,7 @@
 //! clients must first prove their access by getting one byte of a blob: see `readers`.
 
 mod check;
+pub(crate) mod destination;
 mod files;
 pub(crate) mod grant_cache;
 mod grantee_names;
@@ -36,7 +37,7 @@ use darter_tracker::Digest;
 use darter_upstream::{Credentials, Upstream, UpstreamRequest};
 use futures_util::future::join_all;
 use http::HeaderMap;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 pub(crate) use self::check::file as check_file;
 use self::files::FileChecks;
@@ -56,6 +57,17 @@ use self::verdicts::VerdictCache;
 /// `when_registry_down` is `deny`. The client's own request is forwarded after that. Some
 /// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD.
 const KNOWN_CONTENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a client waits for the homes to say whether its manifest is blocked. A live home takes
+/// milliseconds. After that, this node's own facts decide.
+const HOMES_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The registry's grant for a GET of a manifest.
+pub(crate) struct GetGrant {
+    pub(crate) length: u64,
+    pub(crate) headers: HeaderMap,
+    pub(crate) requested_at: Instant,
+}
 
 /// Authorizes clients with registries and caches the results briefly. An agent has one instance.
 pub(crate) struct Authorizer {
@@ -113,7 +125,8 @@ impl Authorizer {
     /// Checks whether the client of `request` may read the item.
     ///
     /// Grants are cached for a minute and refusals for 5 s. Concurrent identical checks share one
-    /// request to the registry.
+    /// request to the registry. A manifest is checked with a HEAD, so its grant does not show that
+    /// the registry would serve it: see [`Self::get_grant`].
     pub(crate) async fn check(
         &self,
         request: &UpstreamRequest,
@@ -232,7 +245,9 @@ impl Authorizer {
         let value = if !item.is_manifest {
             self.cache().record_length(repository, digest, length);
             FactValue::Blob(digest, length)
-        } else if let Some(resolved_tag) = described_manifest(digest, length, response) {
+        } else if let Some(resolved_tag) = described_manifest(digest, length, response)
+            && !self.is_known_as_blocked(repository, digest)
+        {
             FactValue::Manifest(resolved_tag)
         } else {
             return;
@@ -360,19 +375,93 @@ impl Authorizer {
         self.cache().insert_response(query, verdict, at, at);
     }
 
+    /// Like [`Self::record_manifest_head`], for a GET. That also ends any block of the manifest.
+    pub(crate) fn record_manifest_get(
+        &self,
+        repository: &Repository,
+        client: &UpstreamRequest,
+        resolved_tag: ResolvedTag,
+        response: &HeaderMap,
+        at: Instant,
+    ) {
+        let ResolvedTag { digest, length, .. } = resolved_tag;
+        self.outage_grants.record(
+            repository,
+            Subject::manifest_get(digest),
+            FactValue::Manifest(resolved_tag),
+            WallTime::from_instant(at),
+        );
+        self.record_manifest_head(repository, client, resolved_tag, response, at);
+        let query = self.get_query(repository, client, digest);
+        let headers = check::forwarded_headers(response);
+        let verdict = AccessVerdict::Granted { length, headers };
+        self.cache().insert_response(query, verdict, at, at);
+    }
+
+    /// Returns the client's grant from a GET of a manifest within the last minute, if it has one.
+    pub(crate) fn get_grant(
+        &self,
+        repository: &Repository,
+        client: &UpstreamRequest,
+        digest: Digest,
+    ) -> Option<GetGrant> {
+        let query = self.get_query(repository, client, digest);
+        let mut cache = self.cache();
+        let AccessVerdict::Granted { length, headers } = cache.verdict(&query, Instant::now())?
+        else {
+            return None;
+        };
+        Some(GetGrant {
+            length,
+            headers,
+            requested_at: cache.granted_at(&query)?,
+        })
+    }
+
+    /// Records that the registry refuses the GET of a manifest to a client that may read its
+    /// repository. Until a GET succeeds, no node serves the manifest in the registry's place. Cached
+    /// grants exist under every policy, so this fact is always replicated.
+    pub(crate) fn block(&self, repository: &Repository, digest: Digest) {
+        let facts = &self.outage_grants.facts;
+        let subject = Subject::manifest_get(digest);
+        facts.withdraw(&repository.scope(), subject, WallTime::now());
+    }
+
+    /// Returns whether the last GET of a manifest, by any member, has led to [`Self::block`].
+    pub(crate) async fn is_blocked(&self, repository: &Repository, digest: Digest) -> bool {
+        let facts = &self.outage_grants.facts;
+        let scope = repository.scope();
+        let fetch = facts.fetch_from_homes(&scope, Subject::manifest_get(digest));
+        let _ = timeout(HOMES_TIMEOUT, fetch).await;
+        self.is_known_as_blocked(repository, digest)
+    }
+
+    fn is_known_as_blocked(&self, repository: &Repository, digest: Digest) -> bool {
+        let subject = Subject::manifest_get(digest);
+        self.outage_grants.get(repository, &subject).is_withdrawn()
+    }
+
     /// Records the grant that the registry gave the same credentials on another node at
-    /// `granted_at`. A later response to this node takes precedence.
+    /// `granted_at`, for a GET if `is_for_get`. A later response to this node takes precedence.
     pub(crate) fn record_shared_grant(
         &self,
         repository: &Repository,
         client: &UpstreamRequest,
         resolved_tag: ResolvedTag,
         granted_at: Instant,
+        is_for_get: bool,
     ) {
-        let query = self.manifest_query(repository, client, resolved_tag.digest);
-        let last_response_at = self.cache().last_response_at(&query);
-        if last_response_at.is_none_or(|own| own < granted_at) {
-            let headers = default_manifest_headers(&resolved_tag.digest, resolved_tag.media_type);
+        let query = AccessQuery {
+            needs_get: is_for_get,
+            ..self.manifest_query(repository, client, resolved_tag.digest)
+        };
+        if self.cache().last_response_at(&query) >= Some(granted_at) {
+            return;
+        }
+        let headers = default_manifest_headers(&resolved_tag.digest, resolved_tag.media_type);
+        if is_for_get {
+            self.record_manifest_get(repository, client, resolved_tag, &headers, granted_at);
+        } else {
             self.record_manifest_head(repository, client, resolved_tag, &headers, granted_at);
         }
     }
@@ -510,6 +599,18 @@ impl Authorizer {
     ) -> AccessQuery {
         let principal = self.principal(repository, client);
         AccessQuery::new(repository, &principal, RepositoryItem::manifest(digest))
+    }
+
+    fn get_query(
+        &self,
+        repository: &Repository,
+        client: &UpstreamRequest,
+        digest: Digest,
+    ) -> AccessQuery {
+        AccessQuery {
+            needs_get: true,
+            ..self.manifest_query(repository, client, digest)
+        }
     }
 
     fn cache(&self) -> MutexGuard<'_, VerdictCache> {

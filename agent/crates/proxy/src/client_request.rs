@@ -1,6 +1,6 @@
 //! A request, parsed once: who asks, for what, under which name, and which server is contacted.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
@@ -91,6 +91,8 @@ pub(crate) struct RequestNotes {
     /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
     /// slow does not count.
     pub(crate) has_failed: AtomicBool,
+    /// Whether the last such error was a 429.
+    pub(crate) is_rate_limited: AtomicBool,
     /// The body of a request for a token, which each attempt sends.
     pub(crate) token_form: OnceLock<Bytes>,
     /// The request with a new password, if the registry has refused an old one of the node
@@ -159,6 +161,11 @@ impl ClientRequest {
     /// Returns whether the client accepts only a response that its upstream has just confirmed.
     pub(crate) fn is_no_cache(&self) -> bool {
         self.cache_control.needs_revalidation
+    }
+
+    /// Returns whether the last failed attempt has met a 429.
+    pub(crate) fn is_rate_limited(&self) -> bool {
+        self.notes.is_rate_limited.load(Ordering::Relaxed)
     }
 
     /// Returns the properties of the request that affect how the swarm serves it.

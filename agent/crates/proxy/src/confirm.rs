@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use darter_common::cache_control::NO_FALLBACK;
 use darter_common::image::accept_any_manifest;
 use darter_config::WhenRegistryDown;
 use darter_images::ImageName;
@@ -79,14 +80,14 @@ async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
 }
 
 /// Builds the HEAD that containerd would send to its mirror. `no-cache` makes it reach the
-/// registry.
+/// registry. Behind a pull-through cache, the operator may have excluded the registry itself.
 fn manifest_request(name: &ImageName) -> Option<Parts> {
     let digest = name.digest().map(|digest| digest.to_string());
     let reference = name.tag().or(digest.as_deref())?;
     let path = format!("/v2/{}/manifests/{reference}", name.path());
     let request = Request::head(format!("{path}?{NAMESPACE}{}", name.registry()))
         .header(ACCEPT, accept_any_manifest())
-        .header(CACHE_CONTROL, "no-cache")
+        .header(CACHE_CONTROL, format!("no-cache, {NO_FALLBACK}"))
         .header(USER_AGENT, concat!("darter/", env!("CARGO_PKG_VERSION")));
     let (head, ()) = request.body(()).ok()?.into_parts();
     Some(head)

@@ -9,7 +9,6 @@
 mod access;
 mod earlier;
 pub(crate) mod name;
-mod signed;
 
 use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
@@ -26,7 +25,7 @@ use http::{HeaderName, StatusCode};
 use tokio::time::Instant;
 
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
-use crate::authorize::AccessVerdict;
+use crate::authorize::{AccessVerdict, destination};
 use crate::client_request::ClientRequest;
 use crate::outcome::{Failure, Reply, ServedFrom};
 use crate::{open, range};
@@ -107,6 +106,9 @@ impl Adapter for FileAdapter<'_> {
                 AccessVerdict::PassThrough => return pass(MissReason::Unsuited).await,
                 AccessVerdict::Unavailable(error) => return Err(error.into()),
             };
+            let destinations = destination::take(&mut headers);
+            let without_filtered = |url: &String| name::strip_parameters(url, &hints.filter, false);
+            let destinations = Vec::from_iter(destinations.iter().map(without_filtered));
             if let Some(location) = redirect_path(client_request, headers.remove(CONTENT_LOCATION))
             {
                 services.redirects.insert(redirect_key(&location), ());
@@ -127,11 +129,14 @@ impl Adapter for FileAdapter<'_> {
             let earlier =
                 length.and_then(|length| earlier::name(&upstream_request, hints, &headers, length));
             let mut task = name::for_version(&upstream_request, hints, &headers, length);
-            // The cache may still have the file under the name that an earlier release gave it.
-            if let (Some(current), Some(earlier)) = (task, earlier) {
+            let digest = task.and_then(|task| task.content());
+            if let Some(last) = destinations.last().filter(|_| digest.is_none()) {
+                task = task.map(|task| name::after_redirects(task, &destinations));
+                upstream_request.destination = destination::without_host(last);
+            } else if let (Some(current), Some(earlier)) = (task, earlier) {
+                // The cache may still have the file under the name that an earlier release gave it.
                 task = Some(services.blobs.held_name(current, earlier));
             }
-            let digest = task.and_then(|task| task.content());
             if digest.is_some() {
                 // The digest is stronger than a validator, which some upstreams send only for a
                 // HEAD.

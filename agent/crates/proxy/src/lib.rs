@@ -56,6 +56,7 @@ mod rewrite;
 mod routes;
 mod s3;
 mod seal;
+mod signed;
 #[cfg(test)]
 mod tests;
 

@@ -134,6 +134,11 @@ impl Failure {
         }
     }
 
+    /// Returns whether the upstream, or its token service, has responded with a 429.
+    pub(crate) fn is_rate_limit(&self) -> bool {
+        self.status() == Some(StatusCode::TOO_MANY_REQUESTS)
+    }
+
     /// Returns the upstream's status, or the status that represents the failure to reach it.
     pub(crate) fn status(&self) -> Option<StatusCode> {
         match self {

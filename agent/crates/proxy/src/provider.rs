@@ -50,10 +50,6 @@ pub trait BlobProvider: Send + Sync {
     /// Has the cluster discard a task whose bytes were wrong. See [`pull::found_wrong`].
     async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
-    /// Returns the bytes that a task's last pull got from its upstream, if the provider counts
-    /// them.
-    fn fetched_bytes(&self, task: &TaskId) -> Option<u64>;
-
     /// Chooses between a file's task ID and the ID that earlier releases give it. See
     /// [`Pulls::held_name`].
     fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId;
@@ -107,13 +103,6 @@ impl BlobProvider for Pulls {
 
     async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) {
         pull::found_wrong(&self, task, evidence).await
-    }
-
-    fn fetched_bytes(&self, task: &TaskId) -> Option<u64> {
-        Some(
-            self.received(task)
-                .map_or(0, |received| received.from_source),
-        )
     }
 
     fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId {

@@ -13,7 +13,6 @@ mod background_checks;
 mod challenges;
 mod cluster_job;
 mod complete;
-mod count;
 pub(crate) mod grants;
 mod identity_grants;
 mod lookup;
@@ -21,6 +20,7 @@ mod manifest;
 mod outage;
 mod password;
 mod possession;
+mod quota;
 mod referrers;
 pub(crate) mod request;
 pub(crate) mod shared;
@@ -155,9 +155,11 @@ impl Adapter for RegistryRequest<'_> {
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
         // A mirror's client asks the registry itself when the cache in front of it fails.
-        let is_at_cache = client_request.is_mirrored() && client_request.is_at_cache();
+        let falls_back = client_request.is_mirrored()
+            && client_request.is_at_cache()
+            && !client_request.cache_control.has_no_fallback;
         let fallback = |path, role| {
-            if !is_at_cache {
+            if !falls_back {
                 return None;
             }
             ProbeTarget::new(&client_request.named, path, role)

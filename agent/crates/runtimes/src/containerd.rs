@@ -3,6 +3,7 @@
 
 mod blobs;
 mod credentials;
+mod fallback;
 mod links;
 mod lookup;
 mod managed;

@@ -25,6 +25,8 @@ pub(super) struct UpstreamHost {
     pub(super) headers: Option<InlineTable>,
     /// Whether the host is a mirror rather than the registry.
     pub(super) mirror: bool,
+    /// Whether containerd never resolves a tag at the registry itself, even if all mirrors fail.
+    pub(super) excludes_registry: bool,
     /// Notes about settings that the agent does not support.
     pub(super) notes: Vec<String>,
 }
@@ -84,6 +86,9 @@ pub(super) fn find(
         return Ok(upstream);
     }
     upstream.mirror = true;
+    upstream.excludes_registry = !hosts_in_order
+        .iter()
+        .any(|(url, table)| resolves_at_registry(url, table, host));
     let via = config
         .registries
         .iter()
@@ -166,6 +171,13 @@ fn has_capability(host: &Table, capability: &str) -> bool {
         let mut names = listed.iter().filter_map(|name| name.as_str());
         names.any(|name| name.eq_ignore_ascii_case(capability))
     })
+}
+
+/// Returns whether an entry lets containerd resolve tags at the registry itself.
+fn resolves_at_registry(url: &str, table: &Table, host: &HostPort) -> bool {
+    url.is_empty()
+        || has_capability(table, "resolve")
+            && base(url, table).is_some_and(|base| is_registry(&base, host))
 }
 
 /// Returns whether a base URL is that of the registry itself.

@@ -68,8 +68,8 @@ pub enum UpstreamError {
         status: StatusCode,
         /// The remaining backoff.
         retry_after: Duration,
-        /// The response, for a client that prefers it to waiting. `None` if it was the token
-        /// service's.
+        /// The response, for a client that prefers it to waiting. `None` for a token service's
+        /// 503.
         response: Option<Box<Response<Bytes>>>,
     },
     /// The response contradicts itself or the request. A retry may help.

@@ -17,8 +17,8 @@ use tokio::time::{Instant, timeout};
 use super::checksum::Checksum;
 use super::client::Upstream;
 use super::error::{UpstreamError, error_class_of};
-use super::headers::strip_hop_by_hop;
 use super::redirect::FollowedResponse;
+use super::refusal::buffer_response;
 use super::request::{FilePart, UpstreamRequest, Verbatim};
 
 /// How long a registry may stall in the middle of a body.
@@ -26,13 +26,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long an upstream may stall if it generates the file while sending it.
 const GENERATED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// Maximum size of a refusal's body to pass on. A registry's error document has a few hundred
-/// bytes.
-const REFUSAL_BYTES_MAX: usize = 64 * 1024;
-
-/// Timeout for reading a refusal's body, which matters less than its status and headers.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Upstream {
     /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if the client has
@@ -173,30 +166,6 @@ impl FollowedResponse {
             None => UpstreamError::Broken("its status is neither a success nor an error"),
         }
     }
-}
-
-/// Buffers a small response for the client.
-async fn buffer_response(response: Response<Incoming>) -> Response<Bytes> {
-    let (mut head, mut body) = response.into_parts();
-    strip_hop_by_hop(&mut head.headers);
-    // The body may be truncated, so its length is set when it is passed on.
-    head.headers.remove(CONTENT_LENGTH);
-    let mut bytes = Vec::new();
-    let read_body = async {
-        while let Some(Ok(frame)) = body.frame().await {
-            let Ok(data) = frame.into_data() else {
-                continue;
-            };
-            let free_bytes = REFUSAL_BYTES_MAX - bytes.len();
-            bytes.extend_from_slice(&data[..data.len().min(free_bytes)]);
-            if data.len() >= free_bytes {
-                break;
-            }
-        }
-    };
-    // After a timeout, pass on the bytes received so far.
-    let _ = timeout(REFUSAL_TIMEOUT, read_body).await;
-    Response::from_parts(head, bytes.into())
 }
 
 /// Checks that a successful response contains exactly the requested range.

@@ -38,6 +38,7 @@ mod pool;
 mod realm;
 mod redirect;
 mod redirect_cache;
+mod refusal;
 mod request;
 #[doc(hidden)]
 pub mod serialized;

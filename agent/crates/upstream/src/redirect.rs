@@ -42,8 +42,19 @@ impl FollowedResponse {
     #[must_use]
     pub fn has_version(&self, request: &UpstreamRequest) -> bool {
         let version = request.version.as_ref();
+        let destination = request.destination.as_deref();
         self.response.status().is_success()
             && version.is_none_or(|version| version.matches(self.response.headers()))
+            && destination.is_none_or(|destination| self.comes_from(destination))
+    }
+
+    /// Returns whether the URL has the path and all parameters of `destination`. It may have further
+    /// ones, such as a signature. Its host may differ, because some servers rotate among mirrors.
+    fn comes_from(&self, destination: &str) -> bool {
+        let (path, query) = destination.split_once('?').unwrap_or((destination, ""));
+        let own = self.url.query().unwrap_or_default();
+        let mut required = query.split('&').filter(|pair| !pair.is_empty());
+        self.url.path() == path && required.all(|pair| own.split('&').any(|own| own == pair))
     }
 
     /// Returns the length of the whole blob, if the response states it reliably.

@@ -27,6 +27,9 @@ pub struct UpstreamRequest {
     pub auth: Auth,
     /// The required version, or `None` for content named by digest, which never changes.
     pub version: Option<FileVersion>,
+    /// The path, and any parameters, to which the file's redirects must lead. Two files may have the
+    /// same validator, so that alone does not identify a version behind a redirect.
+    pub destination: Option<String>,
     /// The part of the file to fetch, or `None` for all of it.
     pub part: Option<FilePart>,
     /// Set if a signature covers the headers, so that the agent may not choose its own.
@@ -79,6 +82,7 @@ impl UpstreamRequest {
             headers,
             auth: Auth::default(),
             version: None,
+            destination: None,
             part: None,
             verbatim: None,
             namespace: None,

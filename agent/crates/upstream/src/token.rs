@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::header::WWW_AUTHENTICATE;
-use http::{HeaderMap, HeaderValue, Response, Uri};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;
 use tokio::time::timeout;
 
+use crate::credentials_file::may_reach_client;
 use crate::error::{UpstreamError, error_class_of};
+use crate::headers::retain_headers;
+use crate::refusal::buffer_response;
 
 /// Timeout for the body of a token service's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,13 +67,20 @@ pub(crate) async fn from_response(
         return Ok(None);
     }
     if let Some(error_class) = error_class_of(&response).filter(|class| class.is_outage()) {
-        return Err(match error_class.pause() {
-            Some(retry_after) => UpstreamError::Busy {
-                status,
-                retry_after,
-                response: None,
-            },
-            None => UpstreamError::Failed(status),
+        let Some(retry_after) = error_class.pause() else {
+            return Err(UpstreamError::Failed(status));
+        };
+        let mut for_client = None;
+        if status == StatusCode::TOO_MANY_REQUESTS {
+            let mut response = buffer_response(response).await;
+            // The client takes the headers for the registry's, and may not own the credentials.
+            retain_headers(response.headers_mut(), may_reach_client);
+            for_client = Some(Box::new(response));
+        }
+        return Err(UpstreamError::Busy {
+            status,
+            retry_after,
+            response: for_client,
         });
     }
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);

@@ -89,6 +89,10 @@ pub(super) async fn find_or_pull(
         if request.is_committed {
             reader.disable_early_failure();
         }
+        // A runtime repeats a request after a 429, but curl and wget do not.
+        if request.is_file {
+            reader.wait_out_short_rate_limits();
+        }
         let truncation = Truncation {
             end: reader.allow_early_end(),
             download,

@@ -58,6 +58,8 @@ pub(super) struct PullReader {
     /// The time at which the first read fails if nobody is likely to deliver its piece. It comes
     /// just before the headers are due, so the client can still get the upstream's own status.
     early_failure_at: Option<Instant>,
+    /// Whether a rate limit fails the first read before that time. The client then gets the 429.
+    fails_at_rate_limit: bool,
     /// If this is set, the stream ends early when its blob is truncated, and says where.
     early_end: Option<oneshot::Sender<EarlyEnd>>,
 }
@@ -69,6 +71,7 @@ impl PullReader {
             reader: blob.reader(range),
             registration: None,
             early_failure_at: None,
+            fails_at_rate_limit: false,
             early_end: None,
         }
     }
@@ -88,6 +91,7 @@ impl PullReader {
                 piece: None,
             }),
             early_failure_at: Some(Instant::now() + FIRST_BYTES_TIMEOUT - times::SILENCE),
+            fails_at_rate_limit: true,
             early_end: None,
         }
     }
@@ -95,6 +99,11 @@ impl PullReader {
     /// Makes the reader wait for a failing upstream as long as the pull does.
     pub(super) fn disable_early_failure(&mut self) {
         self.early_failure_at = None;
+    }
+
+    /// Makes the reader wait out a rate limit, if that ends before the headers are due.
+    pub(super) fn wait_out_short_rate_limits(&mut self) {
+        self.fails_at_rate_limit = false;
     }
 
     /// Lets the stream end early if the cache truncates the blob. The returned channel then
@@ -149,11 +158,17 @@ impl PullReader {
         let offset_in_piece = || offset - handle.blob.geometry().offset(piece);
         let may_stream = self.reader.may_stream_unverified();
         let early_failure_at = self.early_failure_at.take();
+        let fails_at_rate_limit = self.fails_at_rate_limit;
         let early_failure = async {
             if let Some(at) = early_failure_at {
-                sleep_until(at).await;
+                tokio::select! {
+                    () = sleep_until(at) => {}
+                    () = handle.rate_limited.notified(), if fails_at_rate_limit => {
+                        return "the source limits the rate of requests, and no peer has the bytes";
+                    }
+                }
                 if lock(&handle.unavailable_pieces).contains(&piece) {
-                    return;
+                    return "the source keeps failing, and no peer has the first bytes";
                 }
             }
             std::future::pending().await
@@ -177,10 +192,7 @@ impl PullReader {
                 return Ok(Some(self.reader.stream_unverified(bytes)));
             }
             ended = handle.wait_for_end() => ended,
-            () = early_failure => {
-                let reason = "the source keeps failing, and no peer has the first bytes";
-                Some(PullError::unavailable(reason))
-            }
+            reason = early_failure => Some(PullError::unavailable(reason)),
         };
         match ended {
             Some(error) => Err(error),

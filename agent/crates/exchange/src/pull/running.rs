@@ -239,6 +239,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         readers_changed: Notify::new(),
         next_reader: AtomicU64::new(1),
         unavailable_pieces: Mutex::default(),
+        rate_limited: Notify::new(),
         arriving: ArrivingPieces::default(),
         began_partly: !demand.is_whole(),
         belongs_to_file: demand.file.is_some(),
@@ -343,6 +344,8 @@ pub(super) struct PullHandle {
     pub(super) next_reader: AtomicU64,
     /// The awaited pieces that no peer offers, while the upstream keeps failing.
     pub(super) unavailable_pieces: Mutex<BTreeSet<PieceIndex>>,
+    /// Notified periodically while the pull only waits for its upstream's rate limit to end.
+    pub(super) rate_limited: Notify,
     /// The pieces that are arriving from the upstream.
     pub(super) arriving: ArrivingPieces,
     pub(super) download: Arc<Download>,

@@ -131,6 +131,16 @@ impl FactExchange {
         self.survey(scope, &subjects).await;
     }
 
+    /// Sends a fact to the scope's homes, and merges theirs as each replies.
+    pub(super) async fn compare_with_homes(&self, scope: &Scope, subject: Subject) {
+        let own = &self.local_facts(scope, vec![subject]);
+        let compare = |home| async move {
+            let known = self.send(home, FactPurpose::Compare, scope, own).await;
+            self.merge(scope, known.unwrap_or_default());
+        };
+        join_all(self.homes(scope).into_iter().flatten().map(compare)).await;
+    }
+
     /// Sends changed facts to their homes, and to all members those that invalidate an earlier one.
     pub(super) async fn publish(&self, scope: Scope, changes: BTreeMap<Subject, FactChange>) {
         let scope = &scope;

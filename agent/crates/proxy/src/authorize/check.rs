@@ -21,6 +21,7 @@ use http::{HeaderName, Method, StatusCode};
 use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
+use super::destination;
 use super::headers::{API_VERSION, DIGEST, is_web_page, known_manifest_type};
 use super::query::{AccessVerdict, RepositoryItem};
 
@@ -59,7 +60,10 @@ pub(super) async fn item(
     by_get: bool,
     listed_length: Option<u64>,
 ) -> AccessVerdict {
-    let followed = match send_check(upstream, request, by_get, None).await {
+    // The challenge that begins a pull needs no body, so no GET repeats its HEAD.
+    let begins_pull = item.is_manifest && !request.has_authorization();
+    let final_status = begins_pull.then_some(StatusCode::UNAUTHORIZED);
+    let followed = match send_check(upstream, request, by_get, final_status).await {
         Ok(followed) => followed,
         Err(error) => return error_verdict(error),
     };
@@ -101,7 +105,8 @@ pub(super) async fn item(
 }
 
 /// Checks access to a file with its upstream. If the upstream redirects to a path without a query
-/// on the same server, the verdict has that path in `Content-Location`.
+/// on the same server, the verdict has that path in `Content-Location`. After any redirect, it also
+/// has the header of [`destination`].
 pub(crate) async fn file(
     upstream: &Upstream,
     request: &UpstreamRequest,
@@ -131,6 +136,7 @@ pub(crate) async fn file(
         let path = followed.own_url.path().try_into();
         headers.extend(path.map(|path| (CONTENT_LOCATION, path)));
     }
+    destination::record(&mut headers, &request.url, &followed.own_url, &followed.url);
     match length {
         _ if is_encoded(&headers) => AccessVerdict::PassThrough,
         Some(length) if length > 0 => AccessVerdict::Granted { length, headers },

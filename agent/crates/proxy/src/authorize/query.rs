@@ -183,6 +183,9 @@ pub(super) struct AccessQuery {
     pub(super) identity: OutageIdentity,
     /// The item includes its kind, because a registry need not serve its manifests as blobs.
     pub(super) item: RepositoryItem,
+    /// Whether only the registry's response to a GET of a manifest answers it. A scanner may refuse
+    /// that, and still answer a HEAD.
+    pub(super) needs_get: bool,
 }
 
 impl AccessQuery {
@@ -196,6 +199,7 @@ impl AccessQuery {
             credential: principal.credential,
             identity: principal.identity,
             item,
+            needs_get: false,
         }
     }
 }

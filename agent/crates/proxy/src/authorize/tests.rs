@@ -109,7 +109,10 @@ impl AuthorizerFixture {
         let outage_grants = &self.authorizer.outage_grants;
         let cover = outage_grants.check_stale_access(
             &repository,
-            self.policy,
+            StaleTerms {
+                policy: self.policy,
+                has_node_identity: false,
+            },
             identity,
             Some(item.subject()),
             item.digest,

@@ -13,8 +13,8 @@ use http::header::{
     ACCEPT_ENCODING, COOKIE, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED, VARY,
 };
 
-use super::signed::is_signature;
 use crate::client_request::FileHints;
+use crate::signed::is_signature;
 
 /// The domain separator for the task names of files.
 const CONTEXT: &str = "darter: one version of a file";
@@ -85,6 +85,18 @@ pub(crate) fn for_version(
         name.add_field(digest.as_bytes());
     }
     Some(name.task())
+}
+
+/// Returns the task for a file whose URL redirects to these `destinations`. nginx makes an `ETag`
+/// from a file's size and time, so `task` alone may stand for several files.
+pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
+    let hasher = blake3::Hasher::new_derive_key("darter: a file behind redirects");
+    let mut name = NameHasher { hasher };
+    name.add_field(task.to_string().as_bytes());
+    for destination in destinations {
+        name.add_field(destination.as_bytes());
+    }
+    name.task()
 }
 
 /// Returns whether the task name may leave out the client's credentials: a cookie, or a part of its

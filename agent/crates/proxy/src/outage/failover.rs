@@ -203,6 +203,11 @@ impl Failover {
                 }
             }
             Event::LookedUp(stale) => {
+                if stale == Some(StaleKind::SignIn) {
+                    for route in &mut self.routes {
+                        route.give_up_if_rate_limited(now);
+                    }
+                }
                 let next = self.phase_after_lookup(stale, upstreams, now);
                 self.enter(next, upstreams, now, &mut actions);
             }

@@ -109,6 +109,17 @@ impl Route {
             .on_failure(failure.retry_after, failure.is_rate_limited, now);
         self.last_failure = Some(failure);
         self.has_raised_suspicion = false;
+        if self.config.info.mutable_ref.is_none() {
+            self.give_up_if_rate_limited(now);
+        }
+    }
+
+    /// Ends the attempts after a 429. Waiting for its end pays only if the stale response could be
+    /// out of date.
+    pub(super) fn give_up_if_rate_limited(&mut self, now: Instant) {
+        if self.attempts.is_rate_limited() {
+            self.attempts.give_up(now);
+        }
     }
 
     pub(super) fn update_verdict(&mut self, upstreams: &impl UpstreamView, now: Instant) {

@@ -33,16 +33,23 @@ impl GrantSharing {
         (!ttl.is_zero()).then_some(Self { ttl, key })
     }
 
-    /// Returns the query for the grant that belongs to a client's lookup and credentials.
-    pub(super) fn entry(&self, query: &TagQuery, client: &UpstreamRequest) -> TagQuery {
-        let credential = client.credential_hash();
+    /// Returns the query for the grant that belongs to a client's lookup and credentials. The
+    /// grants from a GET have entries of their own, because a HEAD may have led to any other.
+    pub(super) fn entry(
+        &self,
+        query: &TagQuery,
+        client: &UpstreamRequest,
+        needs_get: bool,
+    ) -> TagQuery {
+        let mut credential = *client.credential_hash().as_bytes();
+        if needs_get {
+            credential = blake3::derive_key("darter grant from a GET v1", &credential);
+        }
         TagQuery {
             tag: query.tag.grants(),
-            accepts: query.accepts.with_credential(
-                self.key.expose(),
-                &query.tag,
-                credential.as_bytes(),
-            ),
+            accepts: query
+                .accepts
+                .with_credential(self.key.expose(), &query.tag, &credential),
             age_max: self.ttl,
         }
     }

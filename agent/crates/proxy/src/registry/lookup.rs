@@ -4,12 +4,15 @@
 //! 2. for a digest, this node's grant or a check with the registry, and then the swarm;
 //! 3. for a tag, the cluster's recent resolution (`tag_ttl`), which continues like a digest;
 //! 4. the registry.
+//!
+//! A client's GET needs a grant from a GET, unless the registry meters those (see `quota`). Without
+//! such a grant, the GET itself goes to the registry, and no check precedes it.
 
 use darter_common::single_flight::JoinOutcome;
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::Digest;
-use darter_upstream::UpstreamError;
-use http::{Method, StatusCode};
+use darter_upstream::{UpstreamError, UpstreamRequest};
+use http::{HeaderMap, Method, StatusCode};
 use tokio::time::Instant;
 
 use super::manifest::{self, ServedManifest};
@@ -47,6 +50,26 @@ pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
 
 /// Answers a GET or HEAD of a manifest, without a body or a query.
 pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest, Failure> {
+    if !request.client_request.is_get() || request.state.quotas.is_metered(&request.repository) {
+        return find_with_any_grant(request, false).await;
+    }
+    let failure = match find_with_any_grant(request, true).await {
+        Err(failure) if failure.is_rate_limit() => failure,
+        result => return result,
+    };
+    // The 429 may have been the first response that reports a quota. A HEAD will then do.
+    if !request.state.quotas.is_metered(&request.repository) {
+        return Err(failure);
+    }
+    drop(failure);
+    Box::pin(find_with_any_grant(request, false)).await
+}
+
+/// Finds the manifest by steps 1 to 4. With `needs_get`, only a grant from a GET counts.
+async fn find_with_any_grant(
+    request: &RegistryRequest<'_>,
+    needs_get: bool,
+) -> Result<ServedManifest, Failure> {
     let client_request = request.client_request;
     let authorizer = &request.services.authorizer;
     let repository = &request.repository;
@@ -55,26 +78,38 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
         return manifest::from_registry(request, &client_request.method, None).await;
     };
     let digest = request.item().map(|item| item.digest);
-    let has_own_verdict = client_request.is_get()
-        && digest.is_some_and(|digest| authorizer.has_manifest_verdict(repository, client, digest));
+    let granted_at = |digest| {
+        if needs_get {
+            return Some(
+                authorizer
+                    .get_grant(repository, client, digest)?
+                    .requested_at,
+            );
+        }
+        authorizer.manifest_granted_at(repository, client, digest)
+    };
+    let has_own_verdict = match digest.filter(|_| client_request.is_get()) {
+        Some(digest) if needs_get => granted_at(digest).is_some(),
+        Some(digest) => authorizer.has_manifest_verdict(repository, client, digest),
+        None => false,
+    };
     // A name that the operator has not configured may be another server on each node.
     let is_shareable =
         client_request.is_trusted && client_request.is_plain() && !client_request.is_no_cache();
     let sharing = request.state.grants.as_ref();
     let Some(sharing) = sharing.filter(|_| is_shareable && !has_own_verdict) else {
-        return find_with_own_grant(request, &query).await;
+        return find_with_own_grant(request, &query, needs_get).await;
     };
-    let entry = sharing.entry(&query, client);
+    let entry = sharing.entry(&query, client, needs_get);
     let tags = &request.state.tags;
     let Some((resolved_tag, granted_at)) = tags.query_home(&entry).await else {
         // No member has a grant. This node asks the registry, and reports the result for the
         // others.
         let requested_at = Instant::now();
-        let result = find_with_own_grant(request, &query).await;
+        let result = find_with_own_grant(request, &query, needs_get).await;
         let grant = result.as_ref().ok().and_then(|served| {
             let resolved_tag = served.resolved_tag?;
-            let granted_at =
-                authorizer.manifest_granted_at(repository, client, resolved_tag.digest)?;
+            let granted_at = granted_at(resolved_tag.digest)?;
             // A push since the start of a shared lookup must void this grant too.
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
             Some((resolved_tag, granted_at.min(looked_up_at).min(requested_at)))
@@ -86,8 +121,8 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
     };
     // Another member may say what a tag resolves to, but must not replace a requested digest.
     if digest.is_none_or(|digest| digest == resolved_tag.digest) {
-        authorizer.record_shared_grant(repository, client, resolved_tag, granted_at);
-        if let Some(served) = serve_resolved(request, resolved_tag).await? {
+        authorizer.record_shared_grant(repository, client, resolved_tag, granted_at, needs_get);
+        if let Some(served) = serve_resolved(request, resolved_tag, needs_get).await? {
             // The member may have resolved the tag up to `age_max` before its grant.
             let resolved_at = granted_at.checked_sub(query.age_max);
             request.record_tag((resolved_tag, resolved_at.unwrap_or(granted_at)));
@@ -97,21 +132,22 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
             return Ok(served);
         }
     }
-    find_with_own_grant(request, &query).await
+    find_with_own_grant(request, &query, needs_get).await
 }
 
 /// Finds the manifest with this node's own authorization, by steps 2 to 4.
 async fn find_with_own_grant(
     request: &RegistryRequest<'_>,
     query: &TagQuery,
+    needs_get: bool,
 ) -> Result<ServedManifest, Failure> {
     let client_request = request.client_request;
     let cached = match request.item() {
         Some(item) if client_request.is_get() && client_request.is_plain() => {
-            find_by_digest(request, item.digest).await?
+            find_by_digest(request, item.digest, needs_get).await?
         }
         None if !query.age_max.is_zero() && !client_request.is_no_cache() => {
-            find_by_tag(request, query).await?
+            find_by_tag(request, query, needs_get).await?
         }
         _ => None,
     };
@@ -122,26 +158,26 @@ async fn find_with_own_grant(
 }
 
 /// Authorizes the client for the requested digest, and reads the manifest from the swarm.
-async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest) -> Found {
+async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest, needs_get: bool) -> Found {
     let upstream_request = &request.client_request.upstream_request;
-    let (length, headers) = match request.authorize(RepositoryItem::manifest(digest)).await {
-        AccessVerdict::Granted { length, headers } => (length, headers),
-        // A registry that answered with a failure is asked again, so that the client gets its body.
-        AccessVerdict::Unavailable(error) if !matches!(*error, UpstreamError::Failed(_)) => {
-            return Err(error.into());
-        }
-        verdict => return pass_on_challenge(verdict),
+    let grant = authorize(request, upstream_request, digest, needs_get).await?;
+    let Some((length, headers)) = grant else {
+        return Ok(None);
     };
     let Some(resolved_tag) = manifest::servable_manifest(digest, length, &headers) else {
         return Ok(None);
     };
-    Ok(manifest::pull_from_swarm(request, upstream_request, resolved_tag, headers).await?)
+    Ok(manifest::from_swarm(request, upstream_request, resolved_tag, headers).await?)
 }
 
-/// Resolves a tag at its home, or else with a HEAD. Concurrent clients share the result regardless
-/// of credentials, because it grants no access.
-async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery) -> Found {
+/// Resolves a tag at its home, or else at the registry: with the client's GET if that is needed
+/// anyway, and otherwise with a HEAD. Concurrent clients share the result regardless of credentials,
+/// because it grants no access.
+async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get: bool) -> Found {
     let tags = &request.state.tags;
+    let client_method = &request.client_request.method;
+    let method = if needs_get { Method::GET } else { Method::HEAD };
+    let mut fetched = None;
     let resolve = async {
         let started_at = Instant::now();
         if let Some(resolved) = tags.query_home(query).await {
@@ -149,8 +185,13 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery) -> Found {
             return JoinOutcome::Shared(Ok((resolved, started_at)));
         }
         let requested_at = Instant::now();
-        let result = manifest::from_registry(request, &Method::HEAD, Some(query)).await;
-        let outcome = match result.map(|served| served.resolved_tag) {
+        let result = manifest::from_registry(request, &method, Some(query)).await;
+        let result = result.map(|served| {
+            let resolved_tag = served.resolved_tag;
+            fetched = needs_get.then_some(served);
+            resolved_tag
+        });
+        let outcome = match result {
             Ok(Some(resolved_tag)) => {
                 return JoinOutcome::Shared(Ok(((resolved_tag, requested_at), started_at)));
             }
@@ -159,10 +200,15 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery) -> Found {
             Err(Failure::Upstream(error)) if matches!(*error, UpstreamError::Dial(_)) => {
                 JoinOutcome::Shared(Err(error))
             }
-            // A challenge needs no body, and a failing registry is not asked twice.
             Err(failure @ Failure::Upstream(_)) => JoinOutcome::Private(Some(failure)),
-            Err(failure) if failure.is_outage() || failure.challenge().is_some() => {
-                JoinOutcome::Private(Some(failure))
+            Err(failure) if needs_get => JoinOutcome::Private(Some(failure)),
+            // The body of a 429 tells the user which quota is used up.
+            Err(failure) if failure.is_rate_limit() && method != client_method => {
+                JoinOutcome::Private(None)
+            }
+            // A challenge needs no body, and a failing registry is not asked twice.
+            Err(failure) if is_final(&failure) => {
+                JoinOutcome::Private(Some(failure_of_head(failure, client_method)))
             }
             _ => JoinOutcome::Private(None),
         };
@@ -172,50 +218,101 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery) -> Found {
     let key = (query.tag, query.accepts);
     let ((resolved_tag, requested_at), started_at) = match tags.in_flight.join(key, resolve).await {
         JoinOutcome::Shared(resolved) => resolved?,
-        JoinOutcome::Private(Some(failure)) => {
-            return Err(failure_of_head(failure, &request.client_request.method));
-        }
-        JoinOutcome::Private(None) => return Ok(None),
+        JoinOutcome::Private(Some(failure)) => return Err(failure),
+        JoinOutcome::Private(None) => return Ok(fetched),
     };
-    let Some(mut served) = serve_resolved(request, resolved_tag).await? else {
+    if fetched.is_none() {
+        fetched = serve_resolved(request, resolved_tag, needs_get).await?;
+    }
+    let Some(mut served) = fetched else {
         return Ok(None);
     };
-    request.record_tag((resolved_tag, requested_at));
+    request.record_tag((served.resolved_tag.unwrap_or(resolved_tag), requested_at));
     served.looked_up_at = Some(started_at);
     Ok(Some(served))
 }
 
 /// Authorizes the client for the manifest that its tag or digest has resolved to, and serves that.
-async fn serve_resolved(request: &RegistryRequest<'_>, resolved_tag: ResolvedTag) -> Found {
-    let item = RepositoryItem::manifest(resolved_tag.digest);
-    let Some(upstream_request) = request.request_for(item) else {
+async fn serve_resolved(
+    request: &RegistryRequest<'_>,
+    ResolvedTag { digest, length, .. }: ResolvedTag,
+    needs_get: bool,
+) -> Found {
+    let Some(upstream_request) = request.request_for(RepositoryItem::manifest(digest)) else {
         return Ok(None);
     };
-    let authorizer = &request.services.authorizer;
-    let headers = match authorizer
-        .check(&upstream_request, &request.repository, item)
-        .await
-    {
-        AccessVerdict::Granted { length, headers } if length == resolved_tag.length => headers,
-        verdict => return pass_on_challenge(verdict),
+    let headers = match authorize(request, &upstream_request, digest, needs_get).await? {
+        Some((granted_length, headers)) if granted_length == length => headers,
+        None if needs_get && request.tag().is_some() => {
+            return get_by_digest(request, upstream_request, digest).await;
+        }
+        _ => return Ok(None),
     };
-    match manifest::servable_manifest(resolved_tag.digest, resolved_tag.length, &headers) {
+    match manifest::servable_manifest(digest, length, &headers) {
         Some(resolved_tag) if request.client_request.is_get() => {
-            Ok(
-                manifest::pull_from_swarm(request, &upstream_request, resolved_tag, headers)
-                    .await?,
-            )
+            Ok(manifest::from_swarm(request, &upstream_request, resolved_tag, headers).await?)
         }
         granted => Ok(granted.map(|resolved_tag| manifest::head(resolved_tag, headers))),
     }
 }
 
-/// Passes on a challenge, which needs no body. After any other verdict the registry is asked.
-fn pass_on_challenge(verdict: AccessVerdict) -> Found {
-    match verdict {
-        AccessVerdict::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
-            Err(Failure::refused_by_upstream(response))
+/// Answers the GET of a tag with the registry's response for the digest that it has resolved to.
+async fn get_by_digest(
+    request: &RegistryRequest<'_>,
+    upstream_request: UpstreamRequest,
+    digest: Digest,
+) -> Found {
+    match manifest::fetch(request, &Method::GET, upstream_request, true).await {
+        Ok(served) if served.resolved_tag.is_some_and(|got| got.digest == digest) => {
+            Ok(Some(served))
         }
+        Err(failure) if is_final(&failure) => Err(failure),
         _ => Ok(None),
     }
+}
+
+/// Returns the length and the headers of a manifest that the client may get from the cluster, or
+/// `None` if its request must go to the registry.
+async fn authorize(
+    request: &RegistryRequest<'_>,
+    upstream_request: &UpstreamRequest,
+    digest: Digest,
+    needs_get: bool,
+) -> Result<Option<(u64, HeaderMap)>, Failure> {
+    let authorizer = &request.services.authorizer;
+    let repository = &request.repository;
+    let grant = if needs_get {
+        let grant = authorizer.get_grant(repository, upstream_request, digest);
+        grant.map(|grant| (grant.length, grant.headers))
+    } else {
+        let item = RepositoryItem::manifest(digest);
+        match authorizer.check(upstream_request, repository, item).await {
+            AccessVerdict::Granted { length, headers } => Some((length, headers)),
+            // A challenge needs no body.
+            AccessVerdict::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
+                return Err(Failure::refused_by_upstream(response));
+            }
+            // A registry that answered with a failure is asked again, so that the client gets its
+            // body.
+            AccessVerdict::Unavailable(error)
+                if !matches!(
+                    *error,
+                    UpstreamError::Failed(_) | UpstreamError::Busy { .. }
+                ) =>
+            {
+                return Err(error.into());
+            }
+            _ => None,
+        }
+    };
+    let is_served = grant.is_some() && request.client_request.is_get();
+    if is_served && authorizer.is_blocked(repository, digest).await {
+        return Ok(None);
+    }
+    Ok(grant)
+}
+
+/// Returns whether the client's own request would fail like this one for the same manifest.
+fn is_final(failure: &Failure) -> bool {
+    failure.is_outage() || failure.challenge().is_some()
 }

@@ -13,14 +13,16 @@ use darter_store::verify::BlobHasher;
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::Digest;
 use darter_upstream::{UpstreamRequest, content_length};
-use http::header::{ACCEPT_RANGES, CONTENT_ENCODING};
+use futures_util::future::ready;
+use futures_util::{TryFutureExt as _, TryStreamExt as _};
+use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 use tokio::time::Instant;
 
+use super::complete;
 use super::request::{RegistryRequest, tag_subjects};
 use super::tags::TagQuery;
-use super::{complete, count};
 use crate::adapter::Adapter as _;
 use crate::authorize::DIGEST;
 use crate::authorize::headers::{described_manifest, known_manifest_type, named_digest};
@@ -38,21 +40,66 @@ pub(super) struct ServedManifest {
     pub(super) looked_up_at: Option<Instant>,
 }
 
-/// Asks the registry, and records what its response says. `query` is the client's tag lookup, if
-/// the cluster may answer such requests.
+/// Sends the client's request to the registry, and records what its response says. `query` is the
+/// client's tag lookup, if the cluster may answer such requests.
 pub(super) async fn from_registry(
     request: &RegistryRequest<'_>,
     method: &Method,
     query: Option<&TagQuery>,
 ) -> Result<ServedManifest, Failure> {
-    let client_request = request.client_request;
-    let tags = &request.state.tags;
     let requested_at = Instant::now();
-    let follows_redirects = client_request.is_plain() && query.is_some();
+    let upstream_request = request.client_request.upstream_request.clone();
+    let served = fetch(request, method, upstream_request, query.is_some()).await?;
+    let Some(tag) = request.tag() else {
+        return Ok(served);
+    };
+    let Some(resolved_tag) = served.resolved_tag else {
+        // The tag may now point to something that the cluster cannot record. If the digest is new,
+        // the recorded one is out of date.
+        let known = tag_subjects(tag).map(|subject| {
+            request
+                .fact(&subject)
+                .manifest()
+                .map(|manifest| manifest.digest)
+        });
+        let is_ok = served.reply.response.status() == StatusCode::OK;
+        let named = named_digest(served.reply.response.headers());
+        if is_ok && named.is_some_and(|digest| !known.contains(&Some(digest))) {
+            request.forget_tag(tag).await;
+        }
+        return Ok(served);
+    };
+    let resolved = (resolved_tag, requested_at);
+    request.record_tag(resolved);
+    if let Some(query) = query.filter(|query| !query.age_max.is_zero()) {
+        let homes = &*request.state.tags.homes;
+        query.report(homes, Some(resolved)).await;
+    }
+    Ok(served)
+}
+
+/// Requests a manifest of the client's repository, and records the grants in the response. The
+/// manifest goes into the cache if it `is_shared`, so that other nodes can serve it.
+pub(super) async fn fetch(
+    request: &RegistryRequest<'_>,
+    method: &Method,
+    mut upstream_request: UpstreamRequest,
+    is_shared: bool,
+) -> Result<ServedManifest, Failure> {
+    let client_request = request.client_request;
+    let repository = &request.repository;
+    let requested_at = Instant::now();
+    let needs_bytes = is_shared && client_request.is_plain();
+    // The agent cannot read a compressed manifest, and the length of one is not the manifest's.
+    if needs_bytes && let Some(codings) = upstream_request.headers.get_mut(ACCEPT_ENCODING) {
+        *codings = HeaderValue::from_static("identity");
+    }
     let forwarder = &request.services.forwarder;
     let upstream_response = forwarder
-        .read(method, &client_request.upstream_request, follows_redirects)
+        .read(method, &upstream_request, needs_bytes)
         .await?;
+    let quotas = &request.state.quotas;
+    quotas.record(repository, method, &upstream_response.response);
     let (response, bytes) = forwarder
         .buffer(upstream_response, MANIFEST_BYTES_MAX)
         .await?;
@@ -70,7 +117,6 @@ pub(super) async fn from_registry(
     };
     // The registry's own response grants the manifest, and the blobs that it lists.
     let authorizer = &request.services.authorizer;
-    let repository = &request.repository;
     let client = &client_request.upstream_request;
     if let Some((bytes, kind)) = found.as_ref().filter(|_| method == Method::GET) {
         let manifest =
@@ -82,46 +128,19 @@ pub(super) async fn from_registry(
             bytes,
         );
     }
-    if let Some(resolved_tag) = resolved_tag {
-        if method == Method::GET {
-            count::record(request, resolved_tag, None);
-        }
-        if let Some(route_info) = request.route_info() {
-            request.services.monitor.record_served(&route_info);
-        }
-        authorizer.record_manifest_head(repository, client, resolved_tag, &headers, requested_at);
-    }
-    let Some(tag) = request.tag() else {
-        return Ok(served);
-    };
     let Some((resolved_tag, (bytes, _))) = resolved_tag.zip(found) else {
-        // The tag may now point to something that the cluster cannot record. If the digest is new,
-        // the recorded one is out of date.
-        let known = tag_subjects(tag).map(|subject| {
-            request
-                .fact(&subject)
-                .manifest()
-                .map(|manifest| manifest.digest)
-        });
-        if is_ok && named_digest(&headers).is_some_and(|digest| !known.contains(&Some(digest))) {
-            request.forget_tag(tag).await;
-        }
         return Ok(served);
     };
-    request.record_tag((resolved_tag, requested_at));
-    let Some(query) = query else {
-        return Ok(served);
-    };
-    // The manifest goes into the cache, so that it can be served during an outage.
-    if method == Method::GET
-        && request.repository.allows_stale()
-        && let Some(task) = request.task(resolved_tag.digest)
-    {
-        request.services.blobs.clone().keep(task, bytes);
+    if let Some(route_info) = request.route_info() {
+        request.services.monitor.record_served(&route_info);
     }
-    if !query.age_max.is_zero() {
-        let resolved = (resolved_tag, requested_at);
-        query.report(&*tags.homes, Some(resolved)).await;
+    if method == Method::HEAD {
+        authorizer.record_manifest_head(repository, client, resolved_tag, &headers, requested_at);
+        return Ok(served);
+    }
+    authorizer.record_manifest_get(repository, client, resolved_tag, &headers, requested_at);
+    if is_shared && let Some(task) = request.task(resolved_tag.digest) {
+        request.services.blobs.clone().keep(task, bytes);
     }
     Ok(served)
 }
@@ -196,27 +215,15 @@ pub(super) fn head(resolved_tag: ResolvedTag, mut headers: HeaderMap) -> ServedM
     }
 }
 
-/// Like [`from_swarm`], for the time that the registry is up. It also lets the registry count the
-/// pull.
-pub(super) async fn pull_from_swarm(
-    request: &RegistryRequest<'_>,
-    upstream_request: &UpstreamRequest,
-    resolved_tag: ResolvedTag,
-    headers: HeaderMap,
-) -> Result<Option<ServedManifest>, Refusal> {
-    let fetched_bytes = || {
-        let task = request.task(resolved_tag.digest)?;
-        request.services.blobs.fetched_bytes(&task)
+/// Returns whether any node has the bytes of a manifest. The registry is not asked.
+pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: ResolvedTag) -> bool {
+    let Some(task) = request.task(manifest.digest) else {
+        return false;
     };
-    let before = fetched_bytes();
-    let served = from_swarm(request, upstream_request, resolved_tag, headers).await?;
-    if served.is_some() && before.is_some() {
-        // If this node has fetched the manifest from the registry, that has already counted the
-        // pull.
-        let is_unseen = fetched_bytes() == before;
-        count::record(request, resolved_tag, is_unseen.then_some(upstream_request));
-    }
-    Ok(served)
+    let blobs = request.services.blobs.clone();
+    let chunks = blobs.open_from_peers(task, manifest.length);
+    let read = chunks.try_flatten_stream().try_for_each(|_| ready(Ok(())));
+    read.await.is_ok()
 }
 
 /// Reads a manifest from the swarm, after the registry has granted the request `upstream_request`.

@@ -68,6 +68,7 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     // An attempt must have failed. Silence shows no dead back end, and the client has no time left
     // to wait for it again.
     if !request.has_no_query()
+        || request.client_request.is_rate_limited()
         || !request
             .client_request
             .notes
@@ -269,6 +270,13 @@ async fn stale_manifest<'a>(
     let upstream_request = request.request_for(RepositoryItem::manifest(digest))?;
     let headers = default_manifest_headers(&digest, resolved_tag.media_type);
     let resolved_tag = manifest::servable_manifest(digest, resolved_tag.length, &headers)?;
+    // A HEAD has made the manifest known, but the limit may have kept its bytes from every node. The
+    // client must then get the 429, without waiting for retries.
+    if request.client_request.is_rate_limited()
+        && !manifest::is_in_cluster(request, resolved_tag).await
+    {
+        return None;
+    }
     Some(StaleResponse::new(
         tagged_at.or(Some(fact.confirmed_at)),
         async move {

@@ -13,13 +13,14 @@ use darter_exchange::pull::ClientIdentity;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
 use darter_facts::possession::own_task;
 use darter_images::{ImageName, Images};
-use darter_swarm::tags::{TagId, TagUpdate};
+use darter_swarm::tags::TagUpdate;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::UpstreamRequest;
 use http::Uri;
 
 use super::challenges::Challenges;
 use super::grants::GrantSharing;
+use super::quota::Quotas;
 use super::tags::{DatedTag, TagQuery, TagResolver};
 use crate::adapter::{Content, ContentKind, Grant, Services};
 use crate::authorize::headers::accepts_index_for;
@@ -29,8 +30,6 @@ use crate::authorize::{
 use crate::background::BackgroundTasks;
 use crate::client_request::ClientRequest;
 
-/// How often a registry gets a GET for a manifest that is in use.
-pub(super) const COUNT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How often the access of the node identity to a manifest is checked while the registry refuses
 /// it, since the operator may be granting the permission. A node also starts no further check of a
@@ -46,8 +45,8 @@ const SERVED_STALE_TTL: Duration = Duration::from_secs(60);
 /// skipped until its next pull.
 const COMPLETIONS_MAX: usize = 16;
 
-/// The number of tasks of `background_checks`, and likewise of `count`, that run at one time. A
-/// further check is skipped until its client's next request.
+/// The number of tasks of `background_checks` that run at one time. A further check is skipped
+/// until its client's next request.
 const CHECKS_MAX: usize = 64;
 
 /// The number of manifests that `identity_grants`, and likewise `possession`, works on at one time.
@@ -90,10 +89,7 @@ pub(crate) struct RegistryState {
     /// The blobs whose proof `possession` is working on, or for which the repository has
     /// recently served wrong bytes.
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
-    /// The manifests for which the registry has recently got a GET, or is about to.
-    pub(super) counted: Expiring<TagId>,
-    /// The tasks that send those GETs.
-    pub(super) counts: BackgroundTasks,
+    pub(super) quotas: Quotas,
     /// For each password, the token service that it was sent to, and its sealed form as a
     /// substitute token.
     pub(super) sealed_passwords: Expiring<(Server, OutageIdentity), (Uri, String)>,
@@ -117,8 +113,7 @@ impl RegistryState {
             identity_rechecks: BackgroundTasks::new(PULLS_MAX),
             proofs: BackgroundTasks::new(PULLS_MAX),
             attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
-            counted: Expiring::new(CONFIRMED_MAX, COUNT_INTERVAL),
-            counts: BackgroundTasks::new(CHECKS_MAX),
+            quotas: Quotas::new(),
             sealed_passwords: Expiring::new(SEALED_MAX, SEALED_TTL),
             served_stale: Expiring::new(SERVED_STALE_MAX, SERVED_STALE_TTL),
         }

@@ -119,7 +119,12 @@ impl Adapter for TokenRequest<'_> {
         _: Verdict,
     ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
-            let reply = self.substitute_token(&TokenForm::parse(self.client_request))?;
+            let form = TokenForm::parse(self.client_request);
+            let reply = self.substitute_token(&form)?;
+            // A token that opens nothing would only delay the client's 429.
+            if self.client_request.is_rate_limited() && !self.may_get_stale_image(&form).await {
+                return None;
+            }
             Some(StaleResponse::ready(Ok(reply)))
         })
     }
@@ -326,6 +331,26 @@ impl TokenRequest<'_> {
         let no_store = HeaderValue::from_static("no-store");
         reply.response.headers_mut().insert(CACHE_CONTROL, no_store);
         Some(reply)
+    }
+
+    /// Returns whether the cluster might serve this client an image of a requested repository.
+    async fn may_get_stale_image(&self, form: &TokenForm) -> bool {
+        if let Some(images) = &self.state.images
+            && let Ok(registry) = self.target.registry.authority().parse()
+            && images.repositories().shares_any(&registry)
+        {
+            return true;
+        }
+        let Some(identity) = self.identity(form) else {
+            return false;
+        };
+        let grants = &self.services.authorizer.outage_grants;
+        for name in self.repositories(form) {
+            if grants.had_access(&self.repository(name), identity).await {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns who asks, if the agent can tell.

@@ -6,6 +6,9 @@
 //! these cases apart by requesting, with the client's credentials, a *witness*: a blob that the
 //! repository is known to have.
 //!
+//! A scanner may refuse only the GET of a manifest. Such a *block* therefore outlasts any successful
+//! HEAD, and only a successful GET ends it.
+//!
 //! Such requests have no other header of the client. One client's unusual request therefore cannot
 //! make the cluster forget what other clients need.
 
@@ -18,6 +21,7 @@ use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Fact, Grantee, Subject};
 use darter_swarm::tags::TagUpdate;
+use darter_tracker::Digest;
 use darter_upstream::{UpstreamError, UpstreamRequest, keep_credentials};
 use futures_util::future::join_all;
 use http::header::{ACCEPT, USER_AGENT};
@@ -49,6 +53,15 @@ pub(super) enum Denial {
     Forbidden,
     /// The item is blocked, as Harbor does with vulnerable images.
     Blocked,
+}
+
+/// The registry's response to an ordinary request for an item that it has denied.
+enum Retest {
+    /// The denial stands.
+    Denied,
+    /// The registry serves another manifest than the one that the cluster knows.
+    Moved,
+    Served,
 }
 
 impl Denial {
@@ -95,15 +108,26 @@ impl Denial {
 /// Finds out whether a denial is about the client or the item, and forgets the grant or the item.
 pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     let principal = request.principal();
-    let has_access = match &denial {
-        Denial::Refused(identities) => return revoke(request, identities).await,
-        Denial::Blocked => Some(true),
-        _ => has_access(request).await,
-    };
+    if let Denial::Refused(identities) = &denial {
+        return revoke(request, identities).await;
+    }
+    let mut has_access = has_access(request).await;
+    let mut refused_digest = None;
+    // A successful HEAD names the image behind a tag. It also stands in for a missing witness.
+    let needs_head = has_access.is_none_or(|has_access| has_access && request.tag().is_some());
+    if is_refused_get(request, &denial)
+        && needs_head
+        && let Some(headers) = repeat(request, &Method::HEAD).await
+    {
+        has_access = Some(true);
+        refused_digest = named_digest(&headers).filter(|_| request.tag().is_some());
+    }
     let grants = request.outage_grants();
     let had_access = || grants.had_access(&request.repository, request.principal().identity);
     let is_gone = match (&denial, has_access) {
-        (_, Some(true)) => true,
+        (_, Some(true)) | (Denial::Blocked, None) => true,
+        // The block may cover the witness too.
+        (Denial::Blocked, Some(false)) => had_access().await,
         // A client that never had access may get a 404 for anything, which says nothing about the
         // item.
         (Denial::Missing, None) => !request.repository.allows_stale() || had_access().await,
@@ -117,31 +141,55 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     // If the witness gives no result, a 403 is taken to be about the client, and a 404 about the
     // item.
     let is_client_refused = match has_access {
-        Some(has_access) => !has_access,
+        Some(has_access) => !has_access && denial != Denial::Blocked,
         None => denial == Denial::Forbidden,
     };
     if is_client_refused && principal.speaks_for_identity() {
         revoke(request, &principal.identity.equivalents()).await;
     }
-    if !is_gone || is_caused_by_request(request).await {
+    if !is_gone {
         return;
     }
     let aliases = request.under_all_names();
-    join_all(aliases.iter().map(|alias| forget(alias, &denial))).await;
+    match (retest(request, refused_digest).await, request.tag()) {
+        (Retest::Denied, _) => {
+            let forget = |alias| forget(alias, &denial, refused_digest);
+            join_all(aliases.iter().map(forget)).await;
+        }
+        (Retest::Moved, Some(tag)) => {
+            join_all(aliases.iter().map(|alias| alias.forget_tag(tag))).await;
+        }
+        _ => {}
+    }
 }
 
-/// Forgets the requested item or tag, under one of the registry's names.
-async fn forget(request: &RegistryRequest<'_>, denial: &Denial) {
-    if let Some(item) = request.item() {
-        forget_item(request, item).await;
-    } else if let Some(tag) = request.tag() {
-        if *denial != Denial::Missing {
-            // A block applies to the image, so the image must not be served by its digest either.
+/// Returns whether the registry has refused the GET of a manifest that may exist.
+fn is_refused_get(request: &RegistryRequest<'_>, denial: &Denial) -> bool {
+    request.path.is_manifest() && request.client_request.is_get() && *denial != Denial::Missing
+}
+
+/// Forgets the requested item or tag, under one of the registry's names. `refused_digest` is the
+/// manifest that the tag points to, if the registry has named it.
+async fn forget(request: &RegistryRequest<'_>, denial: &Denial, refused_digest: Option<Digest>) {
+    // A block applies to the image, so the image must not be served by its digest either.
+    let items = match (request.tag(), refused_digest) {
+        (None, _) => Vec::from_iter(request.item()),
+        (Some(_), _) if *denial == Denial::Missing => Vec::new(),
+        (Some(_), Some(digest)) => vec![RepositoryItem::manifest(digest)],
+        (Some(tag), None) => {
             let facts = request.fetch_tag_facts(tag).await;
-            for resolved_tag in facts.iter().filter_map(Fact::manifest) {
-                forget_item(request, RepositoryItem::manifest(resolved_tag.digest)).await;
-            }
+            let manifests = facts.iter().filter_map(Fact::manifest);
+            Vec::from_iter(manifests.map(|manifest| RepositoryItem::manifest(manifest.digest)))
         }
+    };
+    for item in items {
+        if is_refused_get(request, denial) {
+            let authorizer = &request.services.authorizer;
+            authorizer.block(&request.repository, item.digest);
+        }
+        forget_item(request, item).await;
+    }
+    if let Some(tag) = request.tag() {
         request.forget_tag(tag).await;
     }
 }
@@ -259,15 +307,14 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
     }
 }
 
-/// Returns whether the denial is due to something unusual in the client's request, because the
-/// registry still serves the item to an ordinary request with the same credentials.
+/// Finds out whether the denial is due to something unusual in the client's request, by sending an
+/// ordinary one with the same credentials. `refused_digest` is as for [`forget`].
 ///
 /// CNCF Distribution, for example, sends 404 if `Accept` lacks the type of an OCI manifest:
 /// <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
-async fn is_caused_by_request(request: &RegistryRequest<'_>) -> bool {
-    let services = request.services;
+async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -> Retest {
     let known = match (request.tag(), request.item()) {
-        _ if !request.repository.allows_stale() => return false,
+        _ if !request.repository.allows_stale() => return Retest::Denied,
         (Some(tag), _) => request.fetch_tag_facts(tag).await.into(),
         (_, Some(item)) => {
             let grants = request.outage_grants();
@@ -275,21 +322,28 @@ async fn is_caused_by_request(request: &RegistryRequest<'_>) -> bool {
         }
         _ => Vec::new(),
     };
-    if known.iter().all(|fact| fact.value().is_none()) {
-        return false;
+    // The cluster has nothing to lose.
+    if refused_digest.is_none() && known.iter().all(|fact| fact.value().is_none()) {
+        return Retest::Denied;
     }
-    let upstream_request = with_only_credentials(request.client_request.upstream_request.clone());
-    let pending = services
-        .forwarder
-        .read(&request.client_request.method, &upstream_request, true);
-    let Ok(Ok(upstream_response)) = timeout(WITNESS_TIMEOUT, pending).await else {
-        return false;
+    let Some(headers) = repeat(request, &request.client_request.method).await else {
+        return Retest::Denied;
     };
     let mut manifests = known.iter().filter_map(Fact::manifest);
-    let has_moved = request.tag().is_some()
-        && named_digest(upstream_response.response.headers())
-            .is_some_and(|current| manifests.all(|manifest| manifest.digest != current));
-    upstream_response.response.status().is_success() && !has_moved
+    match named_digest(&headers) {
+        Some(current) if manifests.all(|manifest| manifest.digest != current) => Retest::Moved,
+        _ => Retest::Served,
+    }
+}
+
+/// Requests the client's URL with only its credentials. Returns the headers of a success.
+async fn repeat(request: &RegistryRequest<'_>, method: &Method) -> Option<HeaderMap> {
+    let upstream_request = with_only_credentials(request.client_request.upstream_request.clone());
+    let forwarder = &request.services.forwarder;
+    let pending = forwarder.read(method, &upstream_request, true);
+    let upstream_response = timeout(WITNESS_TIMEOUT, pending).await.ok()?.ok()?;
+    let (head, _) = upstream_response.response.into_parts();
+    head.status.is_success().then_some(head.headers)
 }
 
 /// Replaces all of the client's headers but its credentials with the agent's own.

@@ -386,8 +386,16 @@ impl BlobProvider for TestBlobs {
         self.begin(&request)
     }
 
-    async fn open_from_peers(self: Arc<Self>, _: TaskId, _: u64) -> Result<BlobStream, PullError> {
-        Err(PullError::Stopping)
+    async fn open_from_peers(
+        self: Arc<Self>,
+        task: TaskId,
+        length: u64,
+    ) -> Result<BlobStream, PullError> {
+        let SwarmBehaviour::Images(..) = self.swarm else {
+            return Err(PullError::Stopping);
+        };
+        let origin = testing::origin("http://client/", &[]);
+        self.begin(&BlobRequest::whole(task, length, origin))
     }
 
     fn open_unknown_length(self: Arc<Self>, _: TaskId, _: UpstreamRequest) -> BlobStream {
@@ -409,10 +417,6 @@ impl BlobProvider for TestBlobs {
     }
 
     async fn found_wrong(self: Arc<Self>, _: TaskId, _: Evidence) {}
-
-    fn fetched_bytes(&self, _: &TaskId) -> Option<u64> {
-        None
-    }
 
     fn held_name(&self, task: TaskId, _: TaskId) -> TaskId {
         task

@@ -8,7 +8,7 @@ use darter_config::HostPort;
 use toml_edit::{DocumentMut, Item, Table, value};
 
 use super::lookup::HostsLookup;
-use super::{credentials, links};
+use super::{credentials, fallback, links};
 use crate::desired::DesiredFile;
 use crate::hosts::{DEFAULT_FOLDER, HOSTS_FILE, HostsConfig};
 use crate::names::{registry_name, server_url};
@@ -69,7 +69,10 @@ fn with_agent(
     }
     let upstream = upstream::find(setup, &path, &document, host)?;
     let agent = agent_host(&upstream, setup.tls_cert());
-    let agent = insert(&path, &mut document, &url, agent)?;
+    let mut agent = insert(&path, &mut document, &url, agent)?;
+    if let Some(agent) = &mut agent {
+        fallback::set(agent, upstream.excludes_registry);
+    }
     let credential = lookup.credentials.sealed(host, &setup.config);
     let credential = credential.unwrap_or_else(|problem| {
         plan.add_problem(problem);

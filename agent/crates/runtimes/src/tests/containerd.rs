@@ -159,6 +159,49 @@ fn existing_hosts_are_kept_after_the_agent() {
 }
 
 #[test]
+fn the_agent_is_told_if_containerd_never_turns_to_the_registry() {
+    let cache = "[host.\"https://a.example\"]\n";
+    let only_cache = "server = \"https://a.example\"\n";
+    let registry = "[host.\"https://registry.example.org\"]\n";
+    let told = "[\"darter-no-fallback\"]";
+    for (hosts, expected) in [
+        (cache.to_owned(), ""),
+        (format!("server = \"registry.example.org\"\n{cache}"), ""),
+        (format!("{only_cache}{cache}{registry}"), ""),
+        (only_cache.to_owned(), told),
+        (
+            format!("{only_cache}{cache}{registry}capabilities = [\"pull\"]\n"),
+            told,
+        ),
+        // An earlier release has added the agent.
+        (
+            format!("{only_cache}[host.\"http://127.0.0.1:65001\"]\n"),
+            told,
+        ),
+        (
+            format!("{only_cache}[header]\nCache-Control = \"no-transform\"\n"),
+            "[\"no-transform\", \"darter-no-fallback\"]",
+        ),
+        // The operator has allowed the registry since.
+        (
+            format!("[host.\"http://127.0.0.1:65001\"]\nheader.Cache-Control = {told}\n{cache}"),
+            "",
+        ),
+    ] {
+        let stage = NodeFixture::new();
+        stage.write(HOSTS, &hosts);
+        let run = || stage.run(RuntimeKind::Containerd, VIA, &["registry.example.org"]);
+        run().unwrap();
+        let document: toml_edit::DocumentMut = stage.read(HOSTS).parse().unwrap();
+        let headers = document["host"]["http://127.0.0.1:65001"].get("header");
+        let directives = headers.and_then(|headers| headers.get("Cache-Control"));
+        let directives = directives.map(ToString::to_string).unwrap_or_default();
+        assert_eq!(directives.trim(), expected, "{hosts}");
+        assert_eq!(run().unwrap(), ["unchanged"], "{hosts}");
+    }
+}
+
+#[test]
 fn a_mirror_is_never_bypassed() {
     let stage = NodeFixture::new();
     let with = |host: &str| format!("server = \"https://registry-1.docker.io\"\n[host.\"{host}\n");

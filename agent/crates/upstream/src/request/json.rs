@@ -19,6 +19,9 @@ pub(super) struct RequestJson {
     #[serde(with = "serialized::headers")]
     headers: HeaderMap,
     version: Option<FileVersion>,
+    /// Release 0.4.0 ignores this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    destination: Option<String>,
     part: Option<FilePart>,
     may_log_in: Option<MayLogIn>,
     verbatim: Option<Verbatim>,
@@ -55,6 +58,7 @@ impl From<UpstreamRequest> for RequestJson {
             headers: request.stored_headers().into_owned(),
             url: request.url,
             version: request.version,
+            destination: request.destination,
             part: request.part,
             may_log_in,
             verbatim: request.verbatim,
@@ -94,6 +98,7 @@ impl From<RequestJson> for UpstreamRequest {
             headers: json.headers,
             auth,
             version: json.version,
+            destination: json.destination,
             part: json.part,
             verbatim: json.verbatim,
             namespace: json.namespace,

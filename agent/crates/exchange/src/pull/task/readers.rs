@@ -6,6 +6,7 @@
 
 use std::time::Instant;
 
+use darter_common::clock;
 use darter_common::lock::lock;
 use darter_swarm::node::Node;
 use darter_swarm::task::Downloader;
@@ -16,13 +17,16 @@ use crate::pull::piece_ranges::union;
 
 impl PullIo {
     /// Tells the readers which of their pieces neither the upstream nor a peer is likely to
-    /// deliver.
+    /// deliver, and whether they only wait for a rate limit.
     pub(super) fn publish_unavailable_pieces(&self, node: &Node) {
         if let Some(pull) = node.pull(&self.id().task) {
             let awaited = self.readers.positions.values().copied();
             *lock(&self.shared().unavailable_pieces) = awaited
                 .filter(|piece| pull.task.is_unobtainable(*piece))
                 .collect();
+            if pull.task.is_rate_limited_alone(clock::now()) {
+                self.shared().rate_limited.notify_waiters();
+            }
         }
     }
 

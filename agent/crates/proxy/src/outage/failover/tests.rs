@@ -30,10 +30,12 @@ enum Reaction {
     Fails,
     /// It sends a 429, and asks for a pause of a minute.
     RateLimits,
+    /// It sends a 429, and names no pause.
+    Throttles,
     Unreachable,
     Hangs,
 }
-use Reaction::{Fails, Hangs, RateLimits, Responds, Unreachable};
+use Reaction::{Fails, Hangs, RateLimits, Responds, Throttles, Unreachable};
 
 /// The reactions of a server to attempts, of which the last is repeated, and to all probes.
 #[derive(Clone, Copy)]
@@ -172,7 +174,7 @@ impl Case {
             _ => self.fallback.unwrap(),
         };
         match reaction {
-            Responds(_) | RateLimits => Some(Ok(())),
+            Responds(_) | RateLimits | Throttles => Some(Ok(())),
             Fails => Some(Err(ProbeError::Status(StatusCode::SERVICE_UNAVAILABLE))),
             Unreachable => {
                 let error = UpstreamError::Dial(DialError::Connect {
@@ -310,10 +312,9 @@ fn play(case: Case) -> (End, u128, Vec<Phase>) {
             None => Event::Woken,
             Some((route, Responds(_))) => break Authoritative(route),
             Some((route, reaction)) => {
-                let is_rate_limited = reaction == RateLimits;
                 let failure = AttemptFailure {
-                    retry_after: Duration::from_secs(if is_rate_limited { 60 } else { 0 }),
-                    is_rate_limited,
+                    retry_after: Duration::from_secs(if reaction == RateLimits { 60 } else { 0 }),
+                    is_rate_limited: matches!(reaction, RateLimits | Throttles),
                     is_unreachable: reaction == Unreachable,
                 };
                 Event::AttemptFailed(route, failure)
@@ -389,6 +390,24 @@ fn retries_happen_only_for_the_sake_of_a_stale_response() {
             ServedStale(Down, Seen), 20_000, served),
         ("a long pause", Case { own: Script(&[RateLimits], RateLimits), ..BLOB },
             ServedStale(Limiting, Seen), 0, &[ServingStale]),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip] // One case per paragraph.
+fn a_429_is_retried_only_if_the_stale_response_may_be_out_of_date() {
+    let own = Script(&[Throttles], Responds(0));
+    check(&[
+        ("a blob", Case { own, ..BLOB },
+            ServedStale(Limiting, Seen), 0, &[ServingStale]),
+        ("nothing cached", Case { own, ..UNCACHED },
+            LastFailure, 0, &[ServingStale, Draining]),
+        ("a new tag", Case { own, stale: Stale::Nothing, ..TAG },
+            LastFailure, 0, &[LookingUpStale, Draining]),
+        ("a challenge", Case { own, stale: Stale::Token, ..TAG },
+            ServedStale(Limiting, Seen), 0, &[LookingUpStale, CheckingAge, ServingStale]),
+        ("a cached tag", Case { own, ..TAG },
+            ServedStale(Limiting, Seen), 4000, &[LookingUpStale, Retrying, ServingStale]),
     ]);
 }
 

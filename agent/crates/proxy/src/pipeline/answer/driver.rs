@@ -14,7 +14,6 @@ use darter_upstream::UpstreamError;
 use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use http::StatusCode;
 
 use super::attempt::{self, Attempt, PendingAttempt};
 use super::stale::{CandidateRequest, StaleResponder};
@@ -92,6 +91,8 @@ impl Driver<'_> {
                     Err(failure) if failure.is_outage() => {
                         request.notes.has_failed.store(true, Ordering::Relaxed);
                         let summary = summarize(&failure);
+                        let is_rate_limited = &request.notes.is_rate_limited;
+                        is_rate_limited.store(summary.is_rate_limited, Ordering::Relaxed);
                         if Arc::ptr_eq(&request, self.own) {
                             own_failure = Some(failure);
                             Event::AttemptFailed(RouteId::Own, summary)
@@ -180,7 +181,7 @@ fn summarize(failure: &Failure) -> AttemptFailure {
     };
     AttemptFailure {
         retry_after: retry_after.unwrap_or_default(),
-        is_rate_limited: failure.status() == Some(StatusCode::TOO_MANY_REQUESTS),
+        is_rate_limited: failure.is_rate_limit(),
         is_unreachable,
     }
 }

@@ -55,7 +55,7 @@ const SCHEMES: [SigningScheme; 5] = [
 
 /// Returns whether the parameter `name` belongs to the signature of a URL that has the parameters
 /// `all`.
-pub(super) fn is_signature<'a>(all: impl Iterator<Item = &'a str> + Clone, name: &str) -> bool {
+pub(crate) fn is_signature<'a>(all: impl Iterator<Item = &'a str> + Clone, name: &str) -> bool {
     let has = |parameter: &&str| all.clone().any(|name| name.eq_ignore_ascii_case(parameter));
     let name = name.to_ascii_lowercase();
     SCHEMES

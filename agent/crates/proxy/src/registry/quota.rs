@@ -1,0 +1,122 @@
+//! Recognises the registries that *meter* the GETs of manifests, as Docker Hub does. Only there does
+//! a HEAD authorize a client's GET. Any other registry gets the GET, because its scanner may refuse
+//! only that, and because it may record only that as a pull.
+//!
+//! Docker Hub counts no HEAD, and reports its quota in the responses to both methods:
+//! <https://docs.docker.com/docker-hub/usage/pulls/>
+//!
+//! The server that the agent contacts decides. A pull-through cache in front of Docker Hub therefore
+//! meters only if it passes the quota on, and only in those repositories.
+
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use darter_common::expiring::Expiring;
+use darter_common::headers::list_elements;
+use darter_common::host::DOCKER_HUB;
+use http::{HeaderMap, HeaderName, Method, Response};
+
+use crate::authorize::Repository;
+
+/// How many metered repositories are remembered, and for how long. A forgotten one is recognised by
+/// its next response.
+const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const REPOSITORY_TTL: Duration = Duration::from_secs(3600);
+
+/// The shortest window of a quota of pulls. Gateways use the same headers for limits per second or
+/// minute, which count a HEAD too.
+const WINDOW_SECONDS_MIN: u64 = 3600;
+
+/// The headers whose parameter `w` is the window in seconds, as in `100;w=21600`.
+const QUOTA_HEADERS: [HeaderName; 2] = [
+    HeaderName::from_static("ratelimit-limit"),
+    HeaderName::from_static("ratelimit-remaining"),
+];
+
+/// The account or address whose quota Docker Hub has charged.
+const QUOTA_OWNER: HeaderName = HeaderName::from_static("docker-ratelimit-source");
+
+/// The repositories that have reported a quota.
+pub(crate) struct Quotas(Expiring<Repository>);
+
+impl Quotas {
+    pub(super) fn new() -> Self {
+        Self(Expiring::new(REPOSITORIES_MAX, REPOSITORY_TTL))
+    }
+
+    /// Returns whether the GET of a manifest in this repository counts against a quota.
+    pub(super) fn is_metered(&self, repository: &Repository) -> bool {
+        DOCKER_HUB.contains(&repository.registry.host()) || self.0.contains(repository)
+    }
+
+    /// Records the response to a request for a manifest. A 429 can report the quota too.
+    pub(super) fn record<B>(
+        &self,
+        repository: &Repository,
+        method: &Method,
+        response: &Response<B>,
+    ) {
+        if reports_quota(response.headers()) {
+            self.0.insert(repository.clone(), ());
+        } else if method == Method::GET && response.status().is_success() {
+            self.0.remove(repository);
+        }
+    }
+}
+
+fn reports_quota(headers: &HeaderMap) -> bool {
+    let is_long_window = |parameter: &str| {
+        let seconds = parameter.trim().strip_prefix("w=").map(str::parse::<u64>);
+        matches!(seconds, Some(Ok(WINDOW_SECONDS_MIN..)))
+    };
+    let has_long_window =
+        |name| list_elements(headers, name).any(|quota| quota.split(';').any(is_long_window));
+    headers.contains_key(QUOTA_OWNER) || QUOTA_HEADERS.iter().any(has_long_window)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use darter_config::WhenRegistryDown;
+
+    use super::*;
+
+    fn repository(host: &str, name: &str) -> Repository {
+        Repository {
+            registry: format!("https://{host}").parse().unwrap(),
+            name: name.to_owned(),
+            policy: WhenRegistryDown::Seen,
+        }
+    }
+
+    #[test]
+    fn a_repository_is_metered_if_it_reports_a_quota_of_hours() {
+        for (status, name, value, expected) in [
+            (200, "ratelimit-limit", "100;w=21600", true),
+            (200, "ratelimit-limit", "10, 10;w=1, 500; w=3600", true),
+            (429, "ratelimit-remaining", "0;w=21600", true),
+            (200, "docker-ratelimit-source", "192.0.2.1", true),
+            (200, "ratelimit-limit", "2000", false),
+            (200, "ratelimit-limit", "600;w=60", false),
+            (200, "ratelimit-limit", "600;w=long", false),
+            (429, "retry-after", "3600", false),
+        ] {
+            let quotas = Quotas::new();
+            let [own, other] = ["hub/app", "app"].map(|name| repository("cache.example", name));
+            let response = Response::builder().status(status).header(name, value);
+            quotas.record(&own, &Method::GET, &response.body(()).unwrap());
+            quotas.record(&own, &Method::HEAD, &Response::new(()));
+            assert_eq!(quotas.is_metered(&own), expected, "{name}: {value}");
+            assert!(!quotas.is_metered(&other));
+            quotas.record(&own, &Method::GET, &Response::new(()));
+            assert!(!quotas.is_metered(&own), "the quota has gone");
+        }
+    }
+
+    #[test]
+    fn docker_hub_is_metered_before_it_has_responded() {
+        for host in DOCKER_HUB {
+            assert!(Quotas::new().is_metered(&repository(host, "library/alpine")));
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Tells the agent if containerd never turns to a registry itself.
+//!
+//! While a pull-through cache is down, the agent normally fails the request for a tag, so that
+//! containerd gets the newest image from the registry. If a `hosts.toml` excludes the registry, the
+//! agent must serve the cluster's image instead, and must not probe the registry. A directive in the
+//! headers of the agent's entry says so.
+
+use darter_common::cache_control::NO_FALLBACK;
+use toml_edit::{Array, InlineTable, Item, Table, Value, value};
+
+const HEADER: &str = "Cache-Control";
+
+/// Adds the directive to the agent's entry, or removes it. The operator's own directives stay.
+pub(super) fn set(agent: &mut Table, excludes_registry: bool) {
+    if excludes_registry && !agent.contains_key("header") {
+        agent.insert("header", value(InlineTable::new()));
+    }
+    let Some(headers) = agent.get_mut("header").and_then(Item::as_table_like_mut) else {
+        return;
+    };
+    // A header has a string, or a list of them.
+    let mut values = match headers.get(HEADER).and_then(Item::as_value) {
+        Some(Value::Array(values)) => values.clone(),
+        single => Array::from_iter(single.cloned()),
+    };
+    let is_directive = |value: &Value| value.as_str() == Some(NO_FALLBACK);
+    if values.iter().any(is_directive) == excludes_registry {
+        return;
+    }
+    values.retain(|value| !is_directive(value));
+    if excludes_registry {
+        values.push(NO_FALLBACK);
+    }
+    values.fmt();
+    if values.is_empty() {
+        headers.remove(HEADER);
+    } else {
+        headers.insert(HEADER, value(values));
+    }
+}
