@@ -58,11 +58,11 @@ async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
             assert_eq!(reply.status, StatusCode::NOT_FOUND, "{round} {at}");
         }
     }
-    // Each agent sent one authorization request, and one agent fetched the manifest.
+    // Each agent sent its client's first GET, and no other request.
     let after = stage.settled().await;
-    assert_eq!(after.manifests - before.manifests, AGENTS as u64 + 1);
+    assert_eq!(after.manifests - before.manifests, AGENTS as u64);
 
-    // A HEAD that resolves the tag also authorizes the client for the digest.
+    // The grant from that GET outlasts a HEAD, and does not depend on `Accept`.
     let before = stage.settled().await;
     let other = [("authorization", right.as_str()), ("accept", "*/*")];
     for at in 0..AGENTS {

@@ -146,7 +146,7 @@ async fn a_link_that_is_bound_to_its_range_costs_the_hub_no_further_requests() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_registry_sees_one_pull_of_a_cached_image_in_an_hour() {
+async fn the_registry_sees_each_nodes_pull_of_a_cached_image() {
     let mut stage = start(2).await;
     let bytes = manifest([].into_iter());
     let path = format!("/v2/app/manifests/{}", digest("sha256", &bytes));
@@ -159,14 +159,13 @@ async fn the_registry_sees_one_pull_of_a_cached_image_in_an_hour() {
             .filter(|it| it.method == "GET" && !it.is_probe())
             .count()
     };
-    for expected in 1..=2 {
+    for expected in [2, 4] {
         for at in [0, 1, 0] {
             wire::get(&stage.way(at, registry.address), &path, &[])
                 .await
                 .whole()
                 .await;
         }
-        wait::until("the registry has seen a pull", async || pulls() >= expected).await;
         assert_eq!(pulls(), expected);
         stage.restart_all(|_| {}).await;
     }

@@ -101,19 +101,14 @@ async fn a_tag_is_resolved_once_and_survives_a_registry_outage() {
             asked(&registry, "HEAD", true),
             asked(&registry, "GET", true)
         ),
-        (1, 0),
+        (0, 1),
         "{}",
         stage.logs()
     );
     assert_eq!(
-        asked(&registry, "HEAD", false),
-        AGENTS - 1,
-        "each agent asks whether its client may have it"
-    );
-    assert_eq!(
-        asked(&registry, "GET", false),
-        1,
-        "the manifest leaves the registry once: {}",
+        ["HEAD", "GET"].map(|method| asked(&registry, method, false)),
+        [0, AGENTS - 1],
+        "one GET authorizes the client of each other agent: {}",
         stage.logs()
     );
     assert_eq!(
@@ -135,7 +130,7 @@ async fn a_tag_is_resolved_once_and_survives_a_registry_outage() {
             asked(&registry, "HEAD", true),
             asked(&registry, "GET", true)
         ),
-        (2, 0),
+        (0, 2),
         "{}",
         stage.logs()
     );

@@ -90,7 +90,7 @@ pub(super) async fn find_or_pull(
             reader.disable_early_failure();
         }
         // A runtime repeats a request after a 429, but curl and wget do not.
-        if request.is_file {
+        if request.is_file || file.is_some() {
             reader.wait_out_short_rate_limits();
         }
         let truncation = Truncation {

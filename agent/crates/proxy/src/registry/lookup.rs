@@ -241,12 +241,16 @@ async fn serve_resolved(
     let Some(upstream_request) = request.request_for(RepositoryItem::manifest(digest)) else {
         return Ok(None);
     };
-    let headers = match authorize(request, &upstream_request, digest, needs_get).await? {
-        Some((granted_length, headers)) if granted_length == length => headers,
-        None if needs_get && request.tag().is_some() => {
-            return get_by_digest(request, upstream_request, digest).await;
+    let authorize = || authorize(request, &upstream_request, digest, needs_get);
+    let mut grant = authorize().await?;
+    if grant.is_none() && needs_get && request.tag().is_some() {
+        if let Some(found) = get_by_digest(request, &upstream_request, digest).await {
+            return found;
         }
-        _ => return Ok(None),
+        grant = authorize().await?;
+    }
+    let Some((_, headers)) = grant.filter(|(granted_length, _)| *granted_length == length) else {
+        return Ok(None);
     };
     match manifest::servable_manifest(digest, length, &headers) {
         Some(resolved_tag) if request.client_request.is_get() => {
@@ -257,17 +261,28 @@ async fn serve_resolved(
 }
 
 /// Answers the GET of a tag with the registry's response for the digest that it has resolved to.
+/// Returns `None` if a concurrent GET with the same credentials has got the client its grant.
 async fn get_by_digest(
     request: &RegistryRequest<'_>,
-    upstream_request: UpstreamRequest,
+    upstream_request: &UpstreamRequest,
     digest: Digest,
-) -> Found {
-    match manifest::fetch(request, &Method::GET, upstream_request, true).await {
-        Ok(served) if served.resolved_tag.is_some_and(|got| got.digest == digest) => {
-            Ok(Some(served))
+) -> Option<Found> {
+    let mut fetched = None;
+    let fetch = async {
+        match manifest::fetch(request, &Method::GET, upstream_request.clone(), true).await {
+            Ok(served) if served.resolved_tag.is_some_and(|got| got.digest == digest) => {
+                fetched = Some(served);
+                JoinOutcome::Shared(())
+            }
+            Err(failure) if is_final(&failure) => JoinOutcome::Private(Some(failure)),
+            _ => JoinOutcome::Private(None),
         }
-        Err(failure) if is_final(&failure) => Err(failure),
-        _ => Ok(None),
+    };
+    let gets = &request.state.manifest_gets;
+    match gets.join(upstream_request.key(), fetch).await {
+        JoinOutcome::Shared(()) => fetched.map(|served| Ok(Some(served))),
+        JoinOutcome::Private(Some(failure)) => Some(Err(failure)),
+        JoinOutcome::Private(None) => Some(Ok(None)),
     }
 }
 

@@ -9,6 +9,7 @@ use darter_common::expiring::Expiring;
 use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_common::server::Server;
+use darter_common::single_flight::SingleFlight;
 use darter_exchange::pull::ClientIdentity;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
 use darter_facts::possession::own_task;
@@ -29,7 +30,6 @@ use crate::authorize::{
 };
 use crate::background::BackgroundTasks;
 use crate::client_request::ClientRequest;
-
 
 /// How often the access of the node identity to a manifest is checked while the registry refuses
 /// it, since the operator may be granting the permission. A node also starts no further check of a
@@ -90,6 +90,8 @@ pub(crate) struct RegistryState {
     /// recently served wrong bytes.
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
     pub(super) quotas: Quotas,
+    /// The GETs of manifests behind resolved tags that are in flight, by URL and credentials.
+    pub(super) manifest_gets: SingleFlight<blake3::Hash, ()>,
     /// For each password, the token service that it was sent to, and its sealed form as a
     /// substitute token.
     pub(super) sealed_passwords: Expiring<(Server, OutageIdentity), (Uri, String)>,
@@ -114,6 +116,7 @@ impl RegistryState {
             proofs: BackgroundTasks::new(PULLS_MAX),
             attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             quotas: Quotas::new(),
+            manifest_gets: SingleFlight::default(),
             sealed_passwords: Expiring::new(SEALED_MAX, SEALED_TTL),
             served_stale: Expiring::new(SERVED_STALE_MAX, SERVED_STALE_TTL),
         }

@@ -456,8 +456,9 @@ async fn an_initial_head_is_also_resolved_once() {
             (StatusCode::OK, &digest(0).to_string().parse().unwrap())
         );
     }
+    // The GET needs a grant of its own.
     cluster.agents[0].assert_gets("Basic alice", 0).await;
-    assert_eq!(cluster.request_counts(), (1, 1));
+    assert_eq!(cluster.request_counts(), (1, 2));
 }
 
 #[tokio::test]
@@ -615,7 +616,9 @@ async fn an_unusable_entry_falls_back_to_the_registry() {
         unreachable!()
     };
     gone.store(true, Ordering::SeqCst);
-    agent.assert_gets("Basic alice", 0).await;
+    for _ in 0..2 {
+        agent.assert_gets("Basic alice", 0).await;
+    }
     assert_eq!(cluster.request_counts(), (2, 0));
     gone.store(false, Ordering::SeqCst);
 
@@ -686,7 +689,7 @@ async fn without_head_a_tag_is_resolved_by_a_verified_get() {
     let agent = &cluster.agents[0];
     cluster.behaviour.rejects_head.store(true, Ordering::SeqCst);
     cluster.behaviour.wrong_digest.store(true, Ordering::SeqCst);
-    for asked in [2, 4] {
+    for asked in [1, 2] {
         assert_eq!(agent.get_tag("Basic alice").await.2, manifest(0));
         assert_eq!(
             cluster.request_counts().0,
@@ -700,7 +703,7 @@ async fn without_head_a_tag_is_resolved_by_a_verified_get() {
         .store(false, Ordering::SeqCst);
     for _ in 0..2 {
         agent.assert_gets("Basic alice", 0).await;
-        assert_eq!(cluster.request_counts().0, 6);
+        assert_eq!(cluster.request_counts().0, 3);
     }
 }
 

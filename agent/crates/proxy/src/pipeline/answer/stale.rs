@@ -59,15 +59,17 @@ impl StaleResponder<'_> {
                     return Some((request.clone(), Box::new(outcome)));
                 }
             }
-            // The only member that has the facts or the bytes may be in a hot restart.
-            let is_denied =
-                |(candidate, _): &CandidateRequest| candidate.policy == WhenRegistryDown::Deny;
+            // The only member that has the facts or the bytes may be in a hot restart. That
+            // possibility does not delay a 429.
+            let is_final = |(candidate, request): &CandidateRequest| {
+                candidate.policy == WhenRegistryDown::Deny || request.is_rate_limited()
+            };
             let is_restarting = || {
                 self.members
                     .get()
                     .is_some_and(|members| members.is_hot_restart_in_progress())
             };
-            if candidates.iter().all(is_denied) || !is_restarting() || Instant::now() >= deadline {
+            if candidates.iter().all(is_final) || !is_restarting() || Instant::now() >= deadline {
                 return None;
             }
             sleep(HOT_RESTART_PAUSE).await;

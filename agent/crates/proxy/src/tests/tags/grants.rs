@@ -34,7 +34,8 @@ async fn a_grant_is_shared_until_it_expires() {
 }
 
 #[tokio::test]
-async fn a_manifest_by_digest_is_authorized_once() {
+async fn a_manifest_by_digest_is_authorized_once_per_method() {
+    // A grant from a HEAD covers no GET.
     for methods in [["GET", "HEAD"], ["HEAD", "GET"]] {
         let cluster = sharing(&["s"; 3]).await;
         for agent in &cluster.agents {
@@ -45,7 +46,7 @@ async fn a_manifest_by_digest_is_authorized_once() {
                 assert_eq!(headers["content-length"], manifest(0).len().to_string());
             }
         }
-        assert_eq!(cluster.request_counts(), (0, 1));
+        assert_eq!(cluster.request_counts(), (0, 2));
     }
 }
 
