@@ -140,7 +140,7 @@ impl Rollout {
     }
 }
 
-/// The manifest itself may cost one request beyond those for the tag.
+/// The registry gets each of the client's requests for a manifest, and a HEAD covers no GET.
 #[tokio::test(start_paused = true)]
 async fn a_pull_costs_one_request_per_node_or_with_manifest_ttl_per_credential() {
     let sizes = if darter_testing::is_long_run() {
@@ -151,11 +151,16 @@ async fn a_pull_costs_one_request_per_node_or_with_manifest_ttl_per_credential()
     for agents in SIZES.into_iter().take(sizes) {
         for (manifest_ttl, expected) in [("0s", agents), ("30s", 1)] {
             let rollout = Rollout::start(agents, manifest_ttl).await;
-            for image in [(NAMES[0], PullOpening::Head), (NAMES[1], PullOpening::Get)] {
+            for (image, per_pull) in [
+                ((NAMES[0], PullOpening::Head), 2),
+                ((NAMES[1], PullOpening::Get), 1),
+            ] {
                 for (registry, login) in rollout.logins(image.0).await {
                     let requests = rollout.pull(registry, image, vec![login; agents]).await;
                     println!("{agents} agents, manifest_ttl {manifest_ttl}: {requests} requests");
-                    assert!((expected..=expected + 1).contains(&requests), "{requests}");
+                    // A node may ask the swarm before the first one has stored the manifest.
+                    let least = expected * per_pull;
+                    assert!((least..=least + 1).contains(&requests), "{requests}");
                 }
             }
             // Only the registry can tell whether a new token is valid.
