@@ -296,7 +296,7 @@ async fn a_429_arrives_at_once_with_the_registrys_words() {
                 // The swarm's request may precede the client's own.
                 let seen = scene.server.seen();
                 let sent = seen[before..].iter();
-                let sent = sent.filter(|seen| !seen.is_check() && !seen.is_probe());
+                let sent = sent.filter(|seen| !seen.is_check() && seen.path == *path);
                 assert!(sent.count() <= 2, "{case}: {:?}", &seen[before..]);
             }
         }

@@ -4,6 +4,8 @@
 //! that it lists. Its media type always comes from the registry, since content proves nothing about
 //! its own type.
 
+use std::time::Duration;
+
 use darter_common::hash::sha256;
 use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_common::readable::error_chain;
@@ -18,7 +20,7 @@ use futures_util::{TryFutureExt as _, TryStreamExt as _};
 use http::header::{ACCEPT_ENCODING, ACCEPT_RANGES, CONTENT_ENCODING};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::complete;
 use super::request::{RegistryRequest, tag_subjects};
@@ -29,6 +31,10 @@ use crate::authorize::headers::{described_manifest, known_manifest_type, named_d
 use crate::body;
 use crate::open::open_ranges;
 use crate::outcome::{Failure, Refusal, Reply, ServedFrom};
+
+/// How long [`is_in_cluster`] waits. A home that has heard of a rate limit lets a pull without
+/// holders wait until the limit ends, whereas a holder delivers in milliseconds.
+const PEERS_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// A reply to a request for a manifest.
 pub(super) struct ServedManifest {
@@ -223,7 +229,7 @@ pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: Resol
     let blobs = request.services.blobs.clone();
     let chunks = blobs.open_from_peers(task, manifest.length);
     let read = chunks.try_flatten_stream().try_for_each(|_| ready(Ok(())));
-    read.await.is_ok()
+    timeout(PEERS_TIMEOUT, read).await == Ok(Ok(()))
 }
 
 /// Reads a manifest from the swarm, after the registry has granted the request `upstream_request`.
