@@ -93,6 +93,8 @@ pub(crate) struct RequestNotes {
     pub(crate) has_failed: AtomicBool,
     /// Whether the last such error was a 429.
     pub(crate) is_rate_limited: AtomicBool,
+    /// Whether a search after such an error has found no node with the manifest.
+    pub(crate) is_manifest_absent: AtomicBool,
     /// The body of a request for a token, which each attempt sends.
     pub(crate) token_form: OnceLock<Bytes>,
     /// The request with a new password, if the registry has refused an old one of the node

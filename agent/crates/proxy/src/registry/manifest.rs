@@ -4,6 +4,7 @@
 //! that it lists. Its media type always comes from the registry, since content proves nothing about
 //! its own type.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use darter_common::hash::sha256;
@@ -226,10 +227,17 @@ pub(super) async fn is_in_cluster(request: &RegistryRequest<'_>, manifest: Resol
     let Some(task) = request.task(manifest.digest) else {
         return false;
     };
+    // One request may look for a stale response several times, but must wait only once.
+    let is_absent = &request.client_request.notes.is_manifest_absent;
+    if is_absent.load(Ordering::Relaxed) {
+        return false;
+    }
     let blobs = request.services.blobs.clone();
     let chunks = blobs.open_from_peers(task, manifest.length);
     let read = chunks.try_flatten_stream().try_for_each(|_| ready(Ok(())));
-    timeout(PEERS_TIMEOUT, read).await == Ok(Ok(()))
+    let is_found = timeout(PEERS_TIMEOUT, read).await == Ok(Ok(()));
+    is_absent.store(!is_found, Ordering::Relaxed);
+    is_found
 }
 
 /// Reads a manifest from the swarm, after the registry has granted the request `upstream_request`.
