@@ -233,8 +233,8 @@ impl RetryPolicy {
         self.is_refused || self.failure_count >= FAILURES_MAX
     }
 
-    /// Returns whether the pull is waiting out a rate limit, and is old enough for the other members
-    /// of a herd to have joined it.
+    /// Returns whether the pull is waiting out a rate limit, and is old enough for the other
+    /// members of a herd to have joined it.
     pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
         self.is_rate_limited
             && self.retry_at.is_some_and(|at| now < at)

@@ -6,8 +6,8 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 use crate::headers::list_elements;
 
 /// darter's own directive for requests. It says that the client never turns to the registry behind
-/// a pull-through cache. Caches and earlier releases ignore an unknown directive, whereas an unknown
-/// header would count as a credential.
+/// a pull-through cache. Caches and earlier releases ignore an unknown directive, whereas an
+/// unknown header would count as a credential.
 pub const NO_FALLBACK: &str = "darter-no-fallback";
 
 /// What a request or a response allows a shared cache.

@@ -419,8 +419,8 @@ impl Authorizer {
     }
 
     /// Records that the registry refuses the GET of a manifest to a client that may read its
-    /// repository. Until a GET succeeds, no node serves the manifest in the registry's place. Cached
-    /// grants exist under every policy, so this fact is always replicated.
+    /// repository. Until a GET succeeds, no node serves the manifest in the registry's place.
+    /// Cached grants exist under every policy, so this fact is always replicated.
     pub(crate) fn block(&self, repository: &Repository, digest: Digest) {
         let facts = &self.outage_grants.facts;
         let subject = Subject::manifest_get(digest);

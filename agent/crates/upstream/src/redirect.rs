@@ -48,8 +48,9 @@ impl FollowedResponse {
             && destination.is_none_or(|destination| self.comes_from(destination))
     }
 
-    /// Returns whether the URL has the path and all parameters of `destination`. It may have further
-    /// ones, such as a signature. Its host may differ, because some servers rotate among mirrors.
+    /// Returns whether the URL has the path and all parameters of `destination`. It may have
+    /// further ones, such as a signature. Its host may differ, because some servers rotate among
+    /// mirrors.
     fn comes_from(&self, destination: &str) -> bool {
         let (path, query) = destination.split_once('?').unwrap_or((destination, ""));
         let own = self.url.query().unwrap_or_default();

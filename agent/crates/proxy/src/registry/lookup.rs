@@ -171,8 +171,8 @@ async fn find_by_digest(request: &RegistryRequest<'_>, digest: Digest, needs_get
 }
 
 /// Resolves a tag at its home, or else at the registry: with the client's GET if that is needed
-/// anyway, and otherwise with a HEAD. Concurrent clients share the result regardless of credentials,
-/// because it grants no access.
+/// anyway, and otherwise with a HEAD. Concurrent clients share the result regardless of
+/// credentials, because it grants no access.
 async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get: bool) -> Found {
     let tags = &request.state.tags;
     let client_method = &request.client_request.method;

@@ -270,8 +270,8 @@ async fn stale_manifest<'a>(
     let upstream_request = request.request_for(RepositoryItem::manifest(digest))?;
     let headers = default_manifest_headers(&digest, resolved_tag.media_type);
     let resolved_tag = manifest::servable_manifest(digest, resolved_tag.length, &headers)?;
-    // A HEAD has made the manifest known, but the limit may have kept its bytes from every node. The
-    // client must then get the 429, without waiting for retries.
+    // A HEAD has made the manifest known, but the limit may have kept its bytes from every node.
+    // The client must then get the 429, without waiting for retries.
     if request.client_request.is_rate_limited()
         && !manifest::is_in_cluster(request, resolved_tag).await
     {

@@ -6,8 +6,8 @@
 //! these cases apart by requesting, with the client's credentials, a *witness*: a blob that the
 //! repository is known to have.
 //!
-//! A scanner may refuse only the GET of a manifest. Such a *block* therefore outlasts any successful
-//! HEAD, and only a successful GET ends it.
+//! A scanner may refuse only the GET of a manifest. Such a *block* therefore outlasts any
+//! successful HEAD, and only a successful GET ends it.
 //!
 //! Such requests have no other header of the client. One client's unusual request therefore cannot
 //! make the cluster forget what other clients need.

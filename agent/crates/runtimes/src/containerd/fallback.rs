@@ -2,8 +2,8 @@
 //!
 //! While a pull-through cache is down, the agent normally fails the request for a tag, so that
 //! containerd gets the newest image from the registry. If a `hosts.toml` excludes the registry, the
-//! agent must serve the cluster's image instead, and must not probe the registry. A directive in the
-//! headers of the agent's entry says so.
+//! agent must serve the cluster's image instead, and must not probe the registry. A directive in
+//! the headers of the agent's entry says so.
 
 use darter_common::cache_control::NO_FALLBACK;
 use toml_edit::{Array, InlineTable, Item, Table, Value, value};
