@@ -99,3 +99,34 @@ async fn a_redirect_that_moves_after_the_check_puts_no_wrong_bytes_into_the_cach
     fetched_version.store(0, Ordering::SeqCst);
     assert!(get(&stage, 1, &source).await == [0; LENGTH]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_redirect_that_changes_its_host_after_the_check_is_fetched_from_the_checked_host() {
+    let stage = start().await;
+    let checked = stage.origin(|seen| file(seen, 0)).await;
+    let other = stage.origin(|seen| file(seen, 1)).await;
+    let urls = [checked.url("/file"), other.url("/file")];
+    let source = stage.origin(move |seen| redirect(&urls[usize::from(!seen.is_check())]));
+    let source = source.await;
+    for at in 0..2 {
+        assert!(get(&stage, at, &source).await == [0; LENGTH]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_destination_that_redirects_only_downloads_to_its_storage_is_shared() {
+    let stage = start().await;
+    let storage = stage.origin(|seen| file(seen, 0)).await;
+    let signed = storage.url("/object?sig=1");
+    let source = stage.origin(move |seen| match &*seen.path {
+        "/latest" => redirect("/file?name=v0"),
+        _ if seen.is_check() => file(seen, 0),
+        _ => redirect(&signed),
+    });
+    let source = source.await;
+    for at in 0..2 {
+        assert!(get(&stage, at, &source).await == [0; LENGTH]);
+    }
+    let fetched = stage.sum("darter_registry_received_bytes_total").await;
+    assert_eq!(fetched, LENGTH as u64);
+}

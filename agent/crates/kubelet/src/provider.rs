@@ -174,7 +174,7 @@ impl ProviderState {
     fn report(&self, error: &PluginError, registry: Option<&str>) {
         let remedy = match error {
             PluginError::Io(_) => {
-                "Set credential_provider.bin_dir to the kubelet's \
+                "Set credential_provider.bin_dir (credentialProvider in the chart) to the kubelet's \
                  --image-credential-provider-bin-dir, and let the agent's user run the program"
             }
             _ => {

@@ -45,7 +45,7 @@ impl CredentialProviders {
             Err(error) => {
                 let problem = format!(
                     "the agent has no node identity, because {error}. Set \
-                     credential_provider.config to the kubelet's \
+                     credential_provider.config (credentialProvider in the chart) to the kubelet's \
                      --image-credential-provider-config, and restart the agent"
                 );
                 warn!("{problem}");

@@ -132,7 +132,7 @@ impl Adapter for FileAdapter<'_> {
             let digest = task.and_then(|task| task.content());
             if let Some(last) = destinations.last().filter(|_| digest.is_none()) {
                 task = task.map(|task| name::after_redirects(task, &destinations));
-                upstream_request.destination = destination::without_host(last);
+                upstream_request.destination = Some(last.clone());
             } else if let (Some(current), Some(earlier)) = (task, earlier) {
                 // The cache may still have the file under the name that an earlier release gave it.
                 task = Some(services.blobs.held_name(current, earlier));

@@ -45,17 +45,13 @@ impl FollowedResponse {
         let destination = request.destination.as_deref();
         self.response.status().is_success()
             && version.is_none_or(|version| version.matches(self.response.headers()))
-            && destination.is_none_or(|destination| self.comes_from(destination))
+            && destination.is_none_or(|destination| self.has_passed(destination))
     }
 
-    /// Returns whether the URL has the path and all parameters of `destination`. It may have
-    /// further ones, such as a signature. Its host may differ, because some servers rotate among
-    /// mirrors.
-    fn comes_from(&self, destination: &str) -> bool {
-        let (path, query) = destination.split_once('?').unwrap_or((destination, ""));
-        let own = self.url.query().unwrap_or_default();
-        let mut required = query.split('&').filter(|pair| !pair.is_empty());
-        self.url.path() == path && required.all(|pair| own.split('&').any(|own| own == pair))
+    /// Returns whether the redirects have led to or through `destination`. Some servers answer a
+    /// HEAD themselves, and redirect only a GET to their storage.
+    fn has_passed(&self, destination: &str) -> bool {
+        is_at(&self.url, destination) || is_at(&self.own_url, destination)
     }
 
     /// Returns the length of the whole blob, if the response states it reliably.
@@ -105,12 +101,7 @@ impl Upstream {
         let Some((target, _)) = self.redirects.get(request) else {
             return self.get_ranges(request, ranges).await;
         };
-        let mut headers = headers::for_cross_origin(&headers::for_blob(&request.headers));
-        set_range(&mut headers, ranges);
-        let start = Hop::to_other_host(target);
-        let has_digest = request.version.is_none();
-        let sent = self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers);
-        match sent.await {
+        match self.get_ranges_from_target(request, target, ranges).await {
             Ok(followed) if followed.has_version(request) || is_busy(&followed) => Ok(followed),
             _ => {
                 // The signed URL may have expired, so the upstream is asked for a new one.
@@ -152,10 +143,60 @@ impl Upstream {
             request.redirects_to_storage = false;
             return Box::pin(self.get_ranges_from_registry(&request, ranges)).await;
         }
-        if !followed.by_registry && followed.response.status().is_success() {
+        if followed.by_registry || !followed.response.status().is_success() {
+            return Ok(followed);
+        }
+        let followed = match &request.destination {
+            Some(destination) if !followed.has_passed(destination) => {
+                let direct = self.get_ranges_from_destination(request, &followed.url, ranges);
+                Box::pin(direct).await.unwrap_or(followed)
+            }
+            _ => followed,
+        };
+        let destination = request.destination.as_deref();
+        if destination.is_none_or(|destination| is_at(&followed.url, destination)) {
             self.redirects.insert(request, followed.target.clone());
         }
         Ok(followed)
+    }
+
+    /// Requests ranges from the request's destination, after the upstream has redirected to
+    /// `other` instead. A server that rotates among mirrors does so, and nothing shows that two
+    /// mirrors have the same file. Returns `None` unless the destination has the required version.
+    async fn get_ranges_from_destination(
+        &self,
+        request: &UpstreamRequest,
+        other: &Uri,
+        ranges: &[Range<u64>],
+    ) -> Option<FollowedResponse> {
+        let url = format!(
+            "{}://{}",
+            other.scheme_str()?,
+            request.destination.as_ref()?
+        );
+        let url: Uri = url.parse().ok()?;
+        if url.authority() == request.url.authority() {
+            return None;
+        }
+        let mut target = self.target(&url).ok()?;
+        target.ca = self.private_ca(&self.target(&request.url).ok()?);
+        let followed = self.get_ranges_from_target(request, target, ranges).await;
+        followed.ok().filter(|direct| direct.has_version(request))
+    }
+
+    /// Requests ranges from a host that a redirect has named, without the client's credentials.
+    async fn get_ranges_from_target(
+        &self,
+        request: &UpstreamRequest,
+        target: UpstreamTarget,
+        ranges: &[Range<u64>],
+    ) -> FollowResult {
+        let mut headers = headers::for_cross_origin(&headers::for_blob(&request.headers));
+        set_range(&mut headers, ranges);
+        let start = Hop::to_other_host(target);
+        let has_digest = request.version.is_none();
+        self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
+            .await
     }
 
     /// Requests a blob with the client's headers and `extra_headers`, following redirects.
@@ -339,6 +380,17 @@ impl Hop {
             auth: Auth::after_redirect(),
         }
     }
+}
+
+/// Returns whether `url` has the host, the path and all parameters of `destination`. It may have
+/// further parameters, such as a signature.
+fn is_at(url: &Uri, destination: &str) -> bool {
+    let (place, query) = destination.split_once('?').unwrap_or((destination, ""));
+    let host = url.authority().map_or("", |authority| authority.as_str());
+    let pairs = url.query().unwrap_or_default().split('&');
+    let mut required = query.split('&').filter(|pair| !pair.is_empty());
+    place.strip_prefix(host) == Some(url.path())
+        && required.all(|pair| pairs.clone().any(|own| own == pair))
 }
 
 /// Returns a redirect to `url`, if that is a blob or a manifest of another registry.

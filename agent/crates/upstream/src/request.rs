@@ -27,8 +27,9 @@ pub struct UpstreamRequest {
     pub auth: Auth,
     /// The required version, or `None` for content named by digest, which never changes.
     pub version: Option<FileVersion>,
-    /// The path, and any parameters, to which the file's redirects must lead. Two files may have
-    /// the same validator, so that alone does not identify a version behind a redirect.
+    /// The URL to which the file's redirects must lead, without its scheme and its signature. Two
+    /// files may have the same validator, so that alone does not identify a version behind a
+    /// redirect.
     pub destination: Option<String>,
     /// The part of the file to fetch, or `None` for all of it.
     pub part: Option<FilePart>,

@@ -14,7 +14,7 @@ use crate::signed::is_signature;
 const DESTINATION: HeaderName = HeaderName::from_static("darter-destination");
 
 /// A parameter whose name contains one of these counts as part of a signature.
-const SIGNATURE_WORDS: [&str; 12] = [
+const SIGNATURE_WORDS: [&str; 13] = [
     "auth",
     "credential",
     "expir",
@@ -26,6 +26,7 @@ const SIGNATURE_WORDS: [&str; 12] = [
     "signature",
     "time",
     "token",
+    "trace",
     "verify",
 ];
 
@@ -58,11 +59,6 @@ pub(crate) fn take(headers: &mut HeaderMap) -> Vec<String> {
     let urls = Vec::from_iter(values.map(|url| String::from_utf8_lossy(url.as_bytes()).into()));
     headers.remove(DESTINATION);
     urls
-}
-
-/// Returns the path and the parameters of a destination.
-pub(crate) fn without_host(destination: &str) -> Option<String> {
-    Some(destination[destination.find('/')?..].to_owned())
 }
 
 /// Returns a URL without its scheme and its signature.

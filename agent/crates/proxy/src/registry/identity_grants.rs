@@ -168,9 +168,7 @@ impl IdentityCheck {
             sleep(pause).await;
             let facts = &self.authorizer.outage_grants.facts;
             facts.fetch(&self.repository.scope(), self.subjects()).await;
-            if has_result()
-                || (self.job.begin(pause / 2).await && self.ask_and_record().await)
-            {
+            if has_result() || (self.job.begin(pause / 2).await && self.ask_and_record().await) {
                 return;
             }
         }

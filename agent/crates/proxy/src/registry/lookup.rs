@@ -50,23 +50,19 @@ pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
 
 /// Answers a GET or HEAD of a manifest, without a body or a query.
 pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest, Failure> {
-    if !request.client_request.is_get() || request.state.quotas.is_metered(&request.repository) {
-        return find_with_any_grant(request, false).await;
-    }
-    let failure = match find_with_any_grant(request, true).await {
-        Err(failure) if failure.is_rate_limit() => failure,
+    let is_metered = || request.state.quotas.is_metered(&request.repository);
+    let needs_get = request.client_request.is_get() && !is_metered();
+    match find_in_order(request, needs_get).await {
+        // The 429 was the first response that reports a quota, so a HEAD will now do.
+        Err(failure) if needs_get && failure.is_rate_limit() && is_metered() => {}
         result => return result,
-    };
-    // The 429 may have been the first response that reports a quota. A HEAD will then do.
-    if !request.state.quotas.is_metered(&request.repository) {
-        return Err(failure);
     }
-    drop(failure);
-    Box::pin(find_with_any_grant(request, false)).await
+    let needs_get = false;
+    Box::pin(find_in_order(request, needs_get)).await
 }
 
 /// Finds the manifest by steps 1 to 4. With `needs_get`, only a grant from a GET counts.
-async fn find_with_any_grant(
+async fn find_in_order(
     request: &RegistryRequest<'_>,
     needs_get: bool,
 ) -> Result<ServedManifest, Failure> {

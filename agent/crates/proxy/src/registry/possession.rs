@@ -192,7 +192,9 @@ impl Prover {
             // The client is probably downloading such a blob, but may break off.
             let has_begun = |task| self.images.copies().has_begun(task);
             let waits = is_first && own_task(&self.scope, blob.digest).is_some_and(has_begun);
-            if self.needs_proof(blob).await && (waits || self.attempt_one(blob).await == Attempt::Retry) {
+            if self.needs_proof(blob).await
+                && (waits || self.attempt_one(blob).await == Attempt::Retry)
+            {
                 pending.push(blob);
             }
         }

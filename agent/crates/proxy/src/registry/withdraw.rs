@@ -25,6 +25,7 @@ use darter_tracker::Digest;
 use darter_upstream::{UpstreamError, UpstreamRequest, keep_credentials};
 use futures_util::future::join_all;
 use http::header::{ACCEPT, USER_AGENT};
+use http::response::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use tokio::time::timeout;
 
@@ -56,9 +57,12 @@ pub(super) enum Denial {
 }
 
 /// The registry's response to an ordinary request for an item that it has denied.
+#[derive(PartialEq, Eq)]
 enum Retest {
     /// The denial stands.
     Denied,
+    /// The registry has failed or has not responded in time.
+    Inconclusive,
     /// The registry serves another manifest than the one that the cluster knows.
     Moved,
     Served,
@@ -117,10 +121,11 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     let needs_head = has_access.is_none_or(|has_access| has_access && request.tag().is_some());
     if is_refused_get(request, &denial)
         && needs_head
-        && let Some(headers) = repeat(request, &Method::HEAD).await
+        && let Some(head) = repeat(request, &Method::HEAD).await
+        && head.status.is_success()
     {
         has_access = Some(true);
-        refused_digest = named_digest(&headers).filter(|_| request.tag().is_some());
+        refused_digest = named_digest(&head.headers).filter(|_| request.tag().is_some());
     }
     let grants = request.outage_grants();
     let had_access = || grants.had_access(&request.repository, request.principal().identity);
@@ -152,8 +157,10 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     }
     let aliases = request.under_all_names();
     match (retest(request, refused_digest).await, request.tag()) {
-        (Retest::Denied, _) => {
-            let forget = |alias| forget(alias, &denial, refused_digest);
+        (result @ (Retest::Denied | Retest::Inconclusive), _) => {
+            // Any client's HEAD restores what is only forgotten, so that needs less evidence.
+            let is_blocked = result == Retest::Denied && is_refused_get(request, &denial);
+            let forget = |alias| forget(alias, &denial, refused_digest, is_blocked);
             join_all(aliases.iter().map(forget)).await;
         }
         (Retest::Moved, Some(tag)) => {
@@ -170,7 +177,12 @@ fn is_refused_get(request: &RegistryRequest<'_>, denial: &Denial) -> bool {
 
 /// Forgets the requested item or tag, under one of the registry's names. `refused_digest` is the
 /// manifest that the tag points to, if the registry has named it.
-async fn forget(request: &RegistryRequest<'_>, denial: &Denial, refused_digest: Option<Digest>) {
+async fn forget(
+    request: &RegistryRequest<'_>,
+    denial: &Denial,
+    refused_digest: Option<Digest>,
+    is_blocked: bool,
+) {
     // A block applies to the image, so the image must not be served by its digest either.
     let items = match (request.tag(), refused_digest) {
         (None, _) => Vec::from_iter(request.item()),
@@ -183,7 +195,7 @@ async fn forget(request: &RegistryRequest<'_>, denial: &Denial, refused_digest: 
         }
     };
     for item in items {
-        if is_refused_get(request, denial) {
+        if is_blocked {
             let authorizer = &request.services.authorizer;
             authorizer.block(&request.repository, item.digest);
         }
@@ -326,24 +338,30 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
     if refused_digest.is_none() && known.iter().all(|fact| fact.value().is_none()) {
         return Retest::Denied;
     }
-    let Some(headers) = repeat(request, &request.client_request.method).await else {
-        return Retest::Denied;
+    let Some(head) = repeat(request, &request.client_request.method).await else {
+        return Retest::Inconclusive;
     };
+    if matches!(head.status.as_u16(), 403 | 404 | 410 | 412 | 451) {
+        return Retest::Denied;
+    }
+    if !head.status.is_success() {
+        return Retest::Inconclusive;
+    }
     let mut manifests = known.iter().filter_map(Fact::manifest);
-    match named_digest(&headers) {
+    match named_digest(&head.headers) {
         Some(current) if manifests.all(|manifest| manifest.digest != current) => Retest::Moved,
         _ => Retest::Served,
     }
 }
 
-/// Requests the client's URL with only its credentials. Returns the headers of a success.
-async fn repeat(request: &RegistryRequest<'_>, method: &Method) -> Option<HeaderMap> {
+/// Requests the client's URL with only its credentials. Returns the head of the response.
+async fn repeat(request: &RegistryRequest<'_>, method: &Method) -> Option<Parts> {
     let upstream_request = with_only_credentials(request.client_request.upstream_request.clone());
     let forwarder = &request.services.forwarder;
     let pending = forwarder.read(method, &upstream_request, true);
     let upstream_response = timeout(WITNESS_TIMEOUT, pending).await.ok()?.ok()?;
     let (head, _) = upstream_response.response.into_parts();
-    head.status.is_success().then_some(head.headers)
+    Some(head)
 }
 
 /// Replaces all of the client's headers but its credentials with the agent's own.
