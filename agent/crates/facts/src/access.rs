@@ -38,10 +38,11 @@ pub trait FactLookup {
 pub struct AccessRequest {
     /// The repository.
     pub scope: Scope,
-    /// The policy that applies to this request.
+    /// The value of `when_registry_down` that applies to this request.
     pub policy: WhenRegistryDown,
-    /// The operator's limit on the age of any grant to credentials.
-    pub login_ttl: Option<Duration>,
+    /// The operator's limit on the age of any grant to credentials, which is the setting
+    /// `login_ttl`.
+    pub credentials_ttl: Option<Duration>,
     /// The credentials whose grants count for the client, each judged on its own. Anonymous grants
     /// always count, because any client could leave its credentials out.
     pub credentials: Vec<Credentials>,
@@ -85,7 +86,7 @@ pub enum RequiredGrant {
 /// The reason that a client may be served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grounds {
-    /// The policy is `allow`.
+    /// The setting `when_registry_down` is `allow`.
     Policy,
     /// The upstream has served anonymous clients since the content became known.
     Public,
@@ -96,7 +97,7 @@ pub enum Grounds {
 /// The reason that a client may not be served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotServed {
-    /// The policy is `deny`.
+    /// The setting `when_registry_down` is `deny`.
     Denied,
     /// The upstream has not confirmed the content to any member.
     Unconfirmed,
@@ -231,7 +232,7 @@ impl<F: FactLookup> Grants<'_, F> {
     fn cover_credentials(&self, credentials: &Credentials) -> bool {
         let refused_at = self.last_refusal(credentials);
         let is_valid = |grant: &Fact, default_ttl: Duration| {
-            let ttl = self.request.login_ttl.unwrap_or(default_ttl);
+            let ttl = self.request.credentials_ttl.unwrap_or(default_ttl);
             grant.confirmed_at > refused_at && self.now.since(grant.confirmed_at) < ttl
         };
         credentials.names.iter().any(|name| {

@@ -62,18 +62,18 @@ impl Scope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Grantee {
     /// Any client without credentials.
-    Bare,
+    NoCredentials,
     /// Any client with the token that anybody gets.
     AnonymousToken,
     /// The clients with the password or other lasting credentials that have this slow, keyed hash.
-    Login([u8; 32]),
+    Credentials([u8; 32]),
     /// The clients with the short-lived token that has this keyed hash.
     Token([u8; 32]),
 }
 
 impl Grantee {
     /// The grantees whose grants any client can use.
-    pub const ANONYMOUS: [Self; 2] = [Self::Bare, Self::AnonymousToken];
+    pub const ANONYMOUS: [Self; 2] = [Self::NoCredentials, Self::AnonymousToken];
 
     /// Returns the value to store in a grant for an image, given the credentials' name at the
     /// server. It lets a member end the grant when the password is rejected, without knowing that
@@ -81,7 +81,7 @@ impl Grantee {
     #[must_use]
     pub fn as_grant_owner(self) -> Option<FactValue> {
         match self {
-            Self::Login(name) => Some(FactValue::Text(blake3::Hash::from(name).to_string())),
+            Self::Credentials(name) => Some(FactValue::Text(blake3::Hash::from(name).to_string())),
             _ => None,
         }
     }
@@ -93,15 +93,14 @@ pub fn credentials_key(secret: &[u8]) -> [u8; 32] {
     blake3::derive_key("darter login v1", secret)
 }
 
-/// A *login key*, which is a result of [`credentials_key`], and when a member last started with its
-/// secret.
+/// A result of [`credentials_key`], with the time at which a member last started with its secret.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsedLoginKey {
+pub struct UsedCredentialsKey {
     pub(crate) key: [u8; 32],
     pub(crate) used_at: WallTime,
 }
 
-impl std::fmt::Debug for UsedLoginKey {
+impl std::fmt::Debug for UsedCredentialsKey {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "UsedLoginKey({:?})", self.used_at)
     }
@@ -125,7 +124,7 @@ pub enum Subject {
     Access(Grantee),
     /// A narrower grant, which ends whenever [`Self::Access`] is withdrawn. The text is one of:
     ///
-    /// - a class of a hub's files;
+    /// - a *class* of a hub's files, which is a group that one grant covers;
     /// - the path of one such file, which begins with a slash;
     /// - [`MANIFESTS`];
     /// - the digest of an image's manifest.
@@ -139,7 +138,8 @@ pub enum Subject {
     Witness,
     /// A tag.
     Tag(String),
-    /// A tag, for clients that accept no index. They may get the image of one platform instead.
+    /// A tag, for clients whose `Accept` header is *narrow*: it has no type of index. They may get
+    /// the image of one platform instead.
     NarrowTag(String),
     /// Content that the registry has served as a manifest.
     Manifest(Digest),
@@ -215,7 +215,7 @@ impl Subject {
     /// Returns the credentials, if this subject in `scope` is about a password at a whole server.
     pub fn password(&self, scope: &Scope) -> Option<Grantee> {
         match self {
-            Self::Access(grantee @ Grantee::Login(_)) if scope.repository.is_empty() => {
+            Self::Access(grantee @ Grantee::Credentials(_)) if scope.repository.is_empty() => {
                 Some(*grantee)
             }
             _ => None,

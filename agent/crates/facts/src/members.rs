@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::fact::{FactReply, FactRequest, UsedLoginKey};
+use crate::fact::{FactReply, FactRequest, UsedCredentialsKey};
 use crate::filter::FactFilter;
 
 /// How long a member has to accept a stream.
@@ -35,7 +35,7 @@ pub enum MemberRequest {
     Probe(ProbeRequest),
     /// Gives the receiver the keys with which credentials were hashed under the cluster's former
     /// secrets. See `store::keys`.
-    LoginKeys(Vec<UsedLoginKey>),
+    LoginKeys(Vec<UsedCredentialsKey>),
 }
 
 impl Serialize for MemberRequest {

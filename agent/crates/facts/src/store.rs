@@ -75,7 +75,7 @@ pub struct FactStore {
     /// `None` keeps the facts in memory only.
     directory: Option<PathBuf>,
     needs_migration: bool,
-    login_ttl: Option<Duration>,
+    credentials_ttl: Option<Duration>,
     /// The changes that have not been sent to their homes yet.
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
     has_unpublished: Notify,
@@ -95,7 +95,7 @@ impl FactStore {
     /// Reads the facts in `directory`, and drops the grants that have expired. Blocking.
     pub fn open(
         directory: Option<PathBuf>,
-        login_ttl: Option<Duration>,
+        credentials_ttl: Option<Duration>,
         members: MemberClient,
         sizes: Sizes,
     ) -> Self {
@@ -105,7 +105,7 @@ impl FactStore {
         let needs_migration = stored.as_ref().is_some_and(needs_migration);
         let exchange =
             FactExchange::new(FactTable::new(stored.unwrap_or_default(), sizes), members);
-        if lock(&exchange.table).expire(login_ttl, WallTime::now()) {
+        if lock(&exchange.table).expire(credentials_ttl, WallTime::now()) {
             exchange.changed.notify_one();
         }
         Self {
@@ -113,7 +113,7 @@ impl FactStore {
             keys: LastingKeys::unsaved(),
             directory,
             needs_migration,
-            login_ttl,
+            credentials_ttl,
             unpublished: Mutex::default(),
             has_unpublished: Notify::new(),
             served: broadcast::Sender::new(SERVED_MAX),
@@ -194,18 +194,19 @@ impl FactStore {
         let Some(facts) = table.scopes().get(scope) else {
             return Vec::new();
         };
-        let first = Subject::Access(Grantee::Login([0; 32]));
-        let last = Subject::Access(Grantee::Login([u8::MAX; 32]));
+        let first = Subject::Access(Grantee::Credentials([0; 32]));
+        let last = Subject::Access(Grantee::Credentials([u8::MAX; 32]));
         let grants = facts.range(first..=last);
         grants
             .filter_map(|(subject, _)| subject.grantee())
             .collect()
     }
 
-    /// Returns the operator's limit on the age of grants to credentials.
+    /// Returns the operator's limit on the age of grants to credentials, which is the setting
+    /// `login_ttl`.
     #[must_use]
-    pub fn login_ttl(&self) -> Option<Duration> {
-        self.login_ttl
+    pub fn credentials_ttl(&self) -> Option<Duration> {
+        self.credentials_ttl
     }
 
     /// Subscribes to the manifests, other than indexes, that registries serve to this node's
@@ -329,7 +330,7 @@ impl FactStore {
             let changed = self.exchange.changed.notified();
             let has_changed = timeout(EXPIRY_INTERVAL, changed).await.is_ok();
             sleep(SAVE_DELAY).await;
-            let has_expired = lock(table).expire(self.login_ttl, WallTime::now());
+            let has_expired = lock(table).expire(self.credentials_ttl, WallTime::now());
             if has_changed || has_expired {
                 let bytes = self.save().await;
                 sleep(Duration::from_secs_f64(

@@ -39,7 +39,7 @@ pub trait PullRoutes: Sync {
 pub struct PullRoute {
     /// The repository at the server that is contacted.
     pub scope: Scope,
-    /// The policy for the time that this server is down.
+    /// The value of `when_registry_down` for this server.
     pub policy: WhenRegistryDown,
     /// Whether the operator has listed the server as a trusted registry.
     pub is_trusted: bool,
@@ -61,7 +61,7 @@ pub enum Audience {
     /// The agent cannot tell.
     #[default]
     Unknown,
-    /// The clients whose credentials have pulled the image before.
+    /// The clients whose credentials have pulled the image before. The name appears in JSON.
     Login,
     /// Every client on a node that has a credential provider, and those of [`Self::Login`].
     Node,
@@ -86,7 +86,7 @@ pub struct OutageForecast {
 
 /// An image, and what the nodes have of it.
 #[derive(Clone, Debug)]
-pub(crate) struct HeldImage {
+pub(crate) struct LocatedImage {
     pub(crate) name: ImageName,
     pub(crate) root: Digest,
     /// The manifests below an index, with their platforms.
@@ -109,17 +109,17 @@ pub(crate) struct HeldImage {
 
 /// The clients that have a grant, fewest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Readers {
+enum GrantedClients {
     ShortLivedPassword,
-    Login,
+    Credentials,
     Node,
     Anybody,
 }
 
-impl Readers {
+impl GrantedClients {
     fn audience(self) -> Audience {
         match self {
-            Self::ShortLivedPassword | Self::Login => Audience::Login,
+            Self::ShortLivedPassword | Self::Credentials => Audience::Login,
             Self::Node => Audience::Node,
             Self::Anybody => Audience::Anybody,
         }
@@ -127,7 +127,7 @@ impl Readers {
 }
 
 /// Who would get something in an outage, or why nobody would.
-type Availability = Result<Readers, OfflineGap>;
+type Availability = Result<GrantedClients, OfflineGap>;
 
 /// Makes forecasts for a set of images.
 pub(crate) struct Forecaster<'a> {
@@ -140,10 +140,10 @@ impl<'a> Forecaster<'a> {
     pub(crate) fn new(
         repositories: &'a Repositories,
         proxy: &dyn PullRoutes,
-        images: &[HeldImage],
+        images: &[LocatedImage],
     ) -> Self {
         let mut routes = BTreeMap::new();
-        for HeldImage { name, .. } in images {
+        for LocatedImage { name, .. } in images {
             routes
                 .entry(name.repository().to_owned())
                 .or_insert_with(|| proxy.routes(name));
@@ -155,7 +155,7 @@ impl<'a> Forecaster<'a> {
     }
 
     /// Returns the filter for the facts that decide about these images.
-    pub(crate) fn filter(&self, images: &[HeldImage]) -> FactFilter {
+    pub(crate) fn filter(&self, images: &[LocatedImage]) -> FactFilter {
         let mut words = Vec::new();
         for image in images {
             words.extend(
@@ -179,7 +179,7 @@ impl<'a> Forecaster<'a> {
 
     /// Returns the forecast for the route on which the most clients would get the image. The new
     /// node is assumed to use the same route as the nodes that have pulled it.
-    pub(crate) fn forecast(&self, facts: &FactStore, image: &HeldImage) -> OutageForecast {
+    pub(crate) fn forecast(&self, facts: &FactStore, image: &LocatedImage) -> OutageForecast {
         let is_shared = self.repositories.policy(image.name.repository()).shared;
         let pulls = self.routes(image).iter().map(|route| OutagePull {
             facts,
@@ -198,12 +198,12 @@ impl<'a> Forecaster<'a> {
     }
 
     /// Returns the manifests to which the image's tag now resolves, on all routes.
-    fn current_digests(&self, facts: &FactStore, image: &HeldImage) -> Vec<Digest> {
+    fn current_digests(&self, facts: &FactStore, image: &LocatedImage) -> Vec<Digest> {
         let resolved = |route: &PullRoute| resolve(facts, &route.scope, image.name.tag()?).ok();
         self.routes(image).iter().filter_map(resolved).collect()
     }
 
-    fn routes(&self, image: &HeldImage) -> &[PullRoute] {
+    fn routes(&self, image: &LocatedImage) -> &[PullRoute] {
         self.routes
             .get(image.name.repository())
             .map_or(&[], Vec::as_slice)
@@ -214,7 +214,7 @@ impl<'a> Forecaster<'a> {
 struct OutagePull<'a> {
     facts: &'a FactStore,
     route: &'a PullRoute,
-    image: &'a HeldImage,
+    image: &'a LocatedImage,
     /// Whether the repository is `shared`, so that the nodes' images are served without any fact.
     is_shared: bool,
 }
@@ -238,11 +238,11 @@ impl OutagePull<'_> {
         });
         let by_name = self.allow_for_earlier_release(by_name);
         let gap = match by_name {
-            Ok(Readers::ShortLivedPassword) => Some(OfflineGap::ShortLived),
+            Ok(GrantedClients::ShortLivedPassword) => Some(OfflineGap::ShortLived),
             _ => by_name.err(),
         };
         let audience = |availability: Availability| match availability {
-            Ok(readers) => readers.audience(),
+            Ok(granted) => granted.audience(),
             Err(gap) => gap.audience(),
         };
         OutageForecast {
@@ -268,7 +268,7 @@ impl OutagePull<'_> {
 
     /// Checks that the name leads to this image.
     fn check_name(&self) -> Result<(), OfflineGap> {
-        let HeldImage { name, root, .. } = self.image;
+        let LocatedImage { name, root, .. } = self.image;
         let resolved = match (name.tag(), self.image.found_by_name) {
             (None, _) => *root,
             _ if is_attachment_name(name, *root) => *root,
@@ -285,24 +285,24 @@ impl OutagePull<'_> {
     /// Returns who gets a manifest, and with it the blobs that it lists.
     fn audience_of(&self, digest: Digest) -> Availability {
         if self.is_shared && self.image.is_found_by_digest {
-            return Ok(Readers::Anybody);
+            return Ok(GrantedClients::Anybody);
         }
         if self.route.is_bypassed {
             return Err(OfflineGap::Direct);
         }
-        let readers = match self.readers(digest) {
-            Ok(readers) => readers,
+        let granted = match self.granted_clients(digest) {
+            Ok(granted) => granted,
             // The agent asks only trusted registries to confirm containerd's images.
             Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
                 return Err(OfflineGap::Unnamed);
             }
-            Err(NotServed::NoGrant) if self.facts.login_ttl() == Some(Duration::ZERO) => {
+            Err(NotServed::NoGrant) if self.facts.credentials_ttl() == Some(Duration::ZERO) => {
                 return Err(OfflineGap::LoginsOff);
             }
             Err(reason) => return Err(reason.into()),
         };
         self.check_complete(digest)?;
-        Ok(readers)
+        Ok(granted)
     }
 
     /// Checks that the nodes have all blobs of a manifest, in tasks that this route may read.
@@ -322,7 +322,7 @@ impl OutagePull<'_> {
     }
 
     /// Returns the largest group of clients that may be served a manifest.
-    fn readers(&self, manifest: Digest) -> Result<Readers, NotServed> {
+    fn granted_clients(&self, manifest: Digest) -> Result<GrantedClients, NotServed> {
         let node_identity = &self.route.node_identity;
         let mut passwords = self.facts.known_credentials(&self.route.scope);
         passwords.retain(|name| !node_identity.contains(name));
@@ -337,15 +337,15 @@ impl OutagePull<'_> {
             Vec::new()
         };
         let content = self.fact(Subject::Manifest(manifest));
-        for (readers, names) in [
-            (Readers::Node, on_new_node),
-            (Readers::Login, lasting),
-            (Readers::ShortLivedPassword, short_lived),
+        for (granted, names) in [
+            (GrantedClients::Node, on_new_node),
+            (GrantedClients::Credentials, lasting),
+            (GrantedClients::ShortLivedPassword, short_lived),
         ] {
             let request = self.access_request(manifest, names);
             match may_serve(self.facts, &request, Some(&content), WallTime::now()) {
-                Ok(Grounds::Policy | Grounds::Public) => return Ok(Readers::Anybody),
-                Ok(Grounds::Credentials) => return Ok(readers),
+                Ok(Grounds::Policy | Grounds::Public) => return Ok(GrantedClients::Anybody),
+                Ok(Grounds::Credentials) => return Ok(granted),
                 Err(NotServed::NoGrant) => {}
                 Err(reason) => return Err(reason),
             }
@@ -369,7 +369,7 @@ impl OutagePull<'_> {
         AccessRequest {
             scope: self.route.scope.clone(),
             policy: self.route.policy,
-            login_ttl: self.facts.login_ttl(),
+            credentials_ttl: self.facts.credentials_ttl(),
             credentials: names.into_iter().map(alone).collect(),
             // A pull needs the blobs too, which a grant for manifests does not cover.
             needs: RequiredGrant::Repository,
@@ -414,7 +414,7 @@ mod tests {
             node_identity: Vec::new(),
         };
         let forecast = |has_earlier_holder| {
-            let image = HeldImage {
+            let image = LocatedImage {
                 name: "r.example/a:1".parse().unwrap(),
                 root: index,
                 platforms: [(amd64, "amd64".into()), (arm64, "arm64".into())].into(),
@@ -444,7 +444,7 @@ mod tests {
         };
         facts.record(
             &route.scope,
-            Subject::Access(Grantee::Bare),
+            Subject::Access(Grantee::NoCredentials),
             FactValue::Yes,
             at(2),
         );

@@ -20,14 +20,14 @@ use crate::members::{ImageRequest, request_items};
 /// How long members may take to reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The fingerprints in one frame.
+/// The most fingerprints, which are short hashes of task IDs, in one frame.
 const FRAME_FINGERPRINTS: usize = 8192;
 
 /// The most frames of fingerprints that a node sends, which is a quarter of a million tasks. Its
 /// further tasks count as absent.
 const FRAMES_MAX: usize = 32;
 
-/// The manifests in one request, which then fits into a frame.
+/// The most manifests in one request, which then fits into a frame.
 const REQUEST_MANIFESTS: usize = 512;
 
 /// The most entries of a manifest that fit into a frame. A longer manifest counts as absent.

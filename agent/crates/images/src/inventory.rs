@@ -109,7 +109,8 @@ impl Inventory {
         lock(&self.problem).clone()
     }
 
-    /// Returns the digests of the cache's content, and of all parts of this node's images.
+    /// Returns the digests of the cache's content, and of all manifests and blobs of this node's
+    /// images.
     pub(crate) async fn digests(&self) -> BTreeSet<darter_tracker::Digest> {
         let images = self.images(|_| true, |_| true).await;
         let mut digests = self.content.digests();
@@ -131,7 +132,7 @@ impl Inventory {
             .next()
     }
 
-    /// Returns the latest image with this tag, or with a part that has this digest.
+    /// Returns the latest image with this tag, or with a manifest or blob that has this digest.
     pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
         let by_digest = name.digest().is_some();
         let is_own = |repository: &str| repository == name.repository();
@@ -146,7 +147,8 @@ impl Inventory {
         Some(image)
     }
 
-    /// Waits up to [`SHARING_TIMEOUT`] until peers can get all parts of the image that are here.
+    /// Waits up to [`SHARING_TIMEOUT`] until peers can get all manifests and blobs of the image
+    /// that are here.
     pub(crate) async fn wait_until_shared(&self, image: &Image) {
         let deadline = Instant::now() + SHARING_TIMEOUT;
         while !self.content.request_sharing(&image.parts).await && Instant::now() < deadline {

@@ -37,7 +37,7 @@ use offered::Offered;
 /// How often a node checks for new images and membership changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often orders are confirmed while the members stay the same.
+/// How often a node sends its orders again while the members stay the same.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The number of nodes that may refuse an order before it is deferred to the next round.
@@ -154,7 +154,8 @@ impl Keeper {
         .await
     }
 
-    /// Sends a release to all members. A keeper that misses it finds out at its next confirmation.
+    /// Sends a release to all members. A keeper that misses it finds out when it next sends its own
+    /// order to the other keepers.
     pub(crate) async fn release(&self, name: &ImageName) {
         let image = Image {
             name: name.clone(),
@@ -375,7 +376,8 @@ impl Keeper {
         KeepReply::Done
     }
 
-    /// Pulls a part, and writes it to this node's cache. Returns whether that has succeeded.
+    /// Pulls a manifest or a blob, and writes it to this node's cache. Returns whether that has
+    /// succeeded.
     async fn fetch(&self, part: ImageContent) -> bool {
         let task = part.task();
         // A copy in the runtime's store is not enough, because the runtimes of all nodes may delete

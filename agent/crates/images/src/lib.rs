@@ -9,15 +9,16 @@
 //! 1. `image` defines the types, and [`manifest`] parses manifests.
 //! 2. `recorded` finds images among the facts of the crate `darter_facts`, and `migration` cleans
 //!    up the facts that release 0.3.0 has stored.
-//! 3. `inventory` lists this node's images, from `containerd` and from those facts. `naming` dates
-//!    containerd's names, and `content` finds the blobs.
+//! 3. `inventory` lists this node's images, from `containerd` and from those facts. `naming` finds
+//!    out when containerd's images got their names, and `content` finds the blobs.
 //! 4. `search` finds an image on other nodes, with the requests in `members`. `listing` lists all
 //!    images: those of the inventories, and those that `pulled` puts together from the `holdings`
 //!    of all nodes. `forecast` says what an outage would do to each.
 //! 5. `keep` stores an image on a number of nodes.
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
 //! 7. [`confirm`] has registries confirm the images that containerd got without the agent.
-//!    [`listed`] lists those where the agent has no socket, and `unseen` tracks the requests.
+//!    [`listed`] lists those where the agent has no socket, and `unseen` tracks those that are not
+//!    confirmed yet.
 //! 8. `copies` finds the layers that a client has skipped because it had them from another
 //!    repository.
 //!
@@ -250,10 +251,10 @@ impl Images {
         self.search.find_recent(name)
     }
 
-    /// Opens a part of an image without its registry, and waits for the first bytes.
+    /// Opens a manifest or a blob of an image without its registry, and waits for the first bytes.
     ///
     /// # Errors
-    /// If no node serves the part, or the cache has no space for it.
+    /// If no node serves it, or the cache has no space for it.
     pub async fn open(
         &self,
         part: ImageContent,

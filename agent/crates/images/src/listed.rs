@@ -2,7 +2,7 @@
 //! access to containerd's socket.
 //!
 //! The list is never updated, so no client is served on its basis. It only decides which images
-//! `darter images` shows, and which ones are confirmed.
+//! `darter images` shows, and which ones the agent asks their registries to confirm (`confirm`).
 
 use std::cmp::Reverse;
 use std::fs::File;

@@ -17,7 +17,7 @@ use darter_facts::members::MemberClient;
 use darter_tracker::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::forecast::{Forecaster, HeldImage, OutageForecast, PullRoutes};
+use crate::forecast::{Forecaster, LocatedImage, OutageForecast, PullRoutes};
 use crate::holdings::{Holdings, Nodes};
 use crate::image::{CopyDetails, ImageCopy, ImageName, ImageSummary};
 use crate::inventory::Inventory;
@@ -73,7 +73,7 @@ struct CopyTotals {
     nodes: Nodes,
     /// Whether a node's inventory has it.
     is_in_inventory: bool,
-    /// See [`HeldImage::complete`].
+    /// See [`LocatedImage::complete`].
     complete: BTreeSet<(Scope, Digest)>,
     /// The number of nodes that keep the image, and list no platforms for it.
     keepers: usize,
@@ -301,14 +301,14 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
 }
 
 /// Converts the totals into the input of the forecast, in the same order.
-fn held_images(totals: &Totals, holdings: &Holdings) -> Vec<HeldImage> {
+fn held_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
     // In a shared repository, a name resolves to the image that got it last on any node.
     let mut latest = BTreeMap::new();
     for ((name, digest), total) in totals {
         let entry = latest.entry(name).or_insert(None);
         *entry = total.details.shared_at.map(|at| (at, *digest)).max(*entry);
     }
-    let image = |((name, root), total): (&(ImageName, Digest), &CopyTotals)| HeldImage {
+    let image = |((name, root), total): (&(ImageName, Digest), &CopyTotals)| LocatedImage {
         name: name.clone(),
         root: *root,
         platforms: total.details.manifests.clone(),

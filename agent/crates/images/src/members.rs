@@ -10,7 +10,7 @@ use std::time::Duration;
 use darter_common::metrics::DownUpstream;
 use darter_exchange::gossip::Member;
 use darter_exchange::members;
-use darter_facts::fact::{FactRequest, UsedLoginKey};
+use darter_facts::fact::{FactRequest, UsedCredentialsKey};
 use darter_facts::filter::FactFilter;
 use darter_facts::members::{MemberClient, ProbeRequest};
 use darter_swarm::times;
@@ -41,7 +41,8 @@ const UPSTREAMS_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 /// whose variants must have the same positions.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum ImageRequest {
-    /// Requests the receiver's own image with this tag or part. The reply is an `Option<Image>`.
+    /// Requests the receiver's own image that has this tag, or a manifest or blob with this digest.
+    /// The reply is an `Option<Image>`.
     Has(ImageName),
     /// Asks the name's home to search the whole cluster. The reply is an `Option<Image>`.
     Find(ImageName),
@@ -73,8 +74,8 @@ pub(crate) enum ImageRequest {
     /// Has the receiver probe an upstream. The reply is whether that has responded.
     Probe(ProbeRequest),
     /// Gives the receiver the keys with which credentials were hashed under the cluster's former
-    /// secrets. The reply is `true`.
-    LoginKeys(Vec<UsedLoginKey>),
+    /// secrets (see `darter_facts::store::keys`). The reply is `true`.
+    LoginKeys(Vec<UsedCredentialsKey>),
     /// Requests the receiver's complete tasks. The reply is a `Some(Vec<Fingerprint>)` for each
     /// group of them, then `None`.
     ListTasks,

@@ -52,8 +52,8 @@ pub(crate) struct PulledRepository {
     facts: BTreeMap<Subject, Fact>,
 }
 
-/// Returns the repositories that have manifests among `facts`. `known` has names from other
-/// sources, which may be those of some repositories.
+/// Returns the repositories that have manifests among `facts`. `known` has further image names,
+/// which help to name a repository whose facts do not.
 pub(crate) fn repositories<'a>(
     facts: &FactStore,
     proxy: &dyn PullRoutes,
@@ -228,6 +228,7 @@ impl PulledRepository {
         }
     }
 
+    /// Returns the task in which the repository's own pulls store a manifest or blob.
     fn own_task(&self, digest: Digest) -> Option<TaskId> {
         if self.is_trusted {
             Some(TaskId::blob(digest))

@@ -26,7 +26,7 @@ const HOME_TIMEOUT: Duration = SURVEY_TIMEOUT.saturating_add(Duration::from_secs
 /// How long a home reuses the result of a survey.
 const SURVEY_LIFETIME: Duration = Duration::from_secs(2);
 
-/// How long the parts of a found image are served without another search.
+/// How long the manifests and blobs of a found image are served without another search.
 const FOUND_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The number of cached surveys and found images. The oldest is evicted and searched for again.
@@ -36,7 +36,7 @@ const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(128).unwrap();
 pub(crate) struct ImageSearch {
     inventory: Arc<Inventory>,
     members: MemberClient,
-    /// The *surveys* that are running. A survey asks all members for one name.
+    /// The surveys that are running.
     surveying: SingleFlight<ImageName, Option<Image>>,
     /// The results of recent surveys, including those that have found nothing.
     surveyed: Expiring<ImageName, Option<Image>>,
@@ -55,8 +55,8 @@ impl ImageSearch {
         }
     }
 
-    /// Returns the latest image with this tag or part. If the home does not reply, this node runs
-    /// the survey.
+    /// Returns the latest image that has this tag, or a manifest or blob with this digest. If the
+    /// home does not reply, this node runs the survey.
     pub(crate) async fn latest(&self, name: &ImageName) -> Option<Image> {
         match self.query_home(name).await {
             Some(found) => found.filter(|image| image.part(name).is_some()),

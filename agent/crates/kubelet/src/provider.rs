@@ -21,8 +21,9 @@ use tracing::{info, warn};
 use crate::keyring::Keyring;
 use crate::plugin::{CacheScope, Plugin, PluginError, PluginResponse};
 
-/// A password of this age cannot have expired. It is also the pause after a failed run.
-pub(crate) const RECENT: Duration = Duration::from_secs(5);
+/// A password is *recent* up to this age, and cannot have expired yet. This is also the pause after
+/// a failed run.
+pub(crate) const RECENT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The size of each table. A full table evicts the least recently used, which costs another run.
 const ENTRIES_MAX: usize = 256;
@@ -70,8 +71,8 @@ impl Provider {
             plugin,
             responses: LruTable::default(),
             response_count: AtomicU64::new(0),
-            recent_passwords: Expiring::new(capacity, RECENT),
-            failures: Expiring::new(capacity, RECENT),
+            recent_passwords: Expiring::new(capacity, RECENT_AGE_MAX),
+            failures: Expiring::new(capacity, RECENT_AGE_MAX),
             problem: Mutex::default(),
         };
         if let Err(error) = access(&state.plugin.program, Access::EXEC_OK) {
@@ -197,10 +198,11 @@ impl CachedResponse {
         let age = self.issued_at.elapsed();
         let is_fresh = age < self.cache_duration;
         let Some(refused) = refused else {
-            return is_fresh || (age < RECENT && self.follows_refusal.load(Ordering::Relaxed));
+            return is_fresh
+                || (age < RECENT_AGE_MAX && self.follows_refusal.load(Ordering::Relaxed));
         };
         let password = self.keyring.lookup(repository).next();
-        age < RECENT || (is_fresh && password.is_some_and(|password| password != refused))
+        age < RECENT_AGE_MAX || (is_fresh && password.is_some_and(|password| password != refused))
     }
 }
 

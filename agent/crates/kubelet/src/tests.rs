@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::advance;
 
 use crate::plugin::{RUN_TIMEOUT, parse_duration};
-use crate::provider::RECENT;
+use crate::provider::RECENT_AGE_MAX;
 use crate::{CredentialProviders, Renewal};
 
 const APP: &str = "r.example/team/app";
@@ -270,14 +270,14 @@ async fn an_old_password_is_renewed_once_for_all_callers() {
     let old = providers.password(APP).await.unwrap();
     assert_eq!(providers.renew(APP, &old).await, Renewal::Current);
     for _ in 0..2 {
-        advance(RECENT).await;
+        advance(RECENT_AGE_MAX).await;
         let renewals = join_all((0..10).map(|_| providers.renew(APP, &old))).await;
         assert_eq!(renewals, vec![Renewal::Renewed(basic(2)); 10]);
     }
     assert_eq!(providers.password(APP).await, Some(basic(2)));
     for script in ["exit 1".to_owned(), respond(&json!({"auth": null}))] {
         node.set_script("p", &script);
-        advance(RECENT).await;
+        advance(RECENT_AGE_MAX).await;
         assert_eq!(providers.renew(APP, &basic(2)).await, Renewal::Unavailable);
     }
 }
@@ -316,7 +316,7 @@ async fn a_failure_pauses_the_runs_for_its_registry() {
     assert_eq!(providers.password("s.example/b").await, Some(basic(2)));
     assert_eq!(providers.problem(), None);
     assert_eq!(providers.password(APP).await, None);
-    advance(RECENT).await;
+    advance(RECENT_AGE_MAX).await;
     assert_eq!(providers.password(APP).await, Some(basic(3)));
 }
 
@@ -339,7 +339,7 @@ async fn a_problem_names_the_fault_and_no_password() {
         ("yes $KEY".to_owned(), "more than 1 MiB"),
     ] {
         node.set_script("p", &script);
-        advance(RECENT).await;
+        advance(RECENT_AGE_MAX).await;
         assert_eq!(providers.password(APP).await, None, "{script}");
         let problem = providers.problem().unwrap();
         assert!(problem.contains(cause), "{cause}: {problem}");

@@ -4,7 +4,7 @@
 //! A grant is cached briefly in `verdicts`, and `outage` stores it for use while the upstream is
 //! down. An image's manifest also authorizes its recipient for the blobs that it lists, within the
 //! same repository. Some registries serve manifests to credentials that may not read blobs, so some
-//! clients must first prove their access by getting one byte of a blob: see `readers`.
+//! clients must first prove their access by getting one byte of a blob: see the module `readers`.
 
 mod check;
 pub(crate) mod destination;
@@ -46,7 +46,7 @@ use self::headers::{default_blob_headers, default_manifest_headers, described_ma
 pub(crate) use self::issued::IssuedToken;
 use self::issued::IssuedTokens;
 pub(crate) use self::outage::{OutageGrants, StaleAccess, StaleTerms};
-pub(crate) use self::principal::{OutageIdentity, Principal, Proof};
+pub(crate) use self::principal::{IdentityProof, OutageIdentity, Principal};
 use self::query::AccessQuery;
 pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
 use self::readers::BlobGrants;
@@ -77,7 +77,7 @@ pub(crate) struct Authorizer {
     in_flight: SingleFlight<AccessQuery, AccessVerdict>,
     /// Which clients have proved that they may read a repository's blobs, and not only its
     /// manifests.
-    pub(crate) readers: BlobGrants,
+    pub(crate) blob_grants: BlobGrants,
     /// The recent checks of files, each of which covers one client's short ranges.
     pub(crate) files: FileChecks,
     /// The access checks of `file::access` that are in flight, by URL and credentials. Each yields
@@ -100,7 +100,7 @@ impl Authorizer {
             upstream,
             cache: Mutex::new(VerdictCache::new(sizes)),
             in_flight: SingleFlight::default(),
-            readers: BlobGrants::default(),
+            blob_grants: BlobGrants::default(),
             files: FileChecks::default(),
             file_reads: SingleFlight::default(),
             issued_tokens: IssuedTokens::default(),
@@ -113,7 +113,7 @@ impl Authorizer {
         let mut principal = self
             .issued_tokens
             .resolve(repository, Principal::of(client));
-        if let Proof::Delegated { signed_in_at } = &mut principal.proof {
+        if let IdentityProof::Delegated { signed_in_at } = &mut principal.proof {
             let Repository { registry, name, .. } = repository;
             // Tokens are cached under the repository's name without its `name_suffix`.
             let name = name.split('?').next().unwrap_or_default();
@@ -135,7 +135,8 @@ impl Authorizer {
     ) -> AccessVerdict {
         let principal = self.principal_with_query(request, repository);
         let query = AccessQuery::new(repository, &principal, item);
-        let needs_blob_check = !item.is_manifest && !self.readers.includes(repository, &principal);
+        let needs_blob_check =
+            !item.is_manifest && !self.blob_grants.includes(repository, &principal);
         // A blob's cached grant may stem from a manifest. If the client has yet to prove that it
         // may read blobs (see `readers`), only the grant's length is used, and the registry is
         // asked.
@@ -185,7 +186,8 @@ impl Authorizer {
         let has_timeout = !repository.allows_stale() && self.knows(repository, query.item);
         // Only a GET proves access to a blob. A manifest gets a HEAD, because a registry counts its
         // GET as a pull.
-        let by_get = !query.item.is_manifest && !self.readers.is_public(repository, query.identity);
+        let by_get =
+            !query.item.is_manifest && !self.blob_grants.is_public(repository, query.identity);
         let item = query.item;
         let verdict = tokio::select! {
             biased;
@@ -196,16 +198,16 @@ impl Authorizer {
         // The agent may have got a new token during a manifest's check, so the time of its sign-in
         // is looked up again.
         let principal = match principal.proof {
-            Proof::Delegated { .. } if query.item.is_manifest => {
+            IdentityProof::Delegated { .. } if query.item.is_manifest => {
                 &self.principal_with_query(request, repository)
             }
             _ => principal,
         };
         if let AccessVerdict::Granted { length, headers } = &verdict {
             if by_get {
-                // The client has proved that it may read blobs, so the grants that `readers` has
-                // deferred for its manifests are recorded now.
-                for (image, at) in self.readers.insert(repository, principal, requested_at) {
+                // The client has proved that it may read blobs, so the grants that `blob_grants`
+                // has deferred for its manifests are recorded now.
+                for (image, at) in self.blob_grants.insert(repository, principal, requested_at) {
                     self.record_served(repository, principal, Some(image), at);
                 }
             }
@@ -270,7 +272,7 @@ impl Authorizer {
         image: Option<Digest>,
         at: Instant,
     ) {
-        let needs_blob_check = self.readers.defers(repository, client, image, at);
+        let needs_blob_check = self.blob_grants.defers(repository, client, image, at);
         let outage_grants = &self.outage_grants;
         let at = WallTime::from_instant(client.access_proved_at(at));
         let scheme = client.scheme();
@@ -281,7 +283,7 @@ impl Authorizer {
         }
         // A token that was fetched elsewhere may outlast a revocation by minutes, and the agent
         // would not see that. So it gets no grant for the image itself.
-        let image = image.filter(|_| !matches!(client.proof, Proof::ForeignToken { .. }));
+        let image = image.filter(|_| !matches!(client.proof, IdentityProof::ForeignToken { .. }));
         // Until the client has proved that it may read blobs (see `readers`), its grant covers only
         // manifests.
         let class = needs_blob_check.then(|| MANIFESTS.to_owned());
@@ -293,7 +295,7 @@ impl Authorizer {
         // Only a token that was fetched through the agent shows that agents can reach the token
         // service.
         let scheme = match client.proof {
-            Proof::ForeignToken { .. } => SignInScheme::Open,
+            IdentityProof::ForeignToken { .. } => SignInScheme::Open,
             _ => scheme,
         };
         let root = repository.scope().root();
@@ -309,7 +311,7 @@ impl Authorizer {
         for alias in &aliases {
             for &identity in identities {
                 self.cache().revoke(alias, identity, Instant::now());
-                self.readers.remove(alias, identity);
+                self.blob_grants.remove(alias, identity);
                 refusals.push(self.outage_grants.refuse(alias, identity));
             }
         }

@@ -175,7 +175,9 @@ pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> C
             .ok_or(AbortError::Long)?;
         Ok(chunk)
     });
-    verify_digest(limited.boxed(), digest, || AbortError::Wrong.into())
+    verify_digest(limited.boxed(), digest, || {
+        AbortError::DigestMismatch.into()
+    })
 }
 
 /// Wraps a body so that `report` runs, and its future completes, before the client sees an error.
@@ -207,7 +209,7 @@ pub(crate) enum AbortError {
     #[error("the blob ended {0} bytes early")]
     Short(u64),
     #[error("the registry's bytes do not match the digest")]
-    Wrong,
+    DigestMismatch,
     #[error("the blob is longer than its registry reported")]
     Long,
 }
@@ -318,6 +320,6 @@ mod tests {
         let long = check(&["ab", "cx", "e", "f"], Some(4));
         assert_eq!(long, ("ab".into(), Some(AbortError::Long)));
         let wrong = check(&["ab", "", "cx", ""], None);
-        assert_eq!(wrong, ("ab".into(), Some(AbortError::Wrong)));
+        assert_eq!(wrong, ("ab".into(), Some(AbortError::DigestMismatch)));
     }
 }

@@ -54,19 +54,20 @@ pub(crate) struct ClientRequest {
     pub(crate) named: Server,
     /// The server that the agent contacts. It differs from `named` if a `via` or a rule applies.
     pub(crate) contacted: Server,
-    /// Whether the operator named the contacted server. Only then is it trusted about digests.
+    /// Whether the contacted server is in the configuration. Only then does its claim to have a
+    /// digest give access to the cluster's copy of that blob.
     pub(crate) is_trusted: bool,
     /// Whether the request's path lies below an endpoint's prefix.
     pub(crate) is_at_endpoint: bool,
     /// The request for the same item at the pull-through cache (`via`) in front of the named
     /// registry. Only a client that uses the agent as an HTTP proxy has one.
-    pub(crate) cache: Option<UpstreamRequest>,
+    pub(crate) pull_through_cache: Option<UpstreamRequest>,
     /// Whether this request to a pull-through cache is made only if the registry is unreachable.
     pub(crate) is_last_resort: bool,
     /// Whether the client gets heartbeats, which are interim responses (`listener::heartbeat`),
     /// while it waits for an S3 store's response.
     pub(crate) has_heartbeats: bool,
-    /// See [`Intent::keeps_copy`].
+    /// Whether the client reads in order to fill the cache; see [`Intent::keeps_copy`].
     pub(crate) keeps_copy: bool,
     pub(crate) notes: Arc<RequestNotes>,
     /// The setting that keeps the item out of the swarm, if any.
@@ -74,7 +75,7 @@ pub(crate) struct ClientRequest {
     pub(crate) hints: FileHints,
     /// Maps the upstream's URLs to the agent's. `None` if the client uses the upstream's own URLs.
     pub(crate) links: Option<LinkMap>,
-    /// The policy that applies while the upstream is down.
+    /// The value of `when_registry_down` for the upstream.
     pub(crate) outage_policy: WhenRegistryDown,
     /// The scheme and host at which the client can reach the agent's own token service (`realm`),
     /// if it can.
@@ -87,7 +88,7 @@ pub(crate) struct ClientRequest {
 #[derive(Default)]
 pub(crate) struct RequestNotes {
     /// Whether the outage policy has denied the client a stale response.
-    pub(crate) is_withheld: AtomicBool,
+    pub(crate) is_stale_denied: AtomicBool,
     /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
     /// slow does not count.
     pub(crate) has_failed: AtomicBool,
@@ -220,7 +221,7 @@ impl ClientRequest {
     }
 
     /// Returns whether a pull-through cache (`via`) is asked in place of the registry.
-    pub(crate) fn is_at_cache(&self) -> bool {
+    pub(crate) fn is_at_pull_through_cache(&self) -> bool {
         self.is_anonymized() || self.is_mirrored() && self.named != self.contacted
     }
 
@@ -236,7 +237,9 @@ impl ClientRequest {
         let (name, is_image) = match &self.item {
             Item::Registry(path) => {
                 // The client does not know of the cache, so the name is that of its own registry.
-                let own = self.named_repository().filter(|_| self.is_at_cache());
+                let own = self
+                    .named_repository()
+                    .filter(|_| self.is_at_pull_through_cache());
                 let repository = own.unwrap_or_else(|| path.display_repository(&host));
                 let name = match &path.resource {
                     Resource::Blob(digest) | Resource::Manifest(digest) => {
@@ -262,8 +265,8 @@ impl ClientRequest {
 /// The description of a file beyond its URL. `darter get` sends it form-encoded in a header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileHints {
-    /// Whether the client has sent that header.
-    pub(crate) is_marked: bool,
+    /// Whether the client has sent the header of `darter get`.
+    pub(crate) is_from_darter_get: bool,
     /// `filter`: query parameters, separated by `&`, that do not identify the file.
     pub(crate) filter: Vec<String>,
     /// Whether the filter is that of the operator's rule (`identify::rules`), and not only the
@@ -282,7 +285,7 @@ impl FileHints {
         let Some(form) = headers.remove(&FILE_MARK) else {
             return Ok(hints);
         };
-        hints.is_marked = true;
+        hints.is_from_darter_get = true;
         for (name, value) in form_urlencoded::parse(form.as_bytes()) {
             match &*name {
                 "filter" => hints.filter = split_filter(&value),
@@ -301,8 +304,8 @@ impl FileHints {
     /// Applies the filter of the matching rule, unless the client has described the file itself.
     pub(crate) fn apply_rule(&mut self, filter: Option<&str>) {
         let filter = split_filter(filter.unwrap_or_default());
-        self.is_by_rule = !self.is_marked || self.filter == filter;
-        if !self.is_marked {
+        self.is_by_rule = !self.is_from_darter_get || self.filter == filter;
+        if !self.is_from_darter_get {
             self.filter = filter;
         }
     }
@@ -337,14 +340,14 @@ mod tests {
         assert_eq!(
             hints,
             FileHints {
-                is_marked: true,
+                is_from_darter_get: true,
                 filter,
                 is_by_rule: false,
                 identifier: "a&b é".to_owned(),
                 digest
             }
         );
-        assert!(headers.is_empty() && !FileHints::take(&mut headers).unwrap().is_marked);
+        assert!(headers.is_empty() && !FileHints::take(&mut headers).unwrap().is_from_darter_get);
         let file = TaskId::file([1; 32]).digest().to_string();
         for wrong in ["digest=md5%3Aab", "digest=", &format!("digest={file}")] {
             headers.insert(FILE_MARK, wrong.parse().unwrap());

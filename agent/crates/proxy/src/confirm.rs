@@ -72,7 +72,7 @@ async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
         return outcome;
     }
     let delegating = Inbound {
-        delegates: true,
+        agent_signs_in: true,
         ..confirmation_inbound()
     };
     let (_, outcome) = pipeline.run(head, None, &delegating).await?;

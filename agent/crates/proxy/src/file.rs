@@ -119,7 +119,7 @@ impl Adapter for FileAdapter<'_> {
             }
             // `darter get`, and a client that knows the digest, want the file's exact bytes. They
             // check its digest or its version themselves.
-            let client_verifies = hints.is_marked || hints.digest.is_some();
+            let client_verifies = hints.is_from_darter_get || hints.digest.is_some();
             let is_short = length.is_some_and(|length| length <= TEXT_BYTES_MAX);
             if !client_verifies && is_short && is_compressed_for(client, &headers) {
                 return pass(MissReason::Unsuited).await;

@@ -1,7 +1,7 @@
 //! TLS interception, which the configuration calls `hijack`. The agent ends a client's TLS
 //! connection inside a tunnel, so that the swarm can serve the requests in it.
 //!
-//! This applies only to hosts that the operator named. The agent presents either the operator's
+//! This applies only to the hosts in `hijack.hosts`. The agent presents either the operator's
 //! certificate for those hosts, or a per-host leaf minted from the operator's CA; see [`leaf`].
 
 pub mod leaf;

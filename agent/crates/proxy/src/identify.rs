@@ -59,11 +59,12 @@ pub(crate) struct Identifier {
     pub(crate) hub: Option<Arc<Endpoint>>,
     endpoints: Endpoints,
     s3: S3Stores,
-    /// The hosts that the operator named as registries.
+    /// The trusted registries: those that are listed, mirrored or intercepted, and the targets of
+    /// rules.
     registries: Vec<HostPattern>,
     /// The upstreams that have a mirror port of their own.
-    port_remotes: Vec<HostPattern>,
-    /// Opens the credentials that a client's URL carries.
+    mirror_port_upstreams: Vec<HostPattern>,
+    /// Decrypts the sealed credentials that a client's URL carries.
     sealed_urls: SealedUrls,
     realm: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
@@ -97,7 +98,7 @@ impl Identifier {
             endpoints,
             s3: settings.s3.clone(),
             registries,
-            port_remotes: settings.port_remotes.clone(),
+            mirror_port_upstreams: settings.mirror_port_upstreams.clone(),
             sealed_urls: SealedUrls::new(settings.sealed_url_key),
             realm,
             outage_policies: settings.when_registry_down.clone(),
@@ -106,15 +107,15 @@ impl Identifier {
         })
     }
 
-    /// Returns whether the operator named the server. Clients may reach it from anywhere.
+    /// Returns whether the server is in the configuration. Clients may reach it from anywhere.
     pub(crate) fn is_configured(&self, server: &Server) -> bool {
-        let mut named = self.registries.iter().chain(&self.port_remotes);
+        let mut named = self.registries.iter().chain(&self.mirror_port_upstreams);
         named.any(|pattern| server.is_allowed_by(pattern))
     }
 
-    /// Returns whether the operator named a registry at this server and path prefix. Anywhere else,
-    /// a user may have uploaded a file under the path of a blob.
-    fn is_named_registry(&self, server: &Server, path: &RegistryPath) -> bool {
+    /// Returns whether the configuration has a registry at this server and path prefix. Anywhere
+    /// else, a user may have uploaded a file under the path of a blob.
+    fn is_trusted_registry(&self, server: &Server, path: &RegistryPath) -> bool {
         match path.prefix.as_str() {
             "" => self
                 .registries
@@ -239,9 +240,9 @@ impl Identifier {
 
     /// Decides whether the agent signs in for a request, and with whose credentials.
     ///
-    /// Only the agent's own requests (preheats and confirmations), and credentials that an agent
-    /// has sealed for this URL or server, can lead to a delegation. Every other request keeps the
-    /// client's headers.
+    /// Only the agent's own requests (those of a preheat and of `confirm`), and credentials that an
+    /// agent has sealed for this URL or server, can lead to a delegation. Every other request keeps
+    /// the client's headers.
     fn choose_credentials(
         &self,
         client_request: &mut ClientRequest,
@@ -249,7 +250,7 @@ impl Identifier {
         sealed_url: Option<String>,
         sealed_password: Option<String>,
     ) -> Result<(), Refusal> {
-        if inbound.delegates && !client_request.is_anonymized() {
+        if inbound.agent_signs_in && !client_request.is_anonymized() {
             client_request
                 .upstream_request
                 .delegate_authorization(Owner::Client);
@@ -360,7 +361,7 @@ impl Identifier {
             .as_ref()
             .is_some_and(|tunnel| tunnel.address() == address);
         client_request.is_trusted = self.is_configured(&client_request.contacted);
-        if !inbound.is_trusted && !is_tunnelled && !client_request.is_trusted {
+        if !inbound.is_trusted_client && !is_tunnelled && !client_request.is_trusted {
             let host = address.to_string();
             return Err(Refusal::Forbidden { host });
         }
@@ -376,7 +377,7 @@ impl Identifier {
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
         request.hints = FileHints {
-            is_marked: request.hints.is_marked,
+            is_from_darter_get: request.hints.is_from_darter_get,
             ..FileHints::default()
         };
         let Parts {
@@ -390,7 +391,7 @@ impl Identifier {
             method,
             path: &uri.path()[endpoint.prefix.len()..],
             query: &query_suffix(uri),
-            is_trusted_client: inbound.is_trusted,
+            is_trusted_client: inbound.is_trusted_client,
             headers,
             hints: &mut request.hints,
             links: &mut links,
@@ -495,7 +496,7 @@ impl Identifier {
         self.classify(&mut client_request, &decision, inbound)?;
         let cache = cache.filter(|_| decision.redirect.is_none());
         let namespace = self.mirror.namespace(&named);
-        client_request.cache = cache.as_ref().map(|(url, _)| UpstreamRequest {
+        client_request.pull_through_cache = cache.as_ref().map(|(url, _)| UpstreamRequest {
             namespace: namespace.clone(),
             ..UpstreamRequest::new(url.clone(), HeaderMap::new())
         });
@@ -530,7 +531,7 @@ impl Identifier {
         client_request.hints.apply_rule(decision.filter);
         let url = client_request.url();
         let path = RegistryPath::parse(client_request.url().path());
-        let is_shared = client_request.hints.is_marked
+        let is_shared = client_request.hints.is_from_darter_get
             || if path.is_some() {
                 decision.blobs
             } else {
@@ -544,7 +545,7 @@ impl Identifier {
         });
         let is_token = client_request.is_get()
             && client_request.is_plain()
-            && !client_request.hints.is_marked
+            && !client_request.hints.is_from_darter_get
             && asks_for_token(url, decision.files);
         client_request.item = match (path, hub) {
             (Some(path), _) if path.resource != Resource::Other || !is_token => {
@@ -556,7 +557,7 @@ impl Identifier {
             _ => Item::File,
         };
         if let Item::Registry(path) = &client_request.item {
-            client_request.is_trusted = self.is_named_registry(&client_request.contacted, path);
+            client_request.is_trusted = self.is_trusted_registry(&client_request.contacted, path);
         }
         let reason = if decision.direct {
             MissReason::Direct
@@ -620,7 +621,7 @@ impl RawRequest {
             requested: self.head.uri,
             named,
             is_trusted: false,
-            cache: None,
+            pull_through_cache: None,
             is_at_endpoint: false,
             is_last_resort: false,
             has_heartbeats: false,

@@ -171,7 +171,7 @@ impl Proxy {
     }
 
     /// Serves shared repositories from `images`, and downloads the missing blobs of the images that
-    /// it keeps. This also loads the outages that a predecessor has saved.
+    /// it keeps. This also loads the outages that the previous agent has saved for a hot restart.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
         let monitor = &self.pipeline.services().monitor;
@@ -202,7 +202,7 @@ impl Proxy {
 
     /// Handles a request of the agent's own preheat, which has the permissions of a local client.
     /// `keeps_copy` says whether the preheat reads in order to fill the cache.
-    /// With `delegates`, the agent signs in with the `Authorization` among `headers`.
+    /// With `agent_signs_in`, the agent signs in with the `Authorization` among `headers`.
     ///
     /// # Errors
     /// See [`Failure`].
@@ -212,17 +212,17 @@ impl Proxy {
         url: Uri,
         headers: HeaderMap,
         keeps_copy: bool,
-        delegates: bool,
+        agent_signs_in: bool,
     ) -> Result<Reply, Failure> {
         let (mut head, ()) = Request::new(()).into_parts();
         head.method = method;
         head.uri = url;
         head.headers = headers;
         let inbound = Inbound {
-            is_trusted: true,
+            is_trusted_client: true,
             is_preheat: true,
             keeps_copy,
-            delegates,
+            agent_signs_in,
             ..Inbound::default()
         };
         let span = span::for_request(&head.method);
@@ -288,7 +288,7 @@ impl Proxy {
                 |stream, client| {
                     let local = is_loopback(client.ip());
                     let inbound = Inbound {
-                        is_trusted: local && (on_loopback || port.passes_through),
+                        is_trusted_client: local && (on_loopback || port.passes_through),
                         is_local: local,
                         address: stream.get_ref().local_addr().ok(),
                         ..port.clone()
@@ -467,7 +467,7 @@ impl Proxy {
         let server = tunnel::target(request.uri())?;
         let services = self.pipeline.services();
         let may_reach_any_host =
-            connection.inbound.is_trusted && !RESTRICTED_PORTS.contains(&server.port());
+            connection.inbound.is_trusted_client && !RESTRICTED_PORTS.contains(&server.port());
         let upgrade = if self
             .hijack
             .as_ref()

@@ -369,7 +369,7 @@ async fn verify_response(
 }
 
 fn is_wrong(error: &BoxError) -> bool {
-    error.downcast_ref() == Some(&AbortError::Wrong)
+    error.downcast_ref() == Some(&AbortError::DigestMismatch)
 }
 
 /// Refuses a range that resumes a download with wrong bytes, or of another version.

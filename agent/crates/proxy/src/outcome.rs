@@ -87,7 +87,7 @@ impl Reply {
 pub enum Failure {
     /// The upstream has answered, but not with the content.
     Answered {
-        /// The meaning of `status`.
+        /// The kind of failure that `status` stands for.
         error_class: ErrorClass,
         /// The status at the end of any redirects.
         status: StatusCode,

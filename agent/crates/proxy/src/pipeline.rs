@@ -65,7 +65,7 @@ impl Pipeline {
             upstream.clone(),
             facts.clone(),
             &settings.secrets,
-            settings.login_ttl,
+            settings.credentials_ttl,
             &settings.sizes,
         );
         let identifier = Identifier::new(settings, upstream.clone(), realm.clone())?;

@@ -15,10 +15,10 @@ use darter_upstream::UpstreamRequest;
 /// This node's pulls. The proxy's tests substitute a swarm with scripted failures.
 #[async_trait]
 pub trait BlobProvider: Send + Sync {
-    /// See [`pull::open`].
+    /// Opens a range of a blob in the swarm. See [`pull::open`].
     async fn open(self: Arc<Self>, request: BlobRequest) -> Result<BlobStream, PullError>;
 
-    /// See [`Pulls::open_from_peers`].
+    /// Opens a blob without contacting its upstream. See [`Pulls::open_from_peers`].
     async fn open_from_peers(
         self: Arc<Self>,
         task: TaskId,
@@ -38,7 +38,8 @@ pub trait BlobProvider: Send + Sync {
     /// Stores a blob that is in memory. See [`Pulls::keep`].
     fn keep(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
-    /// See [`pull::check_resumption`].
+    /// Fails if a client that resumes here may have got wrong bytes before. See
+    /// [`pull::check_resumption`].
     async fn check_resumption(
         &self,
         task: TaskId,
@@ -57,7 +58,7 @@ pub trait BlobProvider: Send + Sync {
     /// Reads or replaces a short text that the home of `name` keeps. See [`Pulls::note`].
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
-    /// See [`Pulls::names`].
+    /// Returns the map from blobs to the names of their images. See [`Pulls::names`].
     fn names(&self) -> &TaskNames;
 }
 

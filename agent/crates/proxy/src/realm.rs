@@ -1,4 +1,5 @@
-//! The URLs and the tokens of the agent's own realm, through which clients fetch their tokens.
+//! The URLs and the tokens of the agent's own realm, which is the token service through which
+//! clients fetch their tokens.
 //!
 //! A URL of this realm contains the realm of the registry's own challenge, and is signed. A request
 //! can therefore not make the agent send a password anywhere else.

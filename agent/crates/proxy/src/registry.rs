@@ -43,7 +43,7 @@ use self::request::RegistryRequest;
 use self::withdraw::Denial;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant};
 use crate::authorize::headers::{API_VERSION, DIGEST, is_web_page, known_manifest_type};
-use crate::authorize::{AccessVerdict, Proof, RepositoryItem, StaleTerms};
+use crate::authorize::{AccessVerdict, IdentityProof, RepositoryItem, StaleTerms};
 use crate::client_request::{CONDITIONS, ClientRequest};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
 use crate::outage::{RouteInfo, SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT, StaleResponse};
@@ -156,7 +156,7 @@ impl Adapter for RegistryRequest<'_> {
         let principal = self.principal();
         // A mirror's client asks the registry itself when the cache in front of it fails.
         let falls_back = client_request.is_mirrored()
-            && client_request.is_at_cache()
+            && client_request.is_at_pull_through_cache()
             && !client_request.cache_control.has_no_fallback;
         let fallback = |path, role| {
             if !falls_back {
@@ -170,7 +170,7 @@ impl Adapter for RegistryRequest<'_> {
                 .state
                 .challenges
                 .token_service(&client_request.contacted),
-            signs_in: matches!(principal.proof, Proof::Delegated { .. }),
+            signs_in: matches!(principal.proof, IdentityProof::Delegated { .. }),
             fallback: fallback("/v2/", ProbeRole::Fallback),
             fallback_tag: self
                 .tag()

@@ -113,7 +113,7 @@ fn record_error_response(
         metrics.misses.record_challenge(&requested.host);
     }
     // The reason is then the outage policy, and not the upstream's status.
-    if is_outage && client_request.notes.is_withheld.load(Ordering::Relaxed) {
+    if is_outage && client_request.notes.is_stale_denied.load(Ordering::Relaxed) {
         return;
     }
     if is_redirect(response.status()) {
@@ -308,7 +308,7 @@ pub(crate) fn response(
     if let Some(location) = location.and_then(|location| location.try_into().ok()) {
         headers.insert(LOCATION, location);
     }
-    if client_request.hints.is_marked
+    if client_request.hints.is_from_darter_get
         && let ServedFrom::Swarm(Some(task)) = served_from
         && let Some(admin) = admin
         && let Some(url) = progress_url(admin, task)

@@ -66,7 +66,7 @@ fn identify(
     let request = Request::get(url).header(USER_AGENT, client).body(());
     let (head, ()) = request.ok()?.into_parts();
     let inbound = Inbound {
-        is_trusted: true,
+        is_trusted_client: true,
         ..Inbound::default()
     };
     let identifier = &proxy.pipeline.identifier;

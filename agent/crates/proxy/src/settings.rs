@@ -48,14 +48,15 @@ pub struct ProxySettings {
     pub registries: Vec<HostPattern>,
     /// The upstreams that have a mirror port of their own. They may be plain file servers, so they
     /// are not trusted as registries.
-    pub port_remotes: Vec<HostPattern>,
+    pub mirror_port_upstreams: Vec<HostPattern>,
     /// The outage policy. It also decides whether clients fetch their tokens through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
-    /// How long after their last confirmation credentials are still accepted during an outage.
-    pub login_ttl: Option<Duration>,
+    /// How long credentials stay valid for an outage after the upstream has last accepted them.
+    /// This is the setting `login_ttl`.
+    pub credentials_ttl: Option<Duration>,
     /// The kubelet's image credential providers, which give the node its identity.
     pub credential_providers: Option<Arc<CredentialProviders>>,
-    /// The limits of the tables of grants.
+    /// The capacities of the caches of grants.
     pub sizes: Sizes,
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
     /// There is at least one.
@@ -120,8 +121,8 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
             });
         }
     }
-    // The operator has named these hosts, so `darter_upstream::dial` connects to them even if they
-    // have local addresses.
+    // These hosts are in the configuration, so `darter_upstream::dial` connects to them even if
+    // they have local addresses.
     let mut local_hosts: BTreeSet<HostPattern> = config.hijack.hosts.iter().cloned().collect();
     let endpoints = endpoint_list::configured(config);
     let mirror = &config.registry_mirror;
@@ -234,7 +235,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         when_registry_down: per_registry(config, config.when_registry_down, |registry| {
             registry.when_registry_down
         }),
-        login_ttl: config.credentials_ttl,
+        credentials_ttl: config.credentials_ttl,
         credential_providers: None,
         sizes: config.sizes,
         // Without a cluster secret, nothing that this process stores is useful to another one, so a
@@ -256,7 +257,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
             .into_iter()
             .map(|(host, _)| host.into())
             .collect(),
-        port_remotes: listeners
+        mirror_port_upstreams: listeners
             .map(|remote| Ok(remote?.address().into()))
             .collect::<anyhow::Result<_>>()?,
     })
@@ -365,7 +366,7 @@ mod tests {
         let text = "registry_mirror: {listeners: [{listen: '127.0.0.1:65002', remote: 'https://quay.io'}, \
              {listen: '127.0.0.1:65003', remote: 'http://10.0.0.1:5000'}, {listen: \
              '127.0.0.1:65004', remote: 'https://docker.io'}]}";
-        let named = proxy(&parse(text).unwrap()).unwrap().port_remotes;
+        let named = proxy(&parse(text).unwrap()).unwrap().mirror_port_upstreams;
         let allows = |address| {
             named
                 .iter()

@@ -73,8 +73,8 @@ pub enum Owner {
 pub struct Secret(HeaderValue);
 
 impl Auth {
-    /// Returns the authentication for a host that a redirect has led to. That host gets nothing of
-    /// the client, the node or the operator.
+    /// Returns the authentication for a host that a redirect has led to. That host gets no
+    /// credentials of the client, the node or the operator.
     pub(crate) fn after_redirect() -> Self {
         Self {
             credentials: Credentials::Anonymous,

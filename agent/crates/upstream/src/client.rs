@@ -73,7 +73,7 @@ pub struct ConnectionPolicy {
 /// The registry client's settings.
 #[derive(Clone, Debug, Default)]
 pub struct UpstreamSettings {
-    /// The policy for each registry.
+    /// How to connect to each registry.
     pub policies: BTreeMap<HostPattern, ConnectionPolicy>,
     /// Further CAs for single servers. Unlike an entry in `policies`, one here does not allow its
     /// host a loopback or link-local address.

@@ -118,7 +118,7 @@ pub enum DialError {
     },
     /// The host refused the client certificate, or the lack of one.
     #[error(
-        "{host} {verdict}; the agent shows that of registries.\"{}\".client, and only for clients \
+        "{host} {reason}; the agent shows that of registries.\"{}\".client, and only for clients \
          on its own node",
         config_key(host, *port)
     )]
@@ -127,8 +127,8 @@ pub enum DialError {
         host: String,
         /// The port.
         port: u16,
-        /// The meaning of the host's TLS alert.
-        verdict: &'static str,
+        /// The host's TLS alert in words, as the predicate of the message.
+        reason: &'static str,
     },
     /// The host answered the TLS handshake with another protocol, usually HTTP. The operator must
     /// fix the configuration.
@@ -295,18 +295,18 @@ impl Dialer {
             .await
     }
 
-    /// Connects to a canonical host. If `local` is set, it may be on this machine.
+    /// Connects to a canonical host. If `may_be_local` is set, it may be on this machine.
     async fn dial_checked(
         &self,
         host: &str,
         port: u16,
         recv_buffer_bytes: Option<u32>,
-        local: bool,
+        may_be_local: bool,
     ) -> Result<TcpStream, DialError> {
         let resolved = self.resolver.resolve(host, port).await?;
         // Whoever owns a Service can point it at any address, including the node's loopback.
-        let local = local && !resolved.is_service;
-        let addresses = self.allowed(host, local, resolved.addresses)?;
+        let may_be_local = may_be_local && !resolved.is_service;
+        let addresses = self.allowed(host, may_be_local, resolved.addresses)?;
         let is_distant = self.distant.contains(host);
         let recv_buffer_bytes = recv_buffer_bytes.filter(|_| !is_distant);
         let began = tokio::time::Instant::now();
@@ -324,8 +324,8 @@ impl Dialer {
     fn check_unresolved(&self, host: &str, port: u16) -> Result<(), DialError> {
         match host.parse() {
             Ok(address) => {
-                let local = self.is_local(host, port);
-                self.allowed(host, local, vec![SocketAddr::new(address, port)])
+                let may_be_local = self.is_local(host, port);
+                self.allowed(host, may_be_local, vec![SocketAddr::new(address, port)])
                     .map(|_| ())
             }
             Err(_) => filter::check_name(host).map_err(|reason| DialError::Refused {
@@ -335,25 +335,25 @@ impl Dialer {
         }
     }
 
-    /// Returns whether the host is named in the configuration.
+    /// Returns whether the host is in the configuration, and so may have a local address.
     fn is_local(&self, host: &str, port: u16) -> bool {
         self.local_hosts
             .iter()
             .any(|pattern| pattern.matches(host, port))
     }
 
-    /// Returns the allowed `addresses` in the order to try them. If `local` is set, they may be on
-    /// this machine.
+    /// Returns the allowed `addresses` in the order to try them. If `may_be_local` is set, they may
+    /// be on this machine.
     fn allowed(
         &self,
         host: &str,
-        local: bool,
+        may_be_local: bool,
         addresses: Vec<SocketAddr>,
     ) -> Result<Vec<SocketAddr>, DialError> {
         let mut refused = None;
         let mut allowed = Vec::with_capacity(addresses.len());
         for address in addresses {
-            match filter::check_address(address, local, &self.listeners) {
+            match filter::check_address(address, may_be_local, &self.listeners) {
                 Ok(()) => allowed.push(address),
                 Err(reason) => refused = Some(reason),
             }
@@ -443,8 +443,11 @@ mod tests {
     use super::*;
     use tokio::net::TcpListener;
 
-    fn dialer(listeners: &[SocketAddr], local: &[&str]) -> Dialer {
-        Dialer::new(listeners, local.iter().map(|host| host.parse().unwrap()))
+    fn dialer(listeners: &[SocketAddr], local_hosts: &[&str]) -> Dialer {
+        Dialer::new(
+            listeners,
+            local_hosts.iter().map(|host| host.parse().unwrap()),
+        )
     }
 
     // S2: the filter checks each resolved address, however the host was spelled.

@@ -21,7 +21,8 @@ use super::{fetch, headers, target};
 pub struct FollowedResponse {
     /// The response. Its body has not been read.
     pub response: Response<Incoming>,
-    /// Whether it came from the requested server, and no redirect has left that.
+    /// Whether it came from the requested server, without a redirect to any other. That server need
+    /// not be a registry.
     pub by_registry: bool,
     /// The URL that it came from.
     pub url: Uri,

@@ -31,7 +31,7 @@ pub struct UpstreamRequest {
     /// files may have the same validator, so that alone does not identify a version behind a
     /// redirect.
     pub destination: Option<String>,
-    /// The part of the file to fetch, or `None` for all of it.
+    /// The part of a large file that is fetched as a task of its own, or `None` for the whole file.
     pub part: Option<FilePart>,
     /// Set if a signature covers the headers, so that the agent may not choose its own.
     pub verbatim: Option<Verbatim>,

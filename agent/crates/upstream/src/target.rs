@@ -1,4 +1,5 @@
-//! The actual destination of a request: its URL, parsed once, with the registry's policy applied.
+//! The actual destination of a request: its URL, parsed once, with the registry's `insecure_http`
+//! applied.
 
 use darter_common::host::HostPattern;
 use darter_common::server::Server;

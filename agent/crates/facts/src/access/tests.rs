@@ -7,14 +7,14 @@ use darter_config::WhenRegistryDown::{Allow, Deny, Seen};
 use super::Grounds::{Policy, Public};
 use super::NotServed::{Denied, NoGrant, Unconfirmed, Withdrawn};
 use super::*;
-use crate::fact::Grantee::{AnonymousToken, Bare};
+use crate::fact::Grantee::{AnonymousToken, NoCredentials};
 
 const NOW: u64 = 100;
 
 /// Alice's name under the present secret, and under a former one.
-const ALICE: Grantee = Grantee::Login([1; 32]);
-const FORMER_ALICE: Grantee = Grantee::Login([2; 32]);
-const BOB: Grantee = Grantee::Login([3; 32]);
+const ALICE: Grantee = Grantee::Credentials([1; 32]);
+const FORMER_ALICE: Grantee = Grantee::Credentials([2; 32]);
+const BOB: Grantee = Grantee::Credentials([3; 32]);
 const TOKEN: Grantee = Grantee::Token([4; 32]);
 
 const IMAGE: Digest = Digest::Sha256([1; 32]);
@@ -116,7 +116,7 @@ fn alice() -> AccessRequest {
     AccessRequest {
         scope: repository(),
         policy: Seen,
-        login_ttl: None,
+        credentials_ttl: None,
         credentials: vec![credentials(&[ALICE, FORMER_ALICE])],
         needs: RequiredGrant::Repository,
         images: vec![IMAGE],
@@ -148,10 +148,14 @@ fn check(request: &AccessRequest, cases: &[(&str, &[Event], Decision)]) {
 #[test]
 fn no_policy_serves_content_that_the_repository_lacks() {
     let confirmed: &[Event] = &[Confirmed(10)];
-    let deleted: &[Event] = &[Confirmed(10), Granted(Bare, 10), Deleted(11)];
-    let unconfirmed: &[Event] = &[Granted(Bare, 10)];
+    let deleted: &[Event] = &[Confirmed(10), Granted(NoCredentials, 10), Deleted(11)];
+    let unconfirmed: &[Event] = &[Granted(NoCredentials, 10)];
     let cases = [
-        (Deny, &[Confirmed(10), Granted(Bare, 10)][..], Err(Denied)),
+        (
+            Deny,
+            &[Confirmed(10), Granted(NoCredentials, 10)][..],
+            Err(Denied),
+        ),
         (Deny, unconfirmed, Err(Denied)),
         (Seen, confirmed, Err(NoGrant)),
         (Seen, unconfirmed, Err(Unconfirmed)),
@@ -172,7 +176,10 @@ fn no_policy_serves_content_that_the_repository_lacks() {
 
 #[test]
 fn the_empty_blob_needs_a_grant_but_no_confirmation() {
-    for (events, expected) in [(&[][..], Err(NoGrant)), (&[Granted(Bare, 1)], Ok(Public))] {
+    for (events, expected) in [
+        (&[][..], Err(NoGrant)),
+        (&[Granted(NoCredentials, 1)], Ok(Public)),
+    ] {
         let history = History::new(events);
         assert_eq!(may_serve(&history, &alice(), None, at(NOW)), expected);
     }
@@ -182,15 +189,15 @@ fn the_empty_blob_needs_a_grant_but_no_confirmation() {
 #[rustfmt::skip] // One case per line.
 fn an_anonymous_grant_covers_what_was_known_by_then() {
     check(&alice(), &[
-        ("without a token", &[Granted(Bare, 10)], Ok(Public)),
+        ("without a token", &[Granted(NoCredentials, 10)], Ok(Public)),
         ("with anybody's token", &[Granted(AnonymousToken, 10)], Ok(Public)),
-        ("before the content", &[Granted(Bare, 9)], Err(NoGrant)),
-        ("content confirmed again", &[Granted(Bare, 10), Confirmed(50)], Ok(Public)),
-        ("made private", &[Granted(Bare, 10), Refused(Bare, 11)], Err(NoGrant)),
-        ("made public", &[Refused(Bare, 11), Granted(Bare, 12)], Ok(Public)),
-        ("challenged", &[Granted(AnonymousToken, 10), Refused(Bare, 11)], Ok(Public)),
-        ("own credentials refused", &[Granted(Bare, 10), Refused(ALICE, 11)], Ok(Public)),
-        ("only manifests", &[GrantedClass(Bare, MANIFESTS, 10)], Err(NoGrant)),
+        ("before the content", &[Granted(NoCredentials, 9)], Err(NoGrant)),
+        ("content confirmed again", &[Granted(NoCredentials, 10), Confirmed(50)], Ok(Public)),
+        ("made private", &[Granted(NoCredentials, 10), Refused(NoCredentials, 11)], Err(NoGrant)),
+        ("made public", &[Refused(NoCredentials, 11), Granted(NoCredentials, 12)], Ok(Public)),
+        ("challenged", &[Granted(AnonymousToken, 10), Refused(NoCredentials, 11)], Ok(Public)),
+        ("own credentials refused", &[Granted(NoCredentials, 10), Refused(ALICE, 11)], Ok(Public)),
+        ("only manifests", &[GrantedClass(NoCredentials, MANIFESTS, 10)], Err(NoGrant)),
     ]);
 }
 
@@ -211,15 +218,15 @@ fn credentials_have_the_repository_for_a_day_and_their_images_for_ever() {
 #[test]
 #[rustfmt::skip] // One case per line.
 fn login_ttl_bounds_all_grants_to_credentials() {
-    check(&AccessRequest { login_ttl: Some(hours(48)), ..alice() }, &[
+    check(&AccessRequest { credentials_ttl: Some(hours(48)), ..alice() }, &[
         ("repository, in time", &[Granted(ALICE, 53)], OWN_GRANT),
         ("repository, too old", &[Granted(ALICE, 52)], Err(NoGrant)),
         ("image, in time", &[Pulled(ALICE, IMAGE, 53)], OWN_GRANT),
         ("image, too old", &[Pulled(ALICE, IMAGE, 52)], Err(NoGrant)),
     ]);
-    check(&AccessRequest { login_ttl: Some(Duration::ZERO), ..alice() }, &[
+    check(&AccessRequest { credentials_ttl: Some(Duration::ZERO), ..alice() }, &[
         ("credentials", &[Granted(ALICE, NOW), Pulled(ALICE, IMAGE, NOW)], Err(NoGrant)),
-        ("anonymous", &[Granted(Bare, 10)], Ok(Public)),
+        ("anonymous", &[Granted(NoCredentials, 10)], Ok(Public)),
     ]);
 }
 
@@ -254,15 +261,16 @@ fn a_grant_for_a_class_covers_only_that_class() {
     check(&AccessRequest { needs: RequiredGrant::Manifests, ..alice() }, &[
         ("manifests", &[GrantedClass(ALICE, MANIFESTS, 99)], OWN_GRANT),
         ("repository", &[Granted(ALICE, 99)], OWN_GRANT),
-        ("anonymous", &[GrantedClass(Bare, MANIFESTS, 10)], Ok(Public)),
-        ("refused", &[GrantedClass(Bare, MANIFESTS, 10), Refused(Bare, 11)], Err(NoGrant)),
+        ("anonymous", &[GrantedClass(NoCredentials, MANIFESTS, 10)], Ok(Public)),
+        ("refused", &[GrantedClass(NoCredentials, MANIFESTS, 10), Refused(NoCredentials, 11)],
+            Err(NoGrant)),
     ]);
     let card = RequiredGrant::FileClasses(vec!["/README.md".to_owned(), "files".to_owned()]);
     check(&AccessRequest { needs: card, images: Vec::new(), ..alice() }, &[
         ("this file", &[GrantedClass(ALICE, "/README.md", 99)], OWN_GRANT),
         ("all files", &[GrantedClass(ALICE, "files", 99)], OWN_GRANT),
         ("another file", &[GrantedClass(ALICE, "/LICENSE", 99)], Err(NoGrant)),
-        ("only the listing", &[Granted(ALICE, 99), Granted(Bare, 99)], Err(NoGrant)),
+        ("only the listing", &[Granted(ALICE, 99), Granted(NoCredentials, 99)], Err(NoGrant)),
         ("after a day", &[GrantedClass(ALICE, "files", 76)], Err(NoGrant)),
     ]);
 }

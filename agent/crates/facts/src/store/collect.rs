@@ -24,7 +24,7 @@ impl FactStore {
     /// Returns the cluster's facts that pass the filter.
     pub async fn collect(&self, filter: &FactFilter) -> Self {
         let sizes = lock(&self.exchange.table).sizes;
-        let collected = Self::open(None, self.login_ttl, MemberClient::new(None), sizes);
+        let collected = Self::open(None, self.credentials_ttl, MemberClient::new(None), sizes);
         // A rejected password ends only the grants that a table already has, so the facts of server
         // scopes are set aside and merged last.
         let passwords = Mutex::new(FactTable::default());

@@ -1,7 +1,7 @@
 //! Exchanges facts with the other members.
 //!
-//! A fact stays with the node that has learnt it, and the two homes of its scope get a copy. A fact
-//! that invalidates an earlier one goes to all members.
+//! A fact stays with the node that has learnt it, and the two homes of its *scope*, which is a
+//! repository or a server, get a copy. A fact that invalidates an earlier one goes to all members.
 //!
 //! Finding a fact does not depend on those copies. In an outage, the scope's home runs a *survey*:
 //! it asks all members, and shares the result among concurrent requests.
@@ -347,7 +347,7 @@ fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
         (_, Some(value)) => after.value() != Some(value),
         // Every pull from a registry with tokens begins with this refusal, so it is not sent to all
         // members.
-        (Subject::Access(Grantee::Bare), None) => false,
+        (Subject::Access(Grantee::NoCredentials), None) => false,
         // A new home does not know of earlier grants, so it assumes that a refusal ends one.
         (Subject::Access(_), None) => before.is_empty() && after.value().is_none(),
         // Likewise, a home without an earlier value assumes that a tag or branch has moved.

@@ -28,7 +28,7 @@ impl FactStore {
         facts
     }
 
-    /// Records a fact that the agent's predecessor has forwarded.
+    /// Records a fact that the previous agent has forwarded.
     pub fn add_late(&self, encoded: &[u8]) {
         if let Ok(LateFact {
             scope,

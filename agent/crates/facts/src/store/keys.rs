@@ -1,14 +1,14 @@
 //! The keys that outlast a rotation of the cluster's secret.
 //!
-//! Facts know credentials by a hash under a *login key*, which is derived from the secret. That
-//! hash cannot be recomputed under a new key without the password. Members therefore remember the
-//! login keys of former secrets, and pass them on to members that are new or were away. Such a key
-//! only finds facts, and authenticates nobody.
+//! Facts identify credentials by a hash under a *credentials key*, which is derived from the
+//! secret. That hash cannot be recomputed under a new key without the password. Members therefore
+//! remember the credentials keys of former secrets, and pass them on to members that are new or
+//! were away. Such a key only finds facts, and authenticates nobody.
 //!
-//! The file has the login keys encrypted under each current secret, so the cache directory alone
-//! does not let anybody test a guessed password. It also has the node's own key, which no member
-//! learns. With that key, the proxy signs URLs and seals tokens that stay valid on this node after
-//! a rotation.
+//! The file has the credentials keys encrypted under each current secret, so the cache directory
+//! alone does not let anybody test a guessed password. It also has the node's own key, which no
+//! member learns. With that key, the proxy signs URLs and seals tokens that stay valid on this node
+//! after a rotation.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::fact::{UsedLoginKey, credentials_key};
+use crate::fact::{UsedCredentialsKey, credentials_key};
 use crate::members::{MemberClient, MemberRequest};
 use crate::saved;
 
@@ -37,7 +37,7 @@ const FILE: SavedFile = SavedFile {
 /// The keys of the present secret and of twelve former ones are kept. Each key adds to the facts
 /// that are fetched in an outage. Beyond that the oldest is forgotten, and with it the grants that
 /// have not been renewed since.
-const LOGIN_KEYS_MAX: usize = 13;
+const CREDENTIALS_KEYS_MAX: usize = 13;
 
 /// The number of *followers* to which each member sends the keys. They are the members that come
 /// after it in the order of IDs.
@@ -52,21 +52,21 @@ type SealedKeys = ([u8; NONCE_LEN], Vec<u8>);
 #[derive(Serialize, Deserialize)]
 struct KeyFile {
     own: [u8; 32],
-    login_keys: Vec<SealedKeys>,
+    credentials_keys: Vec<SealedKeys>,
 }
 
-/// This node's own key, and the login keys of the secrets that its cluster has used.
+/// This node's own key, and the credentials keys of the secrets that its cluster has used.
 pub struct LastingKeys {
     own: [u8; 32],
     /// The newest comes first.
-    used: watch::Sender<Vec<UsedLoginKey>>,
+    used: watch::Sender<Vec<UsedCredentialsKey>>,
     secrets: Vec<Redacted<Vec<u8>>>,
     /// `None` keeps the keys in memory only.
     directory: Option<PathBuf>,
 }
 
 impl LastingKeys {
-    /// Returns a random own key and no login keys, which are never saved.
+    /// Returns a random own key and no credentials keys, which are never saved.
     pub(super) fn unsaved() -> Self {
         Self {
             own: rand::random(),
@@ -85,10 +85,10 @@ impl LastingKeys {
             secrets: secrets.to_vec(),
             directory: Some(directory.to_owned()),
         };
-        let mut copies = file.iter().flat_map(|file| &file.login_keys);
+        let mut copies = file.iter().flat_map(|file| &file.credentials_keys);
         let stored = copies.find_map(|copy| secrets.iter().find_map(|secret| unseal(secret, copy)));
         // The next secret's key must not reach a member that has only the present one.
-        let present = secrets.first().map(|secret| UsedLoginKey {
+        let present = secrets.first().map(|secret| UsedCredentialsKey {
             key: credentials_key(secret.expose()),
             used_at: WallTime::now(),
         });
@@ -110,22 +110,22 @@ impl LastingKeys {
 
     /// Returns the keys under which credentials may have been recorded.
     #[must_use]
-    pub fn login_keys(&self) -> Vec<[u8; 32]> {
+    pub fn credentials_keys(&self) -> Vec<[u8; 32]> {
         self.used.borrow().iter().map(|used| used.key).collect()
     }
 
     /// Adds the keys that are new to this node.
-    pub fn learn(&self, keys: Vec<UsedLoginKey>) {
+    pub fn learn(&self, keys: Vec<UsedCredentialsKey>) {
         self.used.send_if_modified(|used| {
             let before = used.clone();
-            for mut new in keys.into_iter().take(LOGIN_KEYS_MAX + 1) {
+            for mut new in keys.into_iter().take(CREDENTIALS_KEYS_MAX + 1) {
                 if used.iter().all(|known| known.key != new.key) {
                     new.used_at = new.used_at.min(WallTime::now());
                     used.push(new);
                 }
             }
             used.sort_by_key(|key| (!self.is_of_present_secret(key), Reverse(key.used_at)));
-            used.truncate(LOGIN_KEYS_MAX);
+            used.truncate(CREDENTIALS_KEYS_MAX);
             *used != before
         });
     }
@@ -151,21 +151,21 @@ impl LastingKeys {
         }
     }
 
-    fn is_of_present_secret(&self, used: &UsedLoginKey) -> bool {
+    fn is_of_present_secret(&self, used: &UsedCredentialsKey) -> bool {
         self.secrets
             .first()
             .map(|secret| credentials_key(secret.expose()))
             == Some(used.key)
     }
 
-    /// Returns the file's content, with one encrypted copy of the login keys for each current
+    /// Returns the file's content, with one encrypted copy of the credentials keys for each current
     /// secret.
     fn encode(&self) -> Vec<u8> {
         let used = self.used.borrow();
         let copies = self.secrets.iter().filter_map(|secret| seal(secret, &used));
         let file = KeyFile {
             own: self.own,
-            login_keys: copies.collect(),
+            credentials_keys: copies.collect(),
         };
         // Encoding plain data into a `Vec` cannot fail.
         postcard::to_stdvec(&Some(file)).unwrap_or_default()
@@ -173,7 +173,7 @@ impl LastingKeys {
 }
 
 /// Sends `keys` to each follower until it has confirmed them. Never returns.
-async fn inform_followers(members: &MemberClient, keys: Vec<UsedLoginKey>) {
+async fn inform_followers(members: &MemberClient, keys: Vec<UsedCredentialsKey>) {
     let mut informed = BTreeSet::new();
     loop {
         let known = members
@@ -213,13 +213,13 @@ fn warn_if_unsaved(result: std::io::Result<()>) {
     }
 }
 
-fn seal(secret: &Redacted<Vec<u8>>, keys: &[UsedLoginKey]) -> Option<SealedKeys> {
+fn seal(secret: &Redacted<Vec<u8>>, keys: &[UsedCredentialsKey]) -> Option<SealedKeys> {
     let mut text = postcard::to_stdvec(keys).ok()?;
     let nonce = file_key(secret)?.seal_in_place_append_tag(Aad::empty(), &mut text);
     Some((*nonce.ok()?.as_ref(), text))
 }
 
-fn unseal(secret: &Redacted<Vec<u8>>, sealed: &SealedKeys) -> Option<Vec<UsedLoginKey>> {
+fn unseal(secret: &Redacted<Vec<u8>>, sealed: &SealedKeys) -> Option<Vec<UsedCredentialsKey>> {
     let (nonce, mut text) = sealed.clone();
     let nonce = Nonce::assume_unique_for_key(nonce);
     let text = file_key(secret)?.open_in_place(nonce, Aad::empty(), &mut text);
@@ -244,15 +244,15 @@ mod tests {
             LastingKeys::open(directory.path(), &secrets)
         };
         let own = *open(&[0]).own();
-        assert_eq!(open(&[0, 1]).login_keys(), [credentials_key(&[0])]);
+        assert_eq!(open(&[0, 1]).credentials_keys(), [credentials_key(&[0])]);
         for old in 0..13 {
             open(&[old + 1, old]);
         }
         let newest = Vec::from_iter((1..=13).rev().map(|byte| credentials_key(&[byte])));
-        assert_eq!(open(&[13]).login_keys(), newest);
+        assert_eq!(open(&[13]).credentials_keys(), newest);
 
         let retired = open(&[12]);
-        assert_eq!(retired.login_keys(), [credentials_key(&[12])]);
+        assert_eq!(retired.credentials_keys(), [credentials_key(&[12])]);
         assert_eq!(*retired.own(), own);
     }
 }

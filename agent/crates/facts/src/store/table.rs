@@ -118,7 +118,7 @@ impl FactTable {
 
     /// Removes expired grants, and with them the hashes of their credentials. Returns whether there
     /// were any.
-    pub(super) fn expire(&mut self, login_ttl: Option<Duration>, now: WallTime) -> bool {
+    pub(super) fn expire(&mut self, credentials_ttl: Option<Duration>, now: WallTime) -> bool {
         let before = self.bytes;
         let subjects = self.scopes.values().flat_map(BTreeMap::keys);
         let owners: BTreeSet<Grantee> = subjects
@@ -128,14 +128,14 @@ impl FactTable {
         self.retain(|scope, subject, fact| {
             let grantee = match (subject.grantee(), &fact.last_value) {
                 (_, Some(FactValue::Until(end))) => return now < *end,
-                (Some(grantee @ (Grantee::Login(_) | Grantee::Token(_))), _) => grantee,
+                (Some(grantee @ (Grantee::Credentials(_) | Grantee::Token(_))), _) => grantee,
                 _ => return true,
             };
             // A refusal is kept for long, because a member that was away may bring back the grant
             // that it has ended.
             let records_an_end = fact.value().is_none() || subject.password(scope).is_some();
-            let lifetime = match login_ttl {
-                Some(login_ttl) => login_ttl,
+            let lifetime = match credentials_ttl {
+                Some(credentials_ttl) => credentials_ttl,
                 // Credentials with a lasting grant for an image need their other facts as well.
                 None if owners.contains(&grantee) => Duration::MAX,
                 None if records_an_end => ABSENT_IMAGE_TTL,
@@ -284,7 +284,7 @@ impl FactTable {
         let class_holders: BTreeSet<Grantee> = classes.filter_map(Subject::grantee).collect();
         let eviction_order = |(subject, fact): &(&Subject, &Fact)| {
             let rank = match (subject, &fact.last_value) {
-                (Subject::Access(Grantee::Bare | Grantee::AnonymousToken), _) => 4,
+                (Subject::Access(Grantee::NoCredentials | Grantee::AnonymousToken), _) => 4,
                 (_, None) => 0,
                 (Subject::Access(Grantee::Token(_)), _) => 1,
                 (Subject::FileAccess(_, class), _) if class.starts_with('/') => 1,
@@ -385,7 +385,7 @@ mod tests {
     }
 
     fn login(number: usize) -> Subject {
-        Subject::Access(Grantee::Login(bytes(number)))
+        Subject::Access(Grantee::Credentials(bytes(number)))
     }
 
     fn put(table: &mut FactTable, name: &str, subject: Subject, fact: Fact) {
@@ -423,8 +423,9 @@ mod tests {
     #[test]
     fn readers_of_a_card_displace_no_reader_of_all_files() {
         let mut table = FactTable::default();
-        let files =
-            |number, class: &str| Subject::FileAccess(Grantee::Login(bytes(number)), class.into());
+        let files = |number, class: &str| {
+            Subject::FileAccess(Grantee::Credentials(bytes(number)), class.into())
+        };
         let member = [login(0), files(0, "files")];
         for subject in member.clone() {
             put(&mut table, "a", subject, yes(1));
@@ -447,7 +448,10 @@ mod tests {
             let digest = Digest::Sha256(bytes(number));
             (Subject::Blob(digest), FactValue::Blob(digest, 1))
         };
-        let held = [blob(0), (Subject::Access(Grantee::Bare), FactValue::Yes)];
+        let held = [
+            blob(0),
+            (Subject::Access(Grantee::NoCredentials), FactValue::Yes),
+        ];
         for (subject, value) in held.clone() {
             put(&mut table, "a", subject, Fact::confirmed(value, at(1)));
         }
@@ -467,7 +471,11 @@ mod tests {
     #[test]
     fn only_logins_expire() {
         let mut table = FactTable::default();
-        for subject in [login(0), Subject::Access(Grantee::Bare), Subject::Name] {
+        for subject in [
+            login(0),
+            Subject::Access(Grantee::NoCredentials),
+            Subject::Name,
+        ] {
             put(&mut table, "a", subject, yes(1));
         }
         assert!(!table.expire(None, at(0).plus(DAY)));
@@ -477,7 +485,7 @@ mod tests {
 
     /// Records that the credentials with this number have pulled the image with the same number.
     fn pull(table: &mut FactTable, name: &str, number: usize) -> Subject {
-        let grantee = Grantee::Login(bytes(number));
+        let grantee = Grantee::Credentials(bytes(number));
         let grant = Subject::image_access(grantee, Digest::Sha256(bytes(number)));
         put(table, name, login(number), yes(1));
         let owner = Fact::confirmed(grantee.as_grant_owner().unwrap(), at(1));
@@ -556,13 +564,17 @@ mod tests {
     #[test]
     fn a_refusal_ends_the_rights_to_files() {
         let mut table = FactTable::default();
-        let grantee = Grantee::Login(bytes(0));
+        let grantee = Grantee::Credentials(bytes(0));
         let files = |grantee| Subject::FileAccess(grantee, "files".into());
         put(&mut table, "a", files(grantee), yes(1));
-        put(&mut table, "a", files(Grantee::Bare), yes(1));
+        put(&mut table, "a", files(Grantee::NoCredentials), yes(1));
         put(&mut table, "a", login(0), Fact::withdrawn(at(2)));
         assert!(table.get(&scope("a"), &files(grantee)).is_none());
-        assert!(table.get(&scope("a"), &files(Grantee::Bare)).is_some());
+        assert!(
+            table
+                .get(&scope("a"), &files(Grantee::NoCredentials))
+                .is_some()
+        );
     }
 
     #[test]

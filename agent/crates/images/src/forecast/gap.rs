@@ -1,4 +1,5 @@
-//! The reasons that an image is not available offline, each with its remedy.
+//! The reasons that an image is not available offline, each with its remedy. The variants' names
+//! appear in JSON, where "login" means credentials and an "unnamed" registry is an untrusted one.
 
 use std::fmt;
 
@@ -11,9 +12,9 @@ use super::Audience;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OfflineGap {
-    /// The policy is `deny`.
+    /// The setting `when_registry_down` is `deny`.
     Deny,
-    /// Its pulls bypass the swarm.
+    /// Its pulls bypass the swarm, because of `direct` or because no rule matches it.
     Direct,
     /// It is private, and the setting `login_ttl` is zero, so no grant of credentials is valid in
     /// an outage.

@@ -14,7 +14,7 @@ use darter_facts::FactStore;
 use darter_facts::members::MemberClient;
 use tokio::time::{Instant, sleep};
 
-use super::{Forecaster, HeldImage, OfflineGap, PullRoutes};
+use super::{Forecaster, LocatedImage, OfflineGap, PullRoutes};
 use crate::image::{Image, ImageName};
 use crate::keep::Keeper;
 use crate::search::ImageSearch;
@@ -64,7 +64,7 @@ impl KeptWatch<'_> {
     async fn ask_cluster(
         &self,
         forecaster: &Forecaster<'_>,
-        images: Vec<HeldImage>,
+        images: Vec<LocatedImage>,
     ) -> BTreeMap<ImageName, OfflineGap> {
         let facts = self.facts.collect(&forecaster.filter(&images)).await;
         let mut gaps = BTreeMap::new();
@@ -89,9 +89,9 @@ impl KeptWatch<'_> {
     }
 }
 
-fn to_held_image(image: Image) -> Option<HeldImage> {
+fn to_held_image(image: Image) -> Option<LocatedImage> {
     let root = image.root()?.digest;
-    Some(HeldImage {
+    Some(LocatedImage {
         root,
         platforms: image
             .children()
@@ -112,7 +112,7 @@ fn to_held_image(image: Image) -> Option<HeldImage> {
 fn unwanted_gap(
     forecaster: &Forecaster<'_>,
     facts: &FactStore,
-    image: &HeldImage,
+    image: &LocatedImage,
 ) -> Option<OfflineGap> {
     forecaster
         .forecast(facts, image)

@@ -1,4 +1,7 @@
-//! The orders that one node holds, and the precedence between orders.
+//! The orders to keep images that one node holds, and the precedence between them.
+//!
+//! An order comes from a command, or from a *rule*, which is a repository's `keep` setting. A
+//! *release* is an order for zero copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

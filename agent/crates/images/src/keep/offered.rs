@@ -1,5 +1,6 @@
-//! Tracks which of this node's images it has *offered* to the keepers, by sending them a rule's
-//! order, and decides when an image must be offered again.
+//! Tracks which of this node's images it has *offered* to the nodes that should keep them, and
+//! decides when an image must be offered again. To offer an image is to send those *keepers* the
+//! order that a repository's `keep` setting asks for.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -31,7 +32,8 @@ impl Offered {
     }
 
     /// Takes this node's images, latest first. Returns those that are new, have gained a platform
-    /// or have been used again. Attachments come last, so that their images are kept before them.
+    /// or have been used again. Attachments, such as signatures, come last, so that their images
+    /// are kept before them.
     pub(super) fn update(&mut self, mut images: Vec<Image>) -> Vec<Image> {
         images.sort_by_key(|image| subject_of(&image.name).is_some());
         let before = std::mem::take(&mut self.images);

@@ -138,7 +138,7 @@ impl Rollouts {
         plan.inspect_err(log).ok()
     }
 
-    /// Waits until containerd has a part, and returns for how long it has had it.
+    /// Waits until containerd has a manifest or a blob, and returns for how long it has had it.
     async fn wait_until_stored(&self, part: ImageContent) -> Duration {
         loop {
             match self.inventory.content.stored_at(part).await {

@@ -237,7 +237,7 @@ async fn refusal_verdict(followed: FollowedResponse) -> AccessVerdict {
     if let Some(mut redirect) = followed.redirect_for_client()
         && status.is_client_error()
     {
-        // The redirect carries the other registry's status and body along.
+        // The redirect keeps the other registry's status, as an extension, and its body.
         redirect.extensions_mut().insert(status);
         if let UpstreamError::Refused {
             response: refusal, ..

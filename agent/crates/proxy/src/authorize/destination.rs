@@ -10,7 +10,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use crate::signed::is_signature;
 
-/// The header in which the verdict of a check carries the destinations. It never leaves the agent.
+/// The header in which the result of an access check (`AccessVerdict`) carries the destinations. It
+/// never leaves the agent.
 const DESTINATION: HeaderName = HeaderName::from_static("darter-destination");
 
 /// A parameter whose name contains one of these counts as part of a signature.
@@ -36,8 +37,8 @@ const SIGNATURE_NAMES: [&str; 12] = [
     "e", "exp", "hdnts", "keyname", "md5", "se", "sig", "sign", "st", "t", "ts", "wssecret",
 ];
 
-/// Writes the destinations into the headers of a verdict, unless the redirects have changed no more
-/// than the scheme or a signature.
+/// Writes the destinations into the headers of a check's result, unless the redirects have changed
+/// no more than the scheme or a signature.
 pub(super) fn record(headers: &mut HeaderMap, requested: &Uri, own: &Uri, last: &Uri) {
     headers.remove(DESTINATION);
     let destinations = [own, last].map(stable_form);
@@ -53,7 +54,7 @@ pub(super) fn record(headers: &mut HeaderMap, requested: &Uri, own: &Uri, last: 
     }
 }
 
-/// Removes the destinations from the headers of a verdict, and returns them in order.
+/// Removes the destinations from the headers of a check's result, and returns them in order.
 pub(crate) fn take(headers: &mut HeaderMap) -> Vec<String> {
     let values = headers.get_all(DESTINATION).iter();
     let urls = Vec::from_iter(values.map(|url| String::from_utf8_lossy(url.as_bytes()).into()));

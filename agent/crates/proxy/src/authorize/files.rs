@@ -33,8 +33,9 @@ const CHECKS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 pub(crate) struct FileChecks {
     /// The last check for each [`UpstreamRequest::key`].
     checks: Mutex<GrantCache<blake3::Hash, Arc<FileCheck>>>,
-    /// `true` for the credentials that a server has accepted, and `false` for the URLs with
-    /// credentials that it has just refused. This only chooses between HEAD and GET for a check.
+    /// Has two kinds of entry. The hash of a server and credentials maps to `true` if the server
+    /// has accepted those. An [`UpstreamRequest::key`] maps to `false` if that request was just
+    /// refused. This only chooses between HEAD and GET for a check.
     pub(crate) accepted: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
 }
 
@@ -56,7 +57,8 @@ impl Default for FileChecks {
 }
 
 impl FileChecks {
-    /// Returns a grant that covers the request, or else the result of `ask`. A HEAD covers no GET.
+    /// Returns a grant that covers the request, or else the result of `ask`. `by_get` says whether
+    /// the check must be a GET, in which case no earlier HEAD covers it.
     pub(crate) async fn check(
         &self,
         request: &UpstreamRequest,

@@ -1,5 +1,6 @@
 //! Hashes credentials into the names under which members store and compare their grants. A
-//! *grantee* is the holder of a grant, and an identity is an [`OutageIdentity`].
+//! *grantee* is such a name. An *identity* is an [`OutageIdentity`]: a client's credentials, apart
+//! from any token that it has got for them.
 //!
 //! A password is hashed with Argon2id, salted with its registry's address. That hash and the
 //! repository are then hashed under the cluster's secret. Without that secret the result is of no
@@ -92,7 +93,7 @@ impl PasswordHasher {
         identity: OutageIdentity,
     ) -> Option<Vec<GranteeName>> {
         Some(match identity {
-            OutageIdentity::Bare => vec![Grantee::Bare.into()],
+            OutageIdentity::NoCredentials => vec![Grantee::NoCredentials.into()],
             OutageIdentity::AnonymousToken => vec![Grantee::AnonymousToken.into()],
             // Nobody can guess a signed token, so it needs no slow hash.
             OutageIdentity::Token(token, _) => {
@@ -102,11 +103,11 @@ impl PasswordHasher {
             OutageIdentity::Node => {
                 let registry = repository.registry.to_string();
                 let hash = blake3::derive_key("darter node identity v1", registry.as_bytes());
-                self.keyed_names(Grantee::Login, &hash, repository)
+                self.keyed_names(Grantee::Credentials, &hash, repository)
             }
             OutageIdentity::Credentials(password) | OutageIdentity::ShortLived(password) => {
                 let hash = self.hashes.get(&(repository.registry.clone(), password))?;
-                self.keyed_names(Grantee::Login, &hash, repository)
+                self.keyed_names(Grantee::Credentials, &hash, repository)
             }
         })
     }
@@ -167,7 +168,7 @@ impl PasswordHasher {
         let work = deferred.remove(&hash_key).unwrap_or_default();
         if let Ok((Some(hash), _permit)) = hashed {
             for (repository, then) in work {
-                then(self.keyed_names(Grantee::Login, &hash, &repository));
+                then(self.keyed_names(Grantee::Credentials, &hash, &repository));
             }
             self.hashes.insert(hash_key, hash);
         }
@@ -181,7 +182,7 @@ impl PasswordHasher {
         repository: &Repository,
     ) -> Vec<GranteeName> {
         let text = [hash, repository.name.as_bytes()].concat();
-        let mut retired = self.facts.keys().login_keys();
+        let mut retired = self.facts.keys().credentials_keys();
         retired.retain(|key| !self.keys.contains(key));
         let keyed_names = |key| GranteeName {
             in_repository: to_grantee(blake3::keyed_hash(key, &text).into()),
@@ -234,7 +235,7 @@ mod tests {
                     "1d0ae54789154792eafc9dec47972d9b980fed9f959fa8cb0f15ee0905e5d1f8",
                 ]
                 .map(bytes)
-                .map(Grantee::Login),
+                .map(Grantee::Credentials),
             ),
             (
                 OutageIdentity::Token(hash, 0),

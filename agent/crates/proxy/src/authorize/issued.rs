@@ -8,7 +8,7 @@ use darter_common::table::LruTable;
 use darter_upstream::CredentialHash;
 use tokio::time::Instant;
 
-use super::principal::{OutageIdentity, Principal, Proof};
+use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
 
 /// The number of entries. A token usually has two. The least recently used is evicted, and its
@@ -17,7 +17,7 @@ const TOKENS_MAX: usize = 16384;
 
 /// How long a token identifies its client after it has expired. Clients refresh a token only when
 /// they are challenged, and no registry does that in an outage.
-const GRACE: Duration = Duration::from_secs(3600);
+const EXPIRED_TOKEN_TTL: Duration = Duration::from_secs(3600);
 
 /// What is known about one token.
 #[derive(Clone, Copy)]
@@ -67,7 +67,7 @@ impl IssuedTokens {
         let mut find = |name| {
             let key = (repository.registry.clone(), principal.credential, name);
             let found = tokens.get(&key).copied();
-            found.filter(|(token, _)| now < token.expires + GRACE)
+            found.filter(|(token, _)| now < token.expires + EXPIRED_TOKEN_TTL)
         };
         let for_other_repository = find(None);
         let for_this_repository = find(Some(repository.name.clone()));
@@ -81,7 +81,7 @@ impl IssuedTokens {
                 Some(_) => token.identity,
                 None => OutageIdentity::Token(principal.credential, 0),
             },
-            proof: Proof::IssuedToken {
+            proof: IdentityProof::IssuedToken {
                 is_valid_here: for_this_repository.is_some()
                     && now < token.expires
                     && principal.speaks_for_identity(),

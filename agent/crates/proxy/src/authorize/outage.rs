@@ -63,7 +63,7 @@ pub(crate) struct StaleTerms {
 pub(crate) enum StaleAccess {
     /// The client may have it. The fact is the registry's last description of the content.
     Granted(Fact),
-    /// The policy does not give it to this client.
+    /// The outage policy (`when_registry_down`) does not give it to this client.
     Withheld,
     /// The registry has never confirmed it, or has deleted or blocked it.
     Unknown,
@@ -263,7 +263,7 @@ impl OutageGrants {
         AccessRequest {
             scope: repository.scope(),
             policy,
-            login_ttl: self.credentials_ttl,
+            credentials_ttl: self.credentials_ttl,
             credentials,
             needs,
             images: Vec::new(),

@@ -29,7 +29,7 @@ pub(crate) struct Principal {
     /// The hash of the credentials that it has sent. Cached grants apply only to exactly these.
     pub(crate) credential: CredentialHash,
     pub(crate) identity: OutageIdentity,
-    pub(crate) proof: Proof,
+    pub(crate) proof: IdentityProof,
 }
 
 /// The identity under which a client's grants are recorded for outages. Unlike a token, it usually
@@ -37,7 +37,7 @@ pub(crate) struct Principal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum OutageIdentity {
     /// Any client without credentials.
-    Bare,
+    NoCredentials,
     /// Any client with a token that the token service issues without credentials.
     AnonymousToken,
     /// The clients with this token, which the agent cannot trace to any credentials. The number is
@@ -54,7 +54,7 @@ pub(crate) enum OutageIdentity {
 
 /// How a request proves its identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Proof {
+pub(crate) enum IdentityProof {
     /// It has no `Authorization`.
     Nothing,
     /// It has a password.
@@ -78,7 +78,7 @@ pub(crate) enum Proof {
 
 impl OutageIdentity {
     /// The identities that any client can assume.
-    pub(crate) const ANONYMOUS: [Self; 2] = [Self::Bare, Self::AnonymousToken];
+    pub(crate) const ANONYMOUS: [Self; 2] = [Self::NoCredentials, Self::AnonymousToken];
 
     /// Returns the identity of the tokens that a token service issues for this request.
     pub(crate) fn at_realm(request: &UpstreamRequest) -> Self {
@@ -107,7 +107,7 @@ impl OutageIdentity {
     pub(crate) fn password(self) -> Option<CredentialHash> {
         match self {
             Self::Credentials(hash) | Self::ShortLived(hash) => Some(hash),
-            Self::Bare | Self::AnonymousToken | Self::Token(..) | Self::Node => None,
+            Self::NoCredentials | Self::AnonymousToken | Self::Token(..) | Self::Node => None,
         }
     }
 
@@ -138,12 +138,12 @@ impl Principal {
         let (identity, proof) = if node_identity::is_used_by(request) {
             (
                 OutageIdentity::Node,
-                Proof::Delegated { signed_in_at: None },
+                IdentityProof::Delegated { signed_in_at: None },
             )
         } else if let Some(own) = request.undelegated() {
             (
                 OutageIdentity::at_realm(&own),
-                Proof::Delegated { signed_in_at: None },
+                IdentityProof::Delegated { signed_in_at: None },
             )
         } else if bearer_token(headers).is_some() {
             let claims = TokenClaims::from_headers(headers).unwrap_or_default();
@@ -155,16 +155,19 @@ impl Principal {
                 Some(expires) => OutageIdentity::Token(credential, expires),
                 None => OutageIdentity::Credentials(credential),
             };
-            (identity, Proof::ForeignToken { has_expired })
+            (identity, IdentityProof::ForeignToken { has_expired })
         } else if headers.contains_key(AUTHORIZATION) {
             (
                 OutageIdentity::for_password(credential, headers),
-                Proof::Password,
+                IdentityProof::Password,
             )
         } else if !request.has_credentials() {
-            (OutageIdentity::Bare, Proof::Nothing)
+            (OutageIdentity::NoCredentials, IdentityProof::Nothing)
         } else {
-            (OutageIdentity::Credentials(credential), Proof::Nothing)
+            (
+                OutageIdentity::Credentials(credential),
+                IdentityProof::Nothing,
+            )
         };
         Self {
             credential,
@@ -191,8 +194,8 @@ impl Principal {
     /// issue.
     pub(super) fn access_proved_at(&self, at: Instant) -> Instant {
         match self.proof {
-            Proof::IssuedToken { requested_at, .. }
-            | Proof::Delegated {
+            IdentityProof::IssuedToken { requested_at, .. }
+            | IdentityProof::Delegated {
                 signed_in_at: Some(requested_at),
             } => requested_at.min(at),
             _ => at,
@@ -216,8 +219,8 @@ impl Principal {
     /// Returns the way in which the client has signed in.
     pub(crate) fn scheme(&self) -> SignInScheme {
         match self.proof {
-            Proof::Nothing => SignInScheme::Open,
-            Proof::Password => SignInScheme::Basic,
+            IdentityProof::Nothing => SignInScheme::Open,
+            IdentityProof::Password => SignInScheme::Basic,
             _ => SignInScheme::Bearer,
         }
     }
@@ -226,9 +229,11 @@ impl Principal {
     /// if the token has expired, or is for another repository.
     pub(crate) fn speaks_for_identity(&self) -> bool {
         match self.proof {
-            Proof::ForeignToken { has_expired } => !has_expired,
-            Proof::IssuedToken { is_valid_here, .. } => is_valid_here,
-            Proof::Nothing | Proof::Password | Proof::Delegated { .. } => true,
+            IdentityProof::ForeignToken { has_expired } => !has_expired,
+            IdentityProof::IssuedToken { is_valid_here, .. } => is_valid_here,
+            IdentityProof::Nothing | IdentityProof::Password | IdentityProof::Delegated { .. } => {
+                true
+            }
         }
     }
 
@@ -241,16 +246,18 @@ impl Principal {
         let says = |error| token::has_error(response, error);
         let wants_token = token::challenge_parameters(response).is_some();
         match self.proof {
-            Proof::Nothing if wants_token => vec![self.identity],
+            IdentityProof::Nothing if wants_token => vec![self.identity],
             // The registry asks for a token, so it has not judged the password.
-            Proof::Password if wants_token => Vec::new(),
+            IdentityProof::Password if wants_token => Vec::new(),
             _ if !self.speaks_for_identity() => Vec::new(),
             // The client cannot replace such a token through the agent, so the token is its
             // identity.
-            Proof::ForeignToken { .. } if !self.identity.is_anonymous() => vec![self.identity],
-            Proof::Delegated { .. } => self.identity.equivalents(),
+            IdentityProof::ForeignToken { .. } if !self.identity.is_anonymous() => {
+                vec![self.identity]
+            }
+            IdentityProof::Delegated { .. } => self.identity.equivalents(),
             _ if says("invalid_token") => Vec::new(),
-            Proof::IssuedToken { was_accepted, .. }
+            IdentityProof::IssuedToken { was_accepted, .. }
                 if was_accepted && !says("insufficient_scope") =>
             {
                 Vec::new()

@@ -23,7 +23,7 @@ pub(crate) struct Repository {
     /// The name between `/v2/` and `/blobs/`, such as `library/alpine`, and any
     /// [`UpstreamRequest::name_suffix`].
     pub(crate) name: String,
-    /// The policy that applies while this server is down.
+    /// The value of `when_registry_down` for this server.
     pub(crate) policy: WhenRegistryDown,
 }
 

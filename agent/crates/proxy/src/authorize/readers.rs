@@ -1,4 +1,5 @@
-//! Decides for which clients a grant for a manifest also covers the blobs that it lists.
+//! Tracks which clients may read a repository's blobs. Only for those does a grant for a manifest
+//! also cover the blobs that it lists.
 //!
 //! A token with the scope `pull` covers both, and so does a public repository. A registry judges
 //! any other credentials for each request: ECR serves manifests to credentials that may only push.
@@ -9,7 +10,7 @@ use darter_common::table::LruTable;
 use darter_tracker::Digest;
 use tokio::time::Instant;
 
-use super::principal::{OutageIdentity, Principal, Proof};
+use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
 use super::verdicts::GRANT_TTL;
 
@@ -34,7 +35,7 @@ struct BlobAccess {
 }
 
 impl BlobGrants {
-    /// Returns whether the client's manifests grant their blobs now.
+    /// Returns whether the client's grants for manifests now cover the blobs that those list.
     pub(crate) fn includes(&self, repository: &Repository, client: &Principal) -> bool {
         !self.defers(repository, client, None, Instant::now())
     }
@@ -49,8 +50,8 @@ impl BlobGrants {
         at: Instant,
     ) -> bool {
         let has_token = match client.proof {
-            Proof::Delegated { signed_in_at } => signed_in_at.is_some(),
-            proof => matches!(proof, Proof::IssuedToken { .. }),
+            IdentityProof::Delegated { signed_in_at } => signed_in_at.is_some(),
+            proof => matches!(proof, IdentityProof::IssuedToken { .. }),
         };
         if has_token || !client.identity.has_image_grants() {
             return false;

@@ -133,7 +133,7 @@ impl AuthorizerFixture {
 
     fn show_byte(&self, client: &[(&str, &str)], name: &str) {
         let client = Principal::of(&origin("http://x/", client));
-        let readers = &self.authorizer.readers;
+        let readers = &self.authorizer.blob_grants;
         readers.insert(&self.repository(name), &client, Instant::now());
     }
 
@@ -397,7 +397,7 @@ async fn after_a_refusal_a_password_needs_another_byte() {
     let reads = || {
         fixture
             .authorizer
-            .readers
+            .blob_grants
             .includes(&fixture.repository("a"), &alice)
     };
     granted(&fixture.ask(ALICE, "a", 'd').await);

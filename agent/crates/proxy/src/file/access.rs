@@ -25,8 +25,9 @@ const NOTE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Asks the upstream to describe the file, with a HEAD where that is enough.
 ///
-/// A client that shares its task with other credentials needs a GET (`by_get`). So does a request
-/// that is likely to be refused, because the refusal of a HEAD has no body for the client.
+/// With `by_get`, the check is a GET. A client needs that if it shares its task with clients that
+/// have other credentials. A request that is likely to be refused is checked with a GET too,
+/// because the refusal of a HEAD has no body for the client.
 pub(super) async fn describe(
     services: &Services,
     file: &UpstreamRequest,

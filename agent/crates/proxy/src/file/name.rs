@@ -48,7 +48,7 @@ pub(crate) fn for_version(
     // the same task.
     // <https://github.com/pypa/pip/blob/26.3.1/src/pip/_internal/models/link.py>
     // A digest that does not come from `darter get` is that of a package from an index.
-    if digest.is_some() && !hints.is_marked {
+    if digest.is_some() && !hints.is_from_darter_get {
         url = url.replace('+', "%2B").replace('!', "%21");
     }
     let length = length.unwrap_or_default();
@@ -58,7 +58,7 @@ pub(crate) fn for_version(
     // Load balancers give each client a cookie of its own, but no session changes a package that
     // has a digest. So the cookie's value is left out. Each such client proves its access with a
     // GET (see `omits_credentials`).
-    if digest.is_some() && !hints.is_marked && client.headers.contains_key(COOKIE) {
+    if digest.is_some() && !hints.is_from_darter_get && client.headers.contains_key(COOKIE) {
         client
             .headers
             .insert(COOKIE, HeaderValue::from_static("any"));

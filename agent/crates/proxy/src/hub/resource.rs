@@ -91,7 +91,7 @@ impl HubItem {
     /// The listing of the whole repository.
     pub(super) const ROOT: Self = Self::Tree(String::new());
 
-    /// Returns the subject under which this item is recorded at a revision. Spaces can separate the
+    /// Returns the subject of the fact about this item at a revision. Spaces can separate the
     /// fields, because no revision has one in its name.
     pub(super) fn subject(&self, query: &str, revision: &str) -> Subject {
         match self {

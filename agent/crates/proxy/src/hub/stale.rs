@@ -55,7 +55,7 @@ pub(super) enum StaleContent {
 /// The place where the cluster has a file's bytes.
 pub(super) enum FileBody {
     Empty,
-    /// The file is small, and was saved as a document.
+    /// The file is small, and was saved as a response (`crate::documents`).
     Document(SavedResponse),
     /// The file is shared as this task.
     Task(TaskId),

@@ -44,7 +44,7 @@ pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Reposito
 }
 
 fn repository_and_tag(request: UpstreamRequest) -> Option<(Repository, String)> {
-    // The policy plays no part in the name.
+    // `when_registry_down` plays no part in the name.
     let (repository, path) = Repository::from_request(&request, WhenRegistryDown::Seen)?;
     match path.resource {
         Resource::Tag(tag) => Some((repository, tag)),

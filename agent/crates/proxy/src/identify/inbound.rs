@@ -47,8 +47,9 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 /// the fields that say who makes them.
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
-    /// Whether client and listener are both on loopback, so the client is on this machine.
-    pub(crate) is_trusted: bool,
+    /// Whether the client is known to be on this machine, so that it may reach any host. That is so
+    /// if client and listener are both on loopback, and for the agent's own preheat.
+    pub(crate) is_trusted_client: bool,
     /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(crate) is_local: bool,
     /// Whether the listener has TLS. A browser then accepts only the names in its certificate.
@@ -59,8 +60,9 @@ pub(crate) struct Inbound {
     pub(crate) is_preheat: bool,
     /// Whether the preheat reads in order to fill the cache, and not to fill a held folder.
     pub(crate) keeps_copy: bool,
-    /// Whether the agent signs in for the client. Only its own preheat and confirmations set this.
-    pub(crate) delegates: bool,
+    /// Whether the agent signs in for the client. Only its own requests set this: those of a
+    /// preheat and of `confirm`.
+    pub(crate) agent_signs_in: bool,
     /// Whether the agent is asking the registry about an image that containerd already has
     /// (`confirm`). `darter status` leaves such requests out.
     pub(crate) is_confirmation: bool,
@@ -78,7 +80,7 @@ impl Inbound {
     /// Returns whether the client may use the endpoints. Remote clients need the listener that the
     /// operator has opened for them.
     pub(crate) fn may_use_endpoints(&self) -> bool {
-        self.is_trusted || self.endpoints_only
+        self.is_trusted_client || self.endpoints_only
     }
 
     /// Returns the origin at which a client can fetch its tokens from the agent. `url` is the

@@ -52,7 +52,7 @@ struct ViaRegistry {
     base_path: String,
 }
 
-/// Maps bare paths to registry URLs.
+/// Maps requests that have only a path to registry URLs.
 #[derive(Debug)]
 pub(crate) struct Mirror {
     remote: Option<Server>,

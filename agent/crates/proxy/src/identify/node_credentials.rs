@@ -136,7 +136,7 @@ pub(super) fn may_act_as_node(
     has_gateway: bool,
     client_request: &ClientRequest,
 ) -> bool {
-    let is_on_node = inbound.is_local || inbound.is_trusted || inbound.is_confirmation;
+    let is_on_node = inbound.is_local || inbound.is_trusted_client || inbound.is_confirmation;
     let is_endpoint =
         client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);
     is_on_node && !has_gateway && !inbound.endpoints_only && !is_endpoint

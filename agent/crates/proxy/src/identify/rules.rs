@@ -149,7 +149,7 @@ impl Rules {
         }
     }
 
-    /// Returns the redirect targets of the rules. They count as hosts that the operator named.
+    /// Returns the redirect targets of the rules. They count as trusted registries.
     pub(crate) fn redirect_hosts(&self) -> impl Iterator<Item = HostPattern> {
         let hosts = self.rules.iter().filter_map(|rule| rule.redirect.clone());
         hosts.map(HostPattern::from)

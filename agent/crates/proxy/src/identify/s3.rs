@@ -28,7 +28,8 @@ impl Identifier {
     ) -> Result<Option<Server>, Refusal> {
         // A preheat and `darter get` download a plain file by its URL and digest, so that clients
         // which do not speak S3 can share it.
-        let is_file = inbound.is_preheat || request.hints.is_marked && !inbound.endpoints_only;
+        let is_file =
+            inbound.is_preheat || request.hints.is_from_darter_get && !inbound.endpoints_only;
         if !inbound.may_use_endpoints() || is_file {
             return Ok(None);
         }

@@ -1,4 +1,4 @@
-//! The S3 stores that the operator has named.
+//! The S3 stores that are in the configuration.
 
 use std::net::IpAddr;
 

@@ -119,7 +119,7 @@ pub(crate) struct Candidate {
     /// `Down` or `Limiting`. A route without a final verdict has `Limiting` if it has met a 429,
     /// and otherwise `Down`.
     pub(crate) verdict: Verdict,
-    /// The policy that decides whether the client is served.
+    /// The value of `when_registry_down` that decides whether the client is served.
     pub(crate) policy: WhenRegistryDown,
 }
 

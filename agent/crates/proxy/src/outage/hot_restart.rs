@@ -1,6 +1,6 @@
 //! Passes the list of upstreams that are down on to the agent's successor in a hot restart.
 //!
-//! The list is saved as JSON in one of this node's facts, the *note*, which is never sent to other
+//! The list is saved as JSON in one of this node's facts, which is never sent to other
 //! members.
 
 use std::time::Duration;
@@ -11,8 +11,8 @@ use darter_facts::fact::{FactValue, Scope, Subject};
 
 use super::probe::{ProbeRole, ProbeTarget};
 
-/// An older note is ignored, because it is left over from an earlier hot restart.
-const NOTE_TTL: Duration = Duration::from_secs(60);
+/// An older list is ignored, because it is left over from an earlier hot restart.
+const SAVED_LIST_TTL: Duration = Duration::from_secs(60);
 
 /// An upstream's server and probe URL, whether it is a token service, and the start of its outage.
 /// It is a tuple because other releases read this JSON.
@@ -30,20 +30,20 @@ pub(super) fn write(facts: &FactStore, outages: Vec<(ProbeTarget, WallTime)>) {
         )
     };
     let entries: Vec<SavedOutage> = outages.into_iter().map(entry).collect();
-    let (scope, subject) = note_key();
-    // An empty list is written only to replace an earlier note.
+    let (scope, subject) = fact_key();
+    // An empty list is written only to replace an earlier list.
     let needs_update = !entries.is_empty() || facts.get(&scope, &subject).value().is_some();
     if needs_update && let Ok(text) = serde_json::to_string(&entries) {
         facts.record_locally(&scope, subject, FactValue::Text(text), WallTime::now());
     }
 }
 
-/// Returns the outages that the predecessor has just saved.
+/// Returns the outages that the previous agent has just saved for its hot restart.
 pub(super) fn read(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
-    let (scope, subject) = note_key();
-    let note = facts.get(&scope, &subject);
-    let entries: Vec<SavedOutage> = match note.value() {
-        Some(FactValue::Text(text)) if note.confirmed_at.age() < NOTE_TTL => {
+    let (scope, subject) = fact_key();
+    let saved = facts.get(&scope, &subject);
+    let entries: Vec<SavedOutage> = match saved.value() {
+        Some(FactValue::Text(text)) if saved.confirmed_at.age() < SAVED_LIST_TTL => {
             serde_json::from_str(text).unwrap_or_default()
         }
         _ => Vec::new(),
@@ -63,8 +63,9 @@ pub(super) fn read(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
     entries.into_iter().filter_map(outage).collect()
 }
 
-/// Returns where the note is stored. No upstream has the empty scope.
-fn note_key() -> (Scope, Subject) {
+/// Returns where the outages are stored. No upstream has the empty scope. The text is a stored
+/// name, in which "sources" means upstreams.
+fn fact_key() -> (Scope, Subject) {
     let scope = Scope::for_server("");
     (scope, Subject::Document("sources down".to_owned()))
 }

@@ -54,7 +54,8 @@ const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
 /// The same for a single tag at the registry behind a pull-through cache.
 const TAG_INTEREST_TTL: Duration = Duration::from_secs(30);
 
-/// The same for a predecessor's upstream, which the new configuration may not use.
+/// The same for an upstream that was down before a hot restart. The new configuration may not use
+/// it.
 const INHERITED_INTEREST_TTL: Duration = Duration::from_secs(300);
 
 /// How often the baseline of an upstream that serves clients is refreshed.
@@ -216,7 +217,8 @@ impl UpstreamMonitor {
         hot_restart::write(&self.facts, outages.collect());
     }
 
-    /// Continues to probe and to report the upstreams that the agent's predecessor has found down.
+    /// Continues to probe and to report the upstreams that the previous agent found down before its
+    /// hot restart.
     pub(crate) fn restore_outages(&self) {
         for (target, since) in hot_restart::read(&self.facts) {
             self.suspect(&Suspicion {
@@ -377,18 +379,18 @@ impl ProbeTask {
 
     /// Updates the metrics, and logs the start and the end of an outage.
     fn report(&mut self, status: &UpstreamStatus) {
-        let source = self.target.name();
+        let upstream = self.target.name();
         let down_since = shown_down_since(status);
         if let Some(since) = down_since {
             let cause = status.error.as_ref().unwrap_or(&ProbeError::Silent);
             let outages = &self.metrics.outages;
-            outages.record_down(&source, since, &cause.to_string());
+            outages.record_down(&upstream, since, &cause.to_string());
             if !self.is_reported {
-                tracing::warn!(source, %cause, "a source is down");
+                tracing::warn!(source = upstream, %cause, "a source is down");
             }
         } else if self.is_reported {
-            self.metrics.outages.record_up(&source);
-            tracing::info!(source, "a source no longer counts as down");
+            self.metrics.outages.record_up(&upstream);
+            tracing::info!(source = upstream, "a source no longer counts as down");
         }
         self.is_reported = down_since.is_some();
     }

@@ -69,7 +69,7 @@ pub(crate) struct ProbeTarget {
     pub(crate) role: ProbeRole,
 }
 
-/// The part that a probed upstream plays in a request.
+/// The role that a probed upstream has in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ProbeRole {
     /// The registry or hub to which the agent sends the request.

@@ -114,8 +114,8 @@ impl Route {
         }
     }
 
-    /// Ends the attempts after a 429. Waiting for its end pays only if the stale response could be
-    /// out of date.
+    /// Ends the attempts after a 429. Waiting for the limit to end is worthwhile only if the stale
+    /// response could be out of date.
     pub(super) fn give_up_if_rate_limited(&mut self, now: Instant) {
         if self.attempts.is_rate_limited() {
             self.attempts.give_up(now);
@@ -247,7 +247,7 @@ impl Route {
                 .is_down(&upstreams.status(upstream).health, now)
         };
         // A failure at the tag may be a limit or an outage. Only a result for the registry's `/v2/`
-        // tells which, and the policy that applies depends on that.
+        // tells which, and the outage policy that applies depends on that.
         let has_result = |root| is_down(root) || self.has_responded(root, upstreams);
         info.tag_fallbacks().any(is_down) && info.fallback.iter().all(has_result)
     }

@@ -25,8 +25,8 @@ pub(crate) struct UpstreamStatus {
     /// Whether any probe since the last response has failed in a way that a rate limiter could
     /// cause.
     may_have_met_limiter: bool,
-    /// The start of an outage that the agent's predecessor has reported. It is shown to the
-    /// operator, but no verdict depends on it.
+    /// The start of an outage that the previous agent has reported in a hot restart. It is shown to
+    /// the operator, but no verdict depends on it.
     pub(super) inherited_outage: Option<WallTime>,
 }
 

@@ -1,7 +1,8 @@
 //! Gets the outcome of a request: the authoritative response if there is one, or else a stale one.
 //!
-//! `driver` runs the state machine of `outage::failover`. `attempt` asks the upstream for it, and
-//! `stale` asks the cluster. This file opens the content that the upstream has described.
+//! `driver` runs the state machine of `outage::failover`. On its behalf, `attempt` asks the
+//! upstream, and `stale` asks the cluster. This file opens the content that the upstream has
+//! described.
 
 mod attempt;
 mod driver;

@@ -21,7 +21,7 @@ pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     if !repository.allows_stale()
         || request.client_request.bypass.is_some()
         || authorizer
-            .readers
+            .blob_grants
             .includes(&repository, &request.principal())
     {
         return;

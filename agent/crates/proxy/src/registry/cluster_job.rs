@@ -27,7 +27,7 @@ pub(super) struct ClusterJob {
 }
 
 impl ClusterJob {
-    /// Names a job. `name` must begin with a bracket, so that no real tag has it.
+    /// Names a job. `name` must begin with a parenthesis, so that no real tag has it.
     pub(super) fn new(homes: Arc<dyn TagHomes>, repository: &Repository, name: &str) -> Self {
         Self {
             homes,

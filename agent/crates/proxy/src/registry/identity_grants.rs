@@ -36,9 +36,9 @@ const RETRY_PAUSES_S: [u64; 4] = [10, 30, 120, 600];
 /// How long a check may take, including a run of the provider. No client waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A check needs one of the repository's blobs. On the first pull, none is known until the client
-/// has got from the index to an image's manifest. These are the pauses, in milliseconds, before
-/// each look for one.
+/// A check needs a witness, which is any of the repository's blobs. On the first pull, none is
+/// known until the client has got from the index to an image's manifest. These are the pauses, in
+/// milliseconds, before each look for one.
 const WITNESS_PAUSES_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 
 /// Starts a check of the identity's access to a manifest that a client on this node has just got
@@ -118,7 +118,7 @@ struct IdentityCheck {
     authorizer: Arc<Authorizer>,
     identity: NodeIdentity,
     repository: Repository,
-    /// A request to the repository that has nothing of the client.
+    /// A request to the repository without any of the client's headers or credentials.
     request: UpstreamRequest,
     /// The manifest to check, besides a blob.
     manifest: Option<Digest>,

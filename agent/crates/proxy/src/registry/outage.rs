@@ -95,13 +95,13 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     true
 }
 
-/// Tells the log and `darter why` if the cluster knows the content, and only the policy has kept it
-/// from the client.
+/// Tells the log and `darter why` if the cluster knows the content, and only the outage policy has
+/// kept it from the client.
 pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
     if !request
         .client_request
         .notes
-        .is_withheld
+        .is_stale_denied
         .load(Ordering::Relaxed)
     {
         return;
@@ -153,10 +153,11 @@ async fn permitted_fact(
     }
 }
 
-/// Notes for [`explain_withheld`] that the policy has refused the client, and returns `None`.
+/// Notes for [`explain_withheld`] that the outage policy has refused the client, and returns
+/// `None`.
 fn withhold<T>(request: &RegistryRequest<'_>) -> Option<T> {
     let notes = &request.client_request.notes;
-    notes.is_withheld.store(true, Ordering::Relaxed);
+    notes.is_stale_denied.store(true, Ordering::Relaxed);
     None
 }
 
@@ -310,7 +311,7 @@ async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ResolvedTag, Wall
 /// while the cache fails, and it may be newer than the cache's own.
 async fn tag_behind_cache(request: &RegistryRequest<'_>, tag: &str) -> Option<Fact> {
     let client_request = request.client_request;
-    if !client_request.is_at_cache() {
+    if !client_request.is_at_pull_through_cache() {
         return None;
     }
     let scope = Scope {

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::request::RegistryRequest;
 use crate::adapter::Services;
-use crate::authorize::{OutageIdentity, Proof, Repository};
+use crate::authorize::{IdentityProof, OutageIdentity, Repository};
 use crate::outage::RouteInfo;
 
 /// How long a refused client waits for the test, which is repeated while the registry fails.
@@ -162,10 +162,10 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
     let principal = request.principal();
     let registry = request.repository.root();
     let client = match principal.proof {
-        Proof::Password | Proof::Delegated { .. } => {
+        IdentityProof::Password | IdentityProof::Delegated { .. } => {
             request.client_request.upstream_request.clone()
         }
-        Proof::IssuedToken { .. } => {
+        IdentityProof::IssuedToken { .. } => {
             let (_, delegated) = delegation_behind_token(request)?;
             delegated
         }
@@ -178,7 +178,7 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
     {
         return Some(client);
     }
-    let test = if matches!(principal.proof, Proof::Password) {
+    let test = if matches!(principal.proof, IdentityProof::Password) {
         PasswordTest {
             url: contacted.url(&format!("{}/v2/", request.path.prefix))?,
             headers: client.headers.clone(),

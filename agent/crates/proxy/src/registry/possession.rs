@@ -53,7 +53,7 @@ const RETRY_PAUSES_S: [u64; 4] = [5, 15, 60, 300];
 /// takes longer, they join it.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(4);
 
-/// The ranges of a proof by samples, and the length of each.
+/// The number of ranges in a proof by samples, and the length of each.
 const SAMPLES: usize = 4;
 const SAMPLE_BYTES: u64 = 64 * 1024;
 

@@ -194,9 +194,11 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Returns the same request with the repository at the registry's pull-through cache.
-    pub(super) fn at_cache(&self) -> Option<Self> {
-        let (repository, _) =
-            Repository::from_request(self.client_request.cache.as_ref()?, self.repository.policy)?;
+    pub(super) fn at_pull_through_cache(&self) -> Option<Self> {
+        let (repository, _) = Repository::from_request(
+            self.client_request.pull_through_cache.as_ref()?,
+            self.repository.policy,
+        )?;
         Some(Self {
             repository,
             ..*self

@@ -260,7 +260,7 @@ fn has_other_image_source(request: &RegistryRequest<'_>) -> bool {
         let registry = client_request.named.authority().parse();
         registry.is_ok_and(|registry| images.repositories().shares_any(&registry))
     };
-    client_request.cache.is_some()
+    client_request.pull_through_cache.is_some()
         || client_request.is_trusted && request.state.images.as_ref().is_some_and(shares_any)
 }
 
@@ -328,7 +328,7 @@ async fn challenges_for_repository(
     }
     let schemes = [SignInScheme::Bearer, SignInScheme::Basic];
     let [bearer, basic] = schemes.map(Subject::SignIn);
-    let subjects = [bearer, basic, Subject::Access(Grantee::Bare)];
+    let subjects = [bearer, basic, Subject::Access(Grantee::NoCredentials)];
     let [.., open] = request
         .fetch_facts(&request.repository.scope(), subjects)
         .await;

@@ -131,7 +131,7 @@ impl TagResolver {
         // Read the clock first, so that the result's age is never underestimated.
         let asked_at = Instant::now();
         let lookup = self.homes.ask(query.tag, query.accepts, query.age_max);
-        let (meaning, age) = lookup.await?;
-        Some((meaning, asked_at.checked_sub(age)?))
+        let (resolved, age) = lookup.await?;
+        Some((resolved, asked_at.checked_sub(age)?))
     }
 }

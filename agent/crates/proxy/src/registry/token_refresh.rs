@@ -12,7 +12,7 @@ use http::{HeaderMap, Response};
 use super::password::{self, delegation_behind_token};
 use super::request::RegistryRequest;
 use crate::adapter::Services;
-use crate::authorize::{Proof, Repository};
+use crate::authorize::{IdentityProof, Repository};
 use crate::outage::RouteInfo;
 use crate::outage::gateway::unmask_failure;
 use crate::outage::probe::{ProbeRole, ProbeTarget};
@@ -22,7 +22,7 @@ use crate::per_registry::PerRegistry;
 /// Returns the delegation that can refresh the client's token, if that token is valid and was
 /// fetched through the agent.
 pub(super) fn delegation(request: &RegistryRequest<'_>) -> Option<Delegation> {
-    let Proof::IssuedToken {
+    let IdentityProof::IssuedToken {
         is_valid_here: true,
         ..
     } = request.principal().proof

@@ -9,8 +9,8 @@
 //! A scanner may refuse only the GET of a manifest. Such a *block* therefore outlasts any
 //! successful HEAD, and only a successful GET ends it.
 //!
-//! Such requests have no other header of the client. One client's unusual request therefore cannot
-//! make the cluster forget what other clients need.
+//! The agent's requests in this module have no header of the client but its credentials. One
+//! client's unusual request therefore cannot make the cluster forget what other clients need.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -34,7 +34,7 @@ use super::request::RegistryRequest;
 use super::tags::TagQuery;
 use crate::adapter::Adapter as _;
 use crate::authorize::headers::named_digest;
-use crate::authorize::{AccessVerdict, OutageIdentity, Proof, RepositoryItem, check_file};
+use crate::authorize::{AccessVerdict, IdentityProof, OutageIdentity, RepositoryItem, check_file};
 use crate::outcome::Failure;
 
 /// How long a refused client waits for the request for a witness.
@@ -117,7 +117,8 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     }
     let mut has_access = has_access(request).await;
     let mut refused_digest = None;
-    // A successful HEAD names the image behind a tag. It also stands in for a missing witness.
+    // A successful HEAD names the image behind a tag. It also serves as the witness if there is
+    // none.
     let needs_head = has_access.is_none_or(|has_access| has_access && request.tag().is_some());
     if is_refused_get(request, &denial)
         && needs_head
@@ -158,7 +159,8 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     let aliases = request.under_all_names();
     match (retest(request, refused_digest).await, request.tag()) {
         (result @ (Retest::Denied | Retest::Inconclusive), _) => {
-            // Any client's HEAD restores what is only forgotten, so that needs less evidence.
+            // A block needs a second denial. Forgetting needs less evidence, because any client's
+            // HEAD restores what was forgotten.
             let is_blocked = result == Retest::Denied && is_refused_get(request, &denial);
             let forget = |alias| forget(alias, &denial, refused_digest, is_blocked);
             join_all(aliases.iter().map(forget)).await;
@@ -218,7 +220,11 @@ pub(super) async fn after_write(request: &RegistryRequest<'_>) {
     let deleted = request
         .item()
         .filter(|_| client_request.method == Method::DELETE);
-    for alias in request.under_all_names().iter().chain(&request.at_cache()) {
+    for alias in request
+        .under_all_names()
+        .iter()
+        .chain(&request.at_pull_through_cache())
+    {
         join_all(tags.iter().map(|tag| alias.forget_tag(tag))).await;
         if let Some(item) = deleted {
             forget_item(alias, item).await;
@@ -240,13 +246,13 @@ async fn forget_item(request: &RegistryRequest<'_>, item: RepositoryItem) {
 /// Ends the grants of these identities in the request's repository.
 async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
     let was_public = request
-        .fact(&Subject::Access(Grantee::Bare))
+        .fact(&Subject::Access(Grantee::NoCredentials))
         .value()
         .is_some();
     let authorizer = &request.services.authorizer;
     authorizer.revoke(&request.repository, identities).await;
     let is_now_private = identities.contains(&OutageIdentity::AnonymousToken)
-        || (was_public && identities.contains(&OutageIdentity::Bare));
+        || (was_public && identities.contains(&OutageIdentity::NoCredentials));
     if is_now_private && request.repository.allows_stale() {
         // Members that run the release of commit 13a7c7a record a public repository as a tag with
         // an empty name.
@@ -273,15 +279,17 @@ pub(super) async fn check_for_rejected_password(
     }
     // Harbor's token service responds to a wrong password with an anonymous token, which the
     // registry then refuses.
-    if matches!(principal.proof, Proof::IssuedToken { .. }) {
+    if matches!(principal.proof, IdentityProof::IssuedToken { .. }) {
         let test = password::delegation_behind_token(request)
             .and_then(|(url, credentials)| PasswordTest::at_realm(url, &credentials));
         let repository = &request.repository;
         let identity = principal.identity;
         password::revoke_if_wrong(services, repository, identity, Suspicion::Restricted, test)
             .await;
-    } else if matches!(principal.proof, Proof::Password | Proof::Delegated { .. })
-        && let Some(route_info) = request.route_info()
+    } else if matches!(
+        principal.proof,
+        IdentityProof::Password | IdentityProof::Delegated { .. }
+    ) && let Some(route_info) = request.route_info()
     {
         password::test_after_challenge(
             services,
@@ -334,7 +342,7 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
         }
         _ => Vec::new(),
     };
-    // The cluster has nothing to lose.
+    // The cluster knows nothing about the item, so a wrong denial would remove no fact.
     if refused_digest.is_none() && known.iter().all(|fact| fact.value().is_none()) {
         return Retest::Denied;
     }

@@ -87,9 +87,9 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         rules: Vec::new(),
         hijack: None,
         registries: Vec::new(),
-        port_remotes: Vec::new(),
+        mirror_port_upstreams: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
-        login_ttl: Some(CREDENTIALS_TTL),
+        credentials_ttl: Some(CREDENTIALS_TTL),
         credential_providers: None,
         sizes: Sizes {
             credentials_hash_kib: 8,
@@ -583,7 +583,7 @@ impl RunningProxy {
         let authorizer = &self.proxy.pipeline.services().authorizer;
         let principal = authorizer.principal(&repository, client);
         authorizer
-            .readers
+            .blob_grants
             .insert(&repository, &principal, tokio::time::Instant::now());
         authorizer.record_manifest(
             &repository,

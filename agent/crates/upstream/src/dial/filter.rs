@@ -76,11 +76,11 @@ pub(super) fn check_name(name: &str) -> Result<(), RefusedAddress> {
     }
 }
 
-/// Checks one address. `local` means that its host is named in the configuration, and `listeners`
-/// are this agent's own addresses.
+/// Checks one address. `may_be_local` means that its host is named in the configuration, and
+/// `listeners` are this agent's own addresses.
 pub fn check_address(
     address: SocketAddr,
-    local: bool,
+    may_be_local: bool,
     listeners: &[SocketAddr],
 ) -> Result<(), RefusedAddress> {
     let kind = match address.ip() {
@@ -88,7 +88,7 @@ pub fn check_address(
         IpAddr::V6(ip) => classify_v6(ip),
     };
     match kind {
-        Some(RefusedAddress::Loopback | RefusedAddress::LinkLocal) if local => {}
+        Some(RefusedAddress::Loopback | RefusedAddress::LinkLocal) if may_be_local => {}
         Some(reason) => return Err(reason),
         None => {}
     }
@@ -168,8 +168,8 @@ fn is_own(ip: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn verdict(ip: &str, local: bool) -> Result<(), RefusedAddress> {
-        check_address(SocketAddr::new(ip.parse().unwrap(), 443), local, &[])
+    fn verdict(ip: &str, may_be_local: bool) -> Result<(), RefusedAddress> {
+        check_address(SocketAddr::new(ip.parse().unwrap(), 443), may_be_local, &[])
     }
 
     #[test]

@@ -151,7 +151,7 @@ pub(crate) fn client_certificate_error(
     let rustls::Error::AlertReceived(alert) = tls_cause(error)? else {
         return None;
     };
-    let verdict = match alert {
+    let reason = match alert {
         AlertDescription::CertificateRequired => "requires a client certificate",
         AlertDescription::CertificateExpired => "says that the client certificate has expired",
         AlertDescription::AccessDenied
@@ -168,7 +168,7 @@ pub(crate) fn client_certificate_error(
     Some(DialError::ClientCertificate {
         host: host.to_owned(),
         port,
-        verdict,
+        reason,
     })
 }
 

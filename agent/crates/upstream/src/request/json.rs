@@ -33,7 +33,8 @@ pub(super) struct RequestJson {
     redirects_to_storage: bool,
 }
 
-/// Whether the agent may use the `credentials_file`, an anonymous token, or both.
+/// Whether the agent may sign in with the `credentials_file` (`AsAgent`), with an anonymous token,
+/// or with both. Other releases read these names.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum MayLogIn {
     AsAgent,

@@ -148,7 +148,7 @@ impl Case {
             policy: self.policy,
         };
         let upstream = target(name, ProbeRole::Content);
-        let mut info = RouteInfo::new(upstream, repository, OutageIdentity::Bare);
+        let mut info = RouteInfo::new(upstream, repository, OutageIdentity::NoCredentials);
         info.mutable_ref = self.is_tag.then(|| "latest".to_owned());
         if self.fallback.is_some() {
             info.fallback = Some(target("fallback", ProbeRole::Fallback));
