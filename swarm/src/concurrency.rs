@@ -146,7 +146,8 @@ impl Concurrency {
 
     /// Whether the measurements are too old to count.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
-        now >= self.used_at + times::MEMORY && self.limited_until.is_none_or(|until| now >= until)
+        now >= self.used_at + times::FORGET_AFTER
+            && self.limited_until.is_none_or(|until| now >= until)
     }
 
     /// Records a sample that was taken while `open` runs were unfinished, and adapts the limit.

@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn neither_a_stall_nor_silence_is_slowness() {
-        for (window, in_flight) in [(times::MEMORY, 1 << 18), (times::GONE, 0)] {
+        for (window, in_flight) in [(times::FORGET_AFTER, 1 << 18), (times::GONE, 0)] {
             let mut now = Instant::now();
             let mut download_rate = DownloadRate::new(now);
             for _ in 0..4 {

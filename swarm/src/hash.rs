@@ -1,4 +1,4 @@
-//! Hashes lists of fields, for the names of tasks and tags and for other keys.
+//! Hashes lists of fields, for the ids of tasks and tags and for other keys.
 
 /// Adds a field with its length before it, so that different lists never hash alike. Caches and
 /// members of all releases depend on these bytes.

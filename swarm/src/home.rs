@@ -261,7 +261,7 @@ impl Home {
         if self.next_update_at.is_some_and(|at| now < at) {
             return Vec::new();
         }
-        self.next_update_at = Some(now + times::MOMENT / 2);
+        self.next_update_at = Some(now + times::REPEAT_DELAY_MIN / 2);
         self.tasks
             .iter_mut()
             .flat_map(|(task, swarm)| swarm.poll_updates(now, || rank(task)))

@@ -8,7 +8,8 @@
 //!
 //! The glossary (`docs/glossary.md`) defines the project's terms. This crate adds a few:
 //!
-//! - The *registry* or *origin* of a task is its upstream, of whatever kind.
+//! - The *registry* of a task is its upstream, of whatever kind. So is *origin* in the names
+//!   [`task::origin`] and `handle_origin_*`.
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
 //!   peer *offers* the pieces that it has named there.
 //! - A *sign of life* is any packet from a member. A member is *silent* if it owes a response and

@@ -17,20 +17,20 @@ pub struct SilentMembers {
 struct SilentMember {
     until: Instant,
     /// The member's packet count, if no packet arrived after the call.
-    received: Option<u64>,
+    packet_count: Option<u64>,
 }
 
 impl SilentMembers {
-    /// Records that `member` did not answer a call. `received` is its packet count at the time of
-    /// the call, if no packet has arrived since. One more packet then shows that it was slow rather
-    /// than dead.
-    pub fn record_silence(&mut self, member: NodeId, received: Option<u64>, now: Instant) {
+    /// Records that `member` did not answer a call. `packet_count` is its packet count at the time
+    /// of the call, if no packet has arrived since. One more packet then shows that it was slow
+    /// rather than dead.
+    pub fn record_silence(&mut self, member: NodeId, packet_count: Option<u64>, now: Instant) {
         self.members.retain(|_, silent| now < silent.until);
         self.members.insert(
             member,
             SilentMember {
                 until: now + times::STALE,
-                received,
+                packet_count,
             },
         );
     }
@@ -40,19 +40,19 @@ impl SilentMembers {
         self.members.remove(&member);
     }
 
-    /// Whether `member` should be skipped. `received` returns a member's packet count.
+    /// Whether `member` should be skipped. `packet_count` returns a member's packet count.
     #[must_use]
     pub fn is_silent(
         &self,
         member: NodeId,
-        received: impl Fn(NodeId) -> u64,
+        packet_count: impl Fn(NodeId) -> u64,
         now: Instant,
     ) -> bool {
         self.members.get(&member).is_some_and(|silent| {
             now < silent.until
                 && silent
-                    .received
-                    .is_none_or(|before| received(member) == before)
+                    .packet_count
+                    .is_none_or(|before| packet_count(member) == before)
         })
     }
 }
@@ -61,26 +61,26 @@ impl SilentMembers {
 #[derive(Debug, Default)]
 pub struct PacketCounts {
     /// The packet count of each member in the previous query.
-    received: BTreeMap<NodeId, u64>,
+    packet_count: BTreeMap<NodeId, u64>,
 }
 
 impl PacketCounts {
     /// Returns the `members` that have sent packets since the previous call, provided that call
-    /// listed them too. `received` returns a member's packet count.
+    /// listed them too. `packet_count` returns a member's packet count.
     pub fn active_since_last_call(
         &mut self,
         members: impl IntoIterator<Item = NodeId>,
-        received: impl Fn(NodeId) -> u64,
+        packet_count: impl Fn(NodeId) -> u64,
     ) -> Vec<NodeId> {
         let now = members
             .into_iter()
-            .map(|member| (member, received(member)))
+            .map(|member| (member, packet_count(member)))
             .collect();
-        let before = std::mem::replace(&mut self.received, now);
+        let before = std::mem::replace(&mut self.packet_count, now);
         let increased = |(member, packets): &(&NodeId, &u64)| {
             before.get(*member).is_some_and(|before| *packets > before)
         };
-        self.received
+        self.packet_count
             .iter()
             .filter(increased)
             .map(|(member, _)| *member)
@@ -133,7 +133,7 @@ impl WakeMonitor {
 
     /// Whether this node has just stalled.
     #[must_use]
-    pub fn was_suspended(&self, now: Instant) -> bool {
+    pub fn has_just_stalled(&self, now: Instant) -> bool {
         self.stalled_until.is_some_and(|until| now < until)
     }
 }
@@ -149,8 +149,9 @@ mod tests {
         let member = NodeId::from_bytes([1; 16]);
         let now = Instant::now();
         let mut silence = SilentMembers::default();
-        let has =
-            |silence: &SilentMembers, received, now| silence.is_silent(member, |_| received, now);
+        let has = |silence: &SilentMembers, packet_count, now| {
+            silence.is_silent(member, |_| packet_count, now)
+        };
         assert!(!has(&silence, 0, now));
         silence.record_silence(member, Some(7), now);
         assert!(
@@ -168,19 +169,19 @@ mod tests {
     fn packets_count_as_signs_of_life() {
         let [one, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 16]));
         let mut packets = PacketCounts::default();
-        let received = |count: u64| move |node| if node == one { count } else { 5 };
+        let packet_count = |count: u64| move |node| if node == one { count } else { 5 };
         assert_eq!(
-            packets.active_since_last_call([one, other], received(1)),
+            packets.active_since_last_call([one, other], packet_count(1)),
             [],
             "nothing is known yet"
         );
         assert_eq!(
-            packets.active_since_last_call([one, other], received(2)),
+            packets.active_since_last_call([one, other], packet_count(2)),
             [one]
         );
-        assert_eq!(packets.active_since_last_call([other], received(3)), []);
+        assert_eq!(packets.active_since_last_call([other], packet_count(3)), []);
         assert_eq!(
-            packets.active_since_last_call([one], received(4)),
+            packets.active_since_last_call([one], packet_count(4)),
             [],
             "it was not looked at meanwhile"
         );
@@ -196,7 +197,7 @@ mod tests {
             awake.sleep(now + Duration::from_millis(100));
             (
                 awake.grace(now).map(|until| until - now),
-                awake.was_suspended(now),
+                awake.has_just_stalled(now),
             )
         };
         for _ in 0..100 {

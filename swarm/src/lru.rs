@@ -15,7 +15,7 @@ pub(crate) struct LruMap<K, V> {
 
 #[derive(Debug, Clone)]
 struct LruEntry<V> {
-    used: u64,
+    last_use: u64,
     value: V,
 }
 
@@ -42,10 +42,10 @@ impl<K: Ord + Clone, V> LruMap<K, V> {
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let entry = self.entries.get_mut(key)?;
         self.uses += 1;
-        if let Some(key) = self.order.remove(&entry.used) {
+        if let Some(key) = self.order.remove(&entry.last_use) {
             self.order.insert(self.uses, key);
         }
-        entry.used = self.uses;
+        entry.last_use = self.uses;
         Some(&mut entry.value)
     }
 
@@ -56,11 +56,11 @@ impl<K: Ord + Clone, V> LruMap<K, V> {
         if let Some(before) = self.entries.insert(
             key,
             LruEntry {
-                used: self.uses,
+                last_use: self.uses,
                 value,
             },
         ) {
-            self.order.remove(&before.used);
+            self.order.remove(&before.last_use);
         }
         if self.entries.len() <= self.max {
             return None;
@@ -80,22 +80,22 @@ impl<K: Ord + Clone, V> LruMap<K, V> {
             self.entries.remove(&oldest);
         }
         self.uses += 1;
-        let used = self.uses;
-        self.order.insert(used, key.clone());
+        let last_use = self.uses;
+        self.order.insert(last_use, key.clone());
         let entry = self.entries.entry(key).or_insert_with(|| LruEntry {
-            used,
+            last_use,
             value: make(),
         });
-        if entry.used != used {
-            self.order.remove(&entry.used);
-            entry.used = used;
+        if entry.last_use != last_use {
+            self.order.remove(&entry.last_use);
+            entry.last_use = last_use;
         }
         &mut entry.value
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let entry = self.entries.remove(key)?;
-        self.order.remove(&entry.used);
+        self.order.remove(&entry.last_use);
         Some(entry.value)
     }
 

@@ -447,17 +447,17 @@ impl Membership {
         };
         match comparison {
             Comparison::Digest { .. } if self.departure.is_leaving() => {}
-            Comparison::Digest { sums, answer } => {
+            Comparison::Digest { sums, is_response } => {
                 let known = self.all_members();
                 let bytes = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
                 let differing = compare::differing(&sums, &known, bytes, &mut self.rng)?;
-                let needs_digest = !answer && !differing.is_empty();
+                let needs_digest = !is_response && !differing.is_empty();
                 let ours = needs_digest.then(|| compare::digest(&known, true));
                 for response in differing.into_iter().chain(ours) {
                     self.send_comparison(from, &response);
                 }
             }
-            Comparison::Told(list) => {
+            Comparison::Members(list) => {
                 let mut members = compare::decode(&list)?;
                 members.retain(|member| self.paths.can_reach(foca::Identity::addr(member.id())));
                 if self.is_full(now) {

@@ -85,7 +85,7 @@ pub struct Node {
     /// The calls and offers that await a response.
     requests: BTreeMap<RequestNumber, OpenRequest>,
     last_request: RequestNumber,
-    reach: Reachability,
+    reachability: Reachability,
     /// Detects stalls of this node from late pulses.
     wake_monitor: WakeMonitor,
     next_pulse: Instant,
@@ -112,7 +112,7 @@ impl Node {
             turns: BTreeMap::new(),
             requests: BTreeMap::new(),
             last_request: RequestNumber(0),
-            reach: Reachability::default(),
+            reachability: Reachability::default(),
             wake_monitor: WakeMonitor::default(),
             next_pulse: now + times::PAUSE,
             was_active: false,
@@ -135,7 +135,7 @@ impl Node {
     /// The members that do not respond, and whether this node is isolated.
     #[must_use]
     pub fn reachability(&self) -> &Reachability {
-        &self.reach
+        &self.reachability
     }
 
     /// Returns the next output.
@@ -155,7 +155,7 @@ impl Node {
     /// pull runs.
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
-        let pulls = self.pulls.iter().map(|active| active.wake);
+        let pulls = self.pulls.iter().map(|active| active.wake_at);
         pulls.fold(self.next_pulse, Instant::min)
     }
 
@@ -165,7 +165,7 @@ impl Node {
             self.pulse(view, now);
         }
         for at in 0..self.pulls.len() {
-            if self.pulls[at].wake <= now {
+            if self.pulls[at].wake_at <= now {
                 self.with_pull(at, now, |pull| pull.task.handle_timeout(now));
             }
         }
@@ -215,7 +215,7 @@ impl Node {
         self.wake_monitor.wake(now);
         self.wake_monitor
             .sleep(self.next_pulse.max(now + times::PULSE));
-        self.wake_monitor.was_suspended(now)
+        self.wake_monitor.has_just_stalled(now)
     }
 
     fn send(&mut self, to: NodeId, task: TaskId, message: NodeMessage) {

@@ -174,8 +174,8 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                     layers,
                     template: None,
                     last_used: now,
-                    peak: 0,
-                    free_since: None,
+                    peak_requests: 0,
+                    slot_free_since: None,
                 }
             }
         };
@@ -227,7 +227,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         }
         image.last_used = now;
         if image.has_free_slot() {
-            image.free_since.get_or_insert(now);
+            image.slot_free_since.get_or_insert(now);
         }
     }
 
@@ -334,7 +334,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         let image_deadline = |image: &ListedManifest<C, T>| {
             let has_prefetched = image.layers.iter().any(ListedLayer::is_prefetched);
             let free = image
-                .free_since
+                .slot_free_since
                 .filter(|_| has_prefetched)
                 .map(|since| since + times::GONE);
             let skipped = image

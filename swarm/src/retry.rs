@@ -233,8 +233,8 @@ impl RetryPolicy {
         self.is_refused || self.failure_count >= FAILURES_MAX
     }
 
-    /// Returns whether the pull is waiting out a rate limit, and is old enough for the other
-    /// members of a herd to have joined it.
+    /// Returns whether the pull is waiting out a rate limit, and is old enough for other members
+    /// that started at the same time to have joined it.
     pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
         self.is_rate_limited
             && self.retry_at.is_some_and(|at| now < at)
@@ -303,7 +303,7 @@ impl RetryPolicy {
             self.paused_since = None;
             return;
         }
-        let is_preparing = pull.is_preparing && now < self.started_at + times::WORK_MAX;
+        let is_preparing = pull.is_preparing && now < self.started_at + times::LONGEST_WAIT;
         // The bytes of responses that keep breaking off are no progress.
         let is_receiving = pull.is_receiving && self.attempts == 0;
         if pull.is_idle || is_preparing || is_receiving {

@@ -27,10 +27,15 @@ const MARK_BASE: u32 = 1 << 31;
 pub(crate) fn estimate(before: u64, wait: Duration, bytes: u64, elapsed: Duration) -> u64 {
     // The cap applies to an upstream that takes much longer, since it is busy rather than distant.
     let time = (wait * WAITS_PER_RUN).min(times::PAUSE);
-    let run_bytes = (bytes as f64 * time.div_duration_f64(elapsed.max(times::MOMENT))) as u64;
+    let run_bytes =
+        (bytes as f64 * time.div_duration_f64(elapsed.max(times::REPEAT_DELAY_MIN))) as u64;
     // A very short measurement gives only a lower bound on the rate, so it must not lower the
     // estimate.
-    let least = if elapsed < times::MOMENT { before } else { 0 };
+    let least = if elapsed < times::REPEAT_DELAY_MIN {
+        before
+    } else {
+        0
+    };
     run_bytes.max(least).min(BYTES_MAX)
 }
 

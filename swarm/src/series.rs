@@ -1,4 +1,4 @@
-//! The number of seeds that randomised tests try.
+//! The number of random seeds that randomised tests try.
 
 /// Returns whether seeded tests try all their seeds, as they do in CI.
 #[allow(

@@ -21,14 +21,14 @@ const PEERS_MAX: usize = 256;
 /// Gaps of two peers indicate a slow local path and extend all timeouts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SilenceEstimator {
-    /// The longest gap of each peer in the current window, which lasts [`times::MEMORY`].
+    /// The longest gap of each peer in the current window, which lasts [`times::FORGET_AFTER`].
     recent: BTreeMap<NodeId, Duration>,
     /// The same for the window before, so that a new window does not forget all gaps at once.
     previous: BTreeMap<NodeId, Duration>,
     /// When `recent` was started.
     window_start: Option<Instant>,
     /// The second longest gap among all peers.
-    shared: Duration,
+    second_longest_gap: Duration,
     /// Peers that timed out as silent, with their last sign of life. Another one would show that
     /// they were alive.
     timed_out: BTreeMap<NodeId, Instant>,
@@ -40,11 +40,11 @@ impl SilenceEstimator {
     pub(crate) fn record_gap(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
         let rotated = self
             .window_start
-            .is_some_and(|window_start| now >= window_start + times::MEMORY);
+            .is_some_and(|window_start| now >= window_start + times::FORGET_AFTER);
         if rotated {
             self.previous = std::mem::take(&mut self.recent);
             self.window_start = (!self.previous.is_empty()).then_some(now);
-            self.update_shared();
+            self.update_second_longest_gap();
         }
         let known = self.recent.get(&peer).copied().unwrap_or_default();
         // Short gaps are normal. A very long one means a stalled peer rather than congestion, and
@@ -55,7 +55,7 @@ impl SilenceEstimator {
         }
         self.window_start.get_or_insert(now);
         self.recent.insert(peer, gap);
-        self.update_shared();
+        self.update_second_longest_gap();
         true
     }
 
@@ -83,7 +83,7 @@ impl SilenceEstimator {
     }
 
     /// Recomputes the second longest gap among all peers.
-    fn update_shared(&mut self) {
+    fn update_second_longest_gap(&mut self) {
         let mut gaps = self.recent.clone();
         for (peer, gap) in &self.previous {
             let longest = gaps.entry(*peer).or_default();
@@ -91,7 +91,7 @@ impl SilenceEstimator {
         }
         let mut gaps: Vec<Duration> = gaps.into_values().collect();
         gaps.sort_unstable();
-        self.shared = gaps.iter().rev().nth(1).copied().unwrap_or_default();
+        self.second_longest_gap = gaps.iter().rev().nth(1).copied().unwrap_or_default();
     }
 
     /// Returns the silence timeout for `peer`. `min` is the timeout on an idle network.
@@ -101,7 +101,7 @@ impl SilenceEstimator {
             .filter_map(|gaps| gaps.get(&peer))
             .max()
             .copied();
-        let longest = own.unwrap_or_default().max(self.shared);
+        let longest = own.unwrap_or_default().max(self.second_longest_gap);
         // Add half, since the next gap may be longer than any so far.
         (longest + longest / 2).min(times::GONE).max(min)
     }
@@ -152,7 +152,7 @@ mod tests {
             "never less than was asked for"
         );
         for _ in 0..3 {
-            now += times::MEMORY;
+            now += times::FORGET_AFTER;
             estimator.record_gap(peer(9), times::PULSE, now);
         }
         assert_eq!(estimator.timeout(peer(1), MIN), MIN);

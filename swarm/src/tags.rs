@@ -228,8 +228,8 @@ impl Default for TagCache {
 }
 
 impl TagCache {
-    /// Looks up a tag for `from`, which accepts results younger than `fresh`. A member that is sent
-    /// to the registry has [`times::GONE`] to report back before another is sent.
+    /// Looks up a tag for `from`, which accepts results younger than `max_age`. A member that is
+    /// sent to the registry has [`times::GONE`] to report back before another is sent.
     ///
     /// For [`times::GONE`] after a failure, no member has to wait for another. The usual failure is
     /// a challenge, which each client must get for itself, and members that asked one after another
@@ -239,7 +239,7 @@ impl TagCache {
         from: NodeId,
         tag: TagId,
         accepts: AcceptHash,
-        fresh: Duration,
+        max_age: Duration,
         now: Instant,
     ) -> TagAnswer {
         let variant = self
@@ -250,7 +250,7 @@ impl TagCache {
         if let Some((meaning, age)) = variant
             .cached
             .as_ref()
-            .and_then(|cached| cached.if_fresh(fresh, now))
+            .and_then(|cached| cached.if_fresh(max_age, now))
         {
             return TagAnswer::Resolved { meaning, age };
         }
@@ -264,7 +264,7 @@ impl TagCache {
                 // their calls.
                 let retry_after = times::PER_MEMBER
                     .saturating_mul(fetcher.waiting)
-                    .clamp(times::MOMENT, times::SILENCE);
+                    .clamp(times::REPEAT_DELAY_MIN, times::SILENCE);
                 fetcher.waiting = fetcher.waiting.saturating_add(1);
                 TagAnswer::Wait { retry_after }
             }
@@ -279,13 +279,13 @@ impl TagCache {
         }
     }
 
-    /// Returns a tag's manifest and its age, if it is younger than `fresh`.
+    /// Returns a tag's manifest and its age, if it is younger than `max_age`.
     #[must_use]
     pub fn resolved(
         &self,
         tag: TagId,
         accepts: AcceptHash,
-        fresh: Duration,
+        max_age: Duration,
         now: Instant,
     ) -> Option<(ResolvedTag, Duration)> {
         self.tags
@@ -294,7 +294,7 @@ impl TagCache {
             .peek(&accepts)?
             .cached
             .as_ref()?
-            .if_fresh(fresh, now)
+            .if_fresh(max_age, now)
     }
 
     /// Applies a report from `from`. The newer of two results wins. Results older than the last
@@ -374,9 +374,9 @@ impl CachedManifest {
             .saturating_add(now.saturating_duration_since(self.reported_at))
     }
 
-    fn if_fresh(&self, fresh: Duration, now: Instant) -> Option<(ResolvedTag, Duration)> {
+    fn if_fresh(&self, max_age: Duration, now: Instant) -> Option<(ResolvedTag, Duration)> {
         let age = self.age(now);
-        (age < fresh.min(TTL_MAX)).then_some((self.resolved, age))
+        (age < max_age.min(TTL_MAX)).then_some((self.resolved, age))
     }
 }
 

@@ -1,13 +1,13 @@
 //! The downloader of one task. It decides which pieces to request from which peer, which to fetch
 //! from the upstream, and when to stop waiting.
 //!
-//! One loop owns the task, feeds it events and executes its [`Action`]s:
+//! One loop owns the downloader, feeds it events and executes its [`Action`]s:
 //!
 //! ```text
 //! loop {
-//!     event -> task.handle_*(.., now);
-//!     while let Some(action) = task.poll_action() { execute }
-//!     sleep until task.poll_timeout()
+//!     event -> downloader.handle_*(.., now);
+//!     while let Some(action) = downloader.poll_action() { execute }
+//!     sleep until downloader.poll_timeout()
 //! }
 //! ```
 //!
@@ -27,7 +27,7 @@
 //!   pieces that a peer offers but does not deliver.
 //! - `alarm` schedules the next wake-up.
 //!
-//! The task never sees bytes. The caller reports a piece after verifying and storing it.
+//! The downloader never sees bytes. The caller reports a piece after verifying and storing it.
 
 pub mod action;
 mod alarm;
@@ -61,7 +61,7 @@ pub use self::action::{Action, Fallback, ReaderId, RunId};
 use self::alarm::Alarm;
 use self::link::HomeLink;
 use self::neighbour::Neighbour;
-use self::origin::OriginRuns;
+use self::origin::UpstreamRuns;
 use self::pick::TurnRequests;
 use self::pieces::Pieces;
 use self::stall::StalledPieces;
@@ -83,7 +83,7 @@ pub struct Downloader {
     pieces: Pieces,
     neighbours: BTreeMap<NodeId, Neighbour>,
     link: HomeLink,
-    origin: OriginRuns,
+    upstream: UpstreamRuns,
     turn_requests: TurnRequests,
     readers: Readers,
     stalled: StalledPieces,
@@ -136,12 +136,12 @@ impl Downloader {
         seed: u64,
         now: Instant,
     ) -> Self {
-        let mut task = Self {
+        let mut downloader = Self {
             id,
             tuning: Tuning::DEFAULT,
             geometry,
             is_scattered: false,
-            origin: OriginRuns::new(&have, now),
+            upstream: UpstreamRuns::new(&have, now),
             pieces: Pieces::new(have),
             neighbours: BTreeMap::new(),
             link: HomeLink::new(homes, now),
@@ -156,8 +156,8 @@ impl Downloader {
             actions: VecDeque::new(),
             rng: StdRng::seed_from_u64(seed),
         };
-        task.advance(now);
-        task
+        downloader.advance(now);
+        downloader
     }
 
     /// Overrides [`Tuning::DEFAULT`]. Call this before the first event.
@@ -173,17 +173,17 @@ impl Downloader {
     /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
     /// Neither helps if the agent's own bandwidth limit is what makes them slow.
     pub fn set_may_replace_slow(&mut self, may_replace: bool) {
-        self.origin.may_replace = may_replace;
+        self.upstream.may_replace = may_replace;
     }
 
     /// Returns how many runs this node may open at this pull's upstream, in addition to the one
     /// that a client needs.
     #[must_use]
     pub fn extra_runs_max(&self) -> usize {
-        if self.origin.advice.is_limiting {
+        if self.upstream.advice.is_limiting {
             0
         } else {
-            self.origin.upstream_runs_max.max(2) - 1
+            self.upstream.upstream_runs_max.max(2) - 1
         }
     }
 
@@ -254,13 +254,13 @@ impl Downloader {
         now: Instant,
     ) {
         // The home has leased only the runs that the Register listed, and knows no later one.
-        let began_since = |sent| self.origin.began_since(sent);
+        let began_since = |sent| self.upstream.began_since(sent);
         if self
             .link
             .record_registered(home, self.pieces.held(), began_since, now)
         {
             self.begin_whole(&response.leases, now);
-            let stopped = self.origin.rebind(home, &response.leases);
+            let stopped = self.upstream.rebind(home, &response.leases);
             self.actions.extend(stopped);
             self.connect_to(&response.neighbours, now);
         }
@@ -288,16 +288,16 @@ impl Downloader {
             PullPieceResponse::Pieces(sources) => {
                 self.add_sources(&sources, now);
                 self.link
-                    .pulls
+                    .pull_calls
                     .record_sources(&sources, self.tuning.urgent_retry_delay, now);
                 // The home may have named holders for only some runs of a scattered pull, so ask
                 // again soon.
-                let pause = if self.is_scattered {
-                    times::MOMENT
+                let delay = if self.is_scattered {
+                    times::REPEAT_DELAY_MIN
                 } else {
                     times::PULSE
                 };
-                self.link.pull_at(now + pause);
+                self.link.pull_at(now + delay);
             }
             PullPieceResponse::Wait {
                 retry_after,
@@ -305,14 +305,14 @@ impl Downloader {
                 paused,
             } => {
                 let Added(pause) = paused;
-                self.origin.pause(pause, now);
+                self.upstream.pause(pause, now);
                 self.connect_to(&neighbours, now);
                 // The bounds keep a faulty home from causing a busy loop or stalling the pull.
-                let pause = retry_after.clamp(times::MOMENT, times::GONE);
+                let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);
                 // If the last request could not ask for a lease and one is allowed now, ask
                 // immediately.
-                let at_once = self.link.pulls.throttled && self.may_fetch_more();
-                self.link.pull_at(if at_once { now } else { now + pause });
+                let at_once = self.link.pull_calls.throttled && self.may_fetch_more();
+                self.link.pull_at(if at_once { now } else { now + delay });
             }
             PullPieceResponse::Finish { .. } => self.link.pull_at(now + times::GONE),
         }
@@ -329,12 +329,14 @@ impl Downloader {
     ) {
         let current = self.link.record_reported(home, now);
         if let Some(lease) = lease {
-            let stopped = self.origin.apply_lease_state((home, lease), response.lease);
+            let stopped = self
+                .upstream
+                .apply_lease_state((home, lease), response.lease);
             self.actions.extend(stopped);
             if current && response.lease == LeaseState::Over {
                 // Ask for the next run.
                 self.link.pull_at(now);
-                self.link.pulls.is_outdated |= self.is_partial_read();
+                self.link.pull_calls.is_outdated |= self.is_partial_read();
             }
         }
         self.advance(now);
@@ -453,7 +455,7 @@ impl Downloader {
     /// Like [`Self::handle_origin_piece`] for several.
     pub fn handle_origin_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
-            self.origin.record_piece(run, piece, now);
+            self.upstream.record_piece(run, piece, now);
             self.record_fetched(run, piece, now);
             self.record_trial_piece(piece, now);
             self.record_arrival(piece, now);
@@ -467,14 +469,14 @@ impl Downloader {
 
     /// Handles bytes of a run that do not complete a piece.
     pub fn handle_origin_progress(&mut self, run: RunId, now: Instant) {
-        self.origin.record_progress(run, now);
+        self.upstream.record_progress(run, now);
         self.advance(now);
     }
 
     /// Records that the registry has not started to respond to a run's request. Call this again
     /// within [`origin::FIRST_BYTE_TIMEOUT`].
     pub fn handle_origin_preparing(&mut self, run: RunId, now: Instant) {
-        self.origin.record_preparing(run, now);
+        self.upstream.record_preparing(run, now);
         self.advance(now);
     }
 
@@ -483,15 +485,15 @@ impl Downloader {
         // Peers or another run still supply these pieces, so this failure must not count towards
         // giving up.
         if self.is_trial(run) {
-            if !self.origin.is_hedge(run) {
+            if !self.upstream.is_hedge(run) {
                 self.trial = TrialState::BackingOff(now + times::PAUSE_MAX);
                 self.has_won_trial = Some(false);
             }
-            self.origin.sample.record_failure(error_class);
-            self.origin.abandon(run);
+            self.upstream.sample.record_failure(error_class);
+            self.upstream.abandon(run);
             return self.advance(now);
         }
-        self.origin.record_failure(run, error_class, false, now);
+        self.upstream.record_failure(run, error_class, false, now);
         if error_class == ErrorClass::WholeOnly {
             self.request_whole();
         }
@@ -501,28 +503,28 @@ impl Downloader {
     /// Handles a run that failed with one client's credentials, while another client's are left to
     /// try.
     pub fn handle_client_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
-        self.origin.record_failure(run, error_class, true, now);
+        self.upstream.record_failure(run, error_class, true, now);
         self.advance(now);
     }
 
     /// Handles a pause of the upstream that another member has reported for the credentials of this
     /// node's client.
     pub fn handle_origin_paused(&mut self, pause: std::time::Duration, now: Instant) {
-        self.origin.policy.on_pause(pause, now);
+        self.upstream.policy.on_pause(pause, now);
     }
 
     /// Decides whether the pull gives up without its blob. Call this regularly.
     pub(crate) fn poll_give_up(&mut self, facts: PullFacts, now: Instant) -> Option<GiveUpReason> {
         // The policy is copied, because `is_offered` below borrows all of `self`.
-        let mut policy = self.origin.policy;
+        let mut policy = self.upstream.policy;
         let pull = PullState {
             facts,
             held: self.have().count(),
             is_idle: self.has_wanted_pieces()
                 || self.is_prefetch_suspended()
                 || self.stalled.is_queued(now),
-            is_receiving: self.origin.is_receiving(now),
-            is_preparing: self.origin.waits_for_registry(now),
+            is_receiving: self.upstream.is_receiving(now),
+            is_preparing: self.upstream.waits_for_registry(now),
             is_awaited: self.is_awaited(),
             is_home_awaited: self.link.is_unanswered(),
             is_offered: &|| {
@@ -532,7 +534,7 @@ impl Downloader {
             },
         };
         let reason = policy.poll_give_up(&pull, now);
-        self.origin.policy = policy;
+        self.upstream.policy = policy;
         // With all pieces present, only the digest of the whole blob is pending.
         if self.is_complete() { None } else { reason }
     }
@@ -540,15 +542,15 @@ impl Downloader {
     /// Whether `piece` is missing, no neighbour offers it, and the upstream keeps failing.
     #[must_use]
     pub fn is_unobtainable(&self, piece: PieceIndex) -> bool {
-        self.origin.policy.is_failing() && !self.have().contains(piece) && !self.is_offered(piece)
+        self.upstream.policy.is_failing() && !self.have().contains(piece) && !self.is_offered(piece)
     }
 
     /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
     /// That is so if this node has no other request there, and no peer takes part in the pull.
     #[must_use]
     pub fn is_rate_limited_alone(&self, now: Instant) -> bool {
-        self.origin.policy.waits_for_rate_limit(now)
-            && self.origin.open_count() + self.origin.fetching_elsewhere == 0
+        self.upstream.policy.waits_for_rate_limit(now)
+            && self.upstream.open_count() + self.upstream.fetching_elsewhere == 0
             && self.neighbours.is_empty()
             && !self.link.is_unanswered()
     }
@@ -557,25 +559,25 @@ impl Downloader {
     /// [`Action::ReadNextPiece`], and its pieces may arrive in any order.
     #[must_use]
     pub fn scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
-        self.origin.scattered(run)
+        self.upstream.scattered(run)
     }
 
     /// Ends the backoff from the upstream, because requests now use another client's credentials.
     pub fn handle_new_credentials(&mut self, now: Instant) {
-        self.origin.policy.reset_failures();
+        self.upstream.policy.reset_failures();
         self.advance(now);
     }
 
     /// Whether the registry has refused every client of this node.
     #[must_use]
     pub fn is_refused_by_upstream(&self) -> bool {
-        self.origin.policy.is_refused()
+        self.upstream.policy.is_refused()
     }
 
     /// Handles a completed upload to a neighbour.
     pub fn handle_uploaded(&mut self, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
-            self.origin.record_upload(piece);
+            self.upstream.record_upload(piece);
         }
         self.advance(now);
     }
@@ -607,7 +609,7 @@ impl Downloader {
     pub fn handle_background(&mut self, background: bool, now: Instant) {
         if self.readers.background != background {
             self.readers.background = background;
-            if self.link.pulls.throttled {
+            if self.link.pull_calls.throttled {
                 self.link.pull_at(now);
             }
             self.advance(now);
@@ -645,13 +647,13 @@ impl Downloader {
     /// filled, runs continue and expired waits end.
     fn advance(&mut self, now: Instant) {
         self.alarm.record_pass(now);
-        self.origin.reads = if self.is_partial_read() {
+        self.upstream.reads = if self.is_partial_read() {
             self.readers.waiting.len()
         } else {
             0
         };
         if self.is_complete() {
-            self.origin.stop_all(&mut self.actions);
+            self.upstream.stop_all(&mut self.actions);
             for (peer, neighbour) in &mut self.neighbours {
                 if neighbour.clear_turn_request() {
                     self.actions
@@ -665,7 +667,7 @@ impl Downloader {
         self.announce_pieces(now);
         self.drive_fallback(now);
         self.drive_requests(now);
-        self.drive_origin(now);
+        self.drive_runs(now);
         self.drive_link(now);
     }
 
@@ -728,7 +730,7 @@ impl Downloader {
             .chain(fallbacks)
             .chain(self.stalled.deadline(&self.tuning).filter(|at| *at > now))
             .chain(self.link.deadlines(&self.timeouts, now))
-            .chain(self.origin.deadlines(now))
+            .chain(self.upstream.deadlines(now))
             .min()
             .unwrap_or(far)
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 pub const PER_MEMBER: Duration = Duration::from_millis(1);
 
 /// The minimum delay before a request or notification is repeated.
-pub const MOMENT: Duration = Duration::from_millis(25);
+pub const REPEAT_DELAY_MIN: Duration = Duration::from_millis(25);
 
 /// The interval at which a node checks for silent members and polls its home.
 pub const PULSE: Duration = Duration::from_millis(100);
@@ -26,7 +26,8 @@ pub const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
 /// a 20 Mb/s link that carries four pieces, one takes a second or more.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
-/// The initial backoff after a member fails. It doubles with each consecutive failure.
+/// The initial backoff after a member fails. It doubles with each consecutive failure. It is
+/// unrelated to the pauses that upstreams ask for.
 pub const PAUSE: Duration = Duration::from_secs(1);
 
 /// A member that is silent for this long has stalled or died. All work in progress with it is
@@ -42,14 +43,14 @@ pub const STALE: Duration = Duration::from_secs(10);
 
 /// How long repeated failures or slowness are remembered. It is also the longest backoff between
 /// members.
-pub const MEMORY: Duration = Duration::from_secs(30);
+pub const FORGET_AFTER: Duration = Duration::from_secs(30);
 
 /// The upper limit on any backoff, whatever has caused it.
 pub const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// How long a registry may take to start a response. Registries that first fetch a large layer from
 /// elsewhere take minutes.
-pub const WORK_MAX: Duration = Duration::from_secs(600);
+pub const LONGEST_WAIT: Duration = Duration::from_secs(600);
 
 #[cfg(test)]
 mod tests {
@@ -59,7 +60,7 @@ mod tests {
     fn each_duration_exceeds_the_previous_by_half() {
         let times = [
             PER_MEMBER,
-            MOMENT,
+            REPEAT_DELAY_MIN,
             PULSE,
             SIGN_OF_LIFE,
             SILENCE,
@@ -67,9 +68,9 @@ mod tests {
             GONE,
             TIMEOUT,
             STALE,
-            MEMORY,
+            FORGET_AFTER,
             PAUSE_MAX,
-            WORK_MAX,
+            LONGEST_WAIT,
         ];
         assert!(
             times.windows(2).all(|pair| pair[1] >= pair[0] * 3 / 2),

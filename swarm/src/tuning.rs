@@ -110,7 +110,7 @@ impl Tuning {
         first_uploads: 2,
         downloads: 5,
         more_in_flight: 12,
-        batch_time: times::MOMENT,
+        batch_time: times::REPEAT_DELAY_MIN,
     };
 
     /// Disables one of the [`RULES`].

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use crate::retry::PAUSE_WAITED_MAX;
 
-/// The pause between two attempts, and between two probes while clients wait.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The interval between two attempts, and between two probes while clients wait.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Failures are an outage once this many have followed each other, over at least [`FAILING_MIN`].
 const FAILURES_MIN: u32 = 3;
@@ -37,8 +37,8 @@ const GRACE: Duration = Duration::from_millis(25);
 /// If the stale response may be out of date, that wait is the timeout divided by this.
 const STALE_GRACE_DIVISOR: u32 = 8;
 
-/// The longest pause between two probes of an upstream that nobody asks for.
-const PROBE_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The longest interval between two probes of an upstream that nobody asks for.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 /// How long a [`ClientLimit`] that showed as failures also applies to the client's next requests.
 const LIMIT_TTL: Duration = Duration::from_secs(5);
@@ -136,7 +136,7 @@ impl UpstreamHealth {
             return Some(suspected_at);
         };
         let idle = probed_at.saturating_duration_since(suspected_at);
-        Some(probed_at + (idle / 10).clamp(PAUSE, PROBE_PAUSE_MAX))
+        Some(probed_at + (idle / 10).clamp(RETRY_INTERVAL, PROBE_INTERVAL_MAX))
     }
 
     /// Records that a probe is sent.
@@ -157,7 +157,7 @@ impl UpstreamHealth {
         {
             streak.on_failure(now);
             self.failed_probe_at = self.failed_probe_at.max(Some(sent_at));
-            if now < sent_at + PAUSE {
+            if now < sent_at + RETRY_INTERVAL {
                 self.silent_since = None;
             }
         }
@@ -191,12 +191,13 @@ impl UpstreamHealth {
     /// Returns whether probes currently hang, as opposed to failing or succeeding.
     #[must_use]
     pub fn is_silent(&self, now: Instant) -> bool {
-        self.silent_since.is_some_and(|since| now >= since + PAUSE)
+        self.silent_since
+            .is_some_and(|since| now >= since + RETRY_INTERVAL)
     }
 
     /// Returns the start of the current run of frequent probes, if that is still going on.
     fn probing_since(&self, now: Instant) -> Option<Instant> {
-        let is_going_on = now < self.probed_at? + 2 * PAUSE;
+        let is_going_on = now < self.probed_at? + 2 * RETRY_INTERVAL;
         if is_going_on {
             self.probing_since
         } else {
@@ -290,7 +291,7 @@ impl Attempts {
     pub fn on_failure(&mut self, pause: Duration, is_rate_limited: bool, now: Instant) {
         self.streak.on_failure(now);
         self.is_rate_limited = is_rate_limited;
-        let next_attempt = now + pause.max(PAUSE);
+        let next_attempt = now + pause.max(RETRY_INTERVAL);
         let is_worth_waiting =
             pause <= PAUSE_WAITED_MAX && next_attempt < self.started_at() + self.timeout;
         self.next_attempt = Some(next_attempt);
@@ -358,11 +359,11 @@ impl Attempts {
 
         let has_recent_failed_probe = upstream
             .failed_probe_at
-            .is_some_and(|sent_at| sent_at + PAUSE >= began);
+            .is_some_and(|sent_at| sent_at + RETRY_INTERVAL >= began);
         let still_fails = has_recent_failed_probe
-            && (self.streak.failures > 0 || has_waited(self.grace.max(PAUSE)));
+            && (self.streak.failures > 0 || has_waited(self.grace.max(RETRY_INTERVAL)));
         let still_hangs = has_lasted(upstream.silent_since, FAILING_MIN)
-            && has_lasted(upstream.probing_since(now), PAUSE)
+            && has_lasted(upstream.probing_since(now), RETRY_INTERVAL)
             && has_waited(self.grace);
 
         // If the outage was established during this request, a single failure gets its retry first.
@@ -400,12 +401,12 @@ impl Attempts {
     /// event.
     #[must_use]
     pub fn deadline(&self, upstreams: &[UpstreamHealth], now: Instant) -> Option<Instant> {
-        let own =
-            [self.grace, PAUSE, SUSPECT_AFTER, self.timeout].map(|delay| self.started_at() + delay);
+        let own = [self.grace, RETRY_INTERVAL, SUSPECT_AFTER, self.timeout]
+            .map(|delay| self.started_at() + delay);
         let from_probes = upstreams.iter().flat_map(|upstream| {
             let silent_at = upstream
                 .silent_since
-                .map(|since| [since + PAUSE, since + FAILING_MIN]);
+                .map(|since| [since + RETRY_INTERVAL, since + FAILING_MIN]);
             silent_at
                 .into_iter()
                 .flatten()

@@ -43,7 +43,7 @@ pub struct Leases {
 
 #[derive(Debug)]
 struct ActiveLease {
-    holder: NodeId,
+    fetcher: NodeId,
     /// Pieces of the run that have not been reported yet.
     open: Bitmap,
     /// When the fetcher last reported progress.
@@ -80,14 +80,14 @@ impl Leases {
         self.active.retain(|_, lease| {
             let since = |at: Instant| now.saturating_duration_since(at);
             let silent =
-                since(lease.last_seen) >= self.silence.timeout(lease.holder, times::SILENCE);
+                since(lease.last_seen) >= self.silence.timeout(lease.fetcher, times::SILENCE);
             let alive = since(lease.renewed_at) < times::TIMEOUT && !silent;
             if silent {
                 self.silence
-                    .record_timeout(lease.holder, lease.last_seen, now);
+                    .record_timeout(lease.fetcher, lease.last_seen, now);
             }
             if !alive {
-                tracing::debug!(to = %lease.holder, open = lease.open.count(), "lease expired");
+                tracing::debug!(to = %lease.fetcher, open = lease.open.count(), "lease expired");
             }
             alive
         });
@@ -98,12 +98,12 @@ impl Leases {
     pub fn covers(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
         self.active
             .values()
-            .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.holder))
+            .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.fetcher))
     }
 
     /// Whether a member outside `excluded` is about to deliver `piece`, which a reader is waiting
-    /// for. A lease that has been renewed for [`times::MEMORY`] without a completed piece does not
-    /// count, or a fetcher could block the reader forever by renewing.
+    /// for. A lease that has been renewed for [`times::FORGET_AFTER`] without a completed piece
+    /// does not count, or a fetcher could block the reader forever by renewing.
     #[must_use]
     pub fn will_deliver(
         &self,
@@ -112,12 +112,12 @@ impl Leases {
         now: Instant,
     ) -> bool {
         let productive = |lease: &&ActiveLease| {
-            now.saturating_duration_since(lease.last_piece_at) < times::MEMORY
+            now.saturating_duration_since(lease.last_piece_at) < times::FORGET_AFTER
         };
         self.active
             .values()
             .filter(productive)
-            .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.holder))
+            .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.fetcher))
     }
 
     /// Records whether the fetcher of a lease is waiting for a registry to respond.
@@ -127,7 +127,7 @@ impl Leases {
         }
     }
 
-    /// Returns the holder of each lease that has waited [`times::GONE`] for a response from a
+    /// Returns the fetcher of each lease that has waited [`times::GONE`] for a response from a
     /// registry other than `registry`. Such a lease must not hold up members whose own registry may
     /// work.
     pub fn stuck_elsewhere(
@@ -141,7 +141,7 @@ impl Leases {
                 && now >= lease.last_piece_at + times::GONE
         };
         let stuck = self.active.values().filter(is_stuck);
-        stuck.map(|lease| lease.holder)
+        stuck.map(|lease| lease.fetcher)
     }
 
     /// Whether `node` counts as silent, given its last sign of life.
@@ -156,7 +156,7 @@ impl Leases {
         for lease in self
             .active
             .values_mut()
-            .filter(|lease| lease.holder == node)
+            .filter(|lease| lease.fetcher == node)
         {
             last = last.max(Some(std::mem::replace(&mut lease.last_seen, now)));
         }
@@ -166,14 +166,14 @@ impl Leases {
         }
     }
 
-    /// The lease holders.
-    pub fn holders(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.active.values().map(|lease| lease.holder)
+    /// The members that have a lease.
+    pub fn fetchers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.active.values().map(|lease| lease.fetcher)
     }
 
     /// The members whose liveness matters: fetchers, and former fetchers that timed out as silent.
     pub fn watched(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.holders().chain(self.silence.timed_out())
+        self.fetchers().chain(self.silence.timed_out())
     }
 
     /// The outstanding pieces of each lease.
@@ -202,7 +202,7 @@ impl Leases {
     /// Whether `node` has a lease.
     #[must_use]
     pub fn has(&self, node: NodeId) -> bool {
-        self.active.values().any(|lease| lease.holder == node)
+        self.active.values().any(|lease| lease.fetcher == node)
     }
 
     /// Counts the runs that `node` is reading, except those whose last pieces are in flight.
@@ -210,7 +210,7 @@ impl Leases {
     pub fn active_runs(&self, node: NodeId) -> usize {
         self.active
             .values()
-            .filter(|lease| lease.holder == node && lease.open.count() > READ_AHEAD_PIECES)
+            .filter(|lease| lease.fetcher == node && lease.open.count() > READ_AHEAD_PIECES)
             .count()
     }
 
@@ -231,7 +231,7 @@ impl Leases {
         self.active.insert(
             id,
             ActiveLease {
-                holder: node,
+                fetcher: node,
                 open,
                 renewed_at: now,
                 last_piece_at: now,
@@ -304,7 +304,7 @@ impl Leases {
         let lease = self
             .active
             .get_mut(&id)
-            .filter(|lease| lease.holder == node)?;
+            .filter(|lease| lease.fetcher == node)?;
         lease.renewed_at = now;
         Some(())
     }
@@ -313,7 +313,7 @@ impl Leases {
     /// some member.
     pub fn record_piece(&mut self, piece: PieceIndex, node: NodeId, now: Instant) {
         for lease in self.active.values_mut() {
-            if lease.open.remove(piece) && lease.holder == node {
+            if lease.open.remove(piece) && lease.fetcher == node {
                 lease.last_piece_at = now;
             }
         }
@@ -337,7 +337,7 @@ impl Leases {
         let renews =
             |lease: &ActiveLease| now.saturating_duration_since(lease.renewed_at) < times::SILENCE;
         self.active
-            .retain(|_, lease| renews(lease) || !members.contains(&lease.holder));
+            .retain(|_, lease| renews(lease) || !members.contains(&lease.fetcher));
     }
 
     fn remove_finished(&mut self) {
@@ -349,7 +349,7 @@ impl Leases {
         if self
             .active
             .get(&id)
-            .is_some_and(|lease| lease.holder == node)
+            .is_some_and(|lease| lease.fetcher == node)
         {
             let open = self.active.remove(&id).map(|lease| lease.open.count());
             tracing::debug!(%node, open, "lease released");
@@ -358,7 +358,7 @@ impl Leases {
 
     /// Releases all leases of `node`.
     pub fn release_all(&mut self, node: NodeId) {
-        self.active.retain(|_, lease| lease.holder != node);
+        self.active.retain(|_, lease| lease.fetcher != node);
         tracing::debug!(%node, "all leases revoked");
     }
 }

@@ -5,9 +5,9 @@
 //! continue.
 //!
 //! A member can lie, and a false pause stalls the pull. One member's report therefore counts
-//! for [`times::STALE`] and two members' for [`times::MEMORY`], once per [`times::WORK_MAX`].
-//! Reports from three members count in full, up to [`times::PAUSE_MAX`]. If a pause ends too early,
-//! other members get the same response and add their reports.
+//! for [`times::STALE`] and two members' for [`times::FORGET_AFTER`], once per
+//! [`times::LONGEST_WAIT`]. Reports from three members count in full, up to [`times::PAUSE_MAX`].
+//! If a pause ends too early, other members get the same response and add their reports.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ struct PendingResponse {
 
 #[derive(Clone, Copy, Debug)]
 struct PauseReport {
-    /// When the member first reported the pause within the last [`times::WORK_MAX`].
+    /// When the member first reported the pause within the last [`times::LONGEST_WAIT`].
     first_at: Instant,
     /// The end of the pause according to this member.
     until: Instant,
@@ -48,7 +48,7 @@ struct PauseReport {
 
 /// How long a pause is trusted if one, two or three members report it. The last value is in effect
 /// unlimited.
-const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::MEMORY, times::WORK_MAX];
+const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::FORGET_AFTER, times::LONGEST_WAIT];
 
 impl PauseReport {
     /// Returns the end of the pause that `reports` jointly support.
@@ -74,8 +74,9 @@ impl Pauses {
     /// Records a fetcher's report that its registry has asked for a backoff.
     pub fn record_pause(&mut self, from: NodeId, pause: Pause, now: Instant) {
         for reports in self.registries.values_mut() {
-            reports
-                .retain(|_, report| now < report.until || now < report.first_at + times::WORK_MAX);
+            reports.retain(|_, report| {
+                now < report.until || now < report.first_at + times::LONGEST_WAIT
+            });
         }
         self.registries.retain(|_, reports| !reports.is_empty());
         if !self.registries.contains_key(&pause.registry) && self.registries.len() >= REGISTRIES_MAX
@@ -93,7 +94,7 @@ impl Pauses {
         });
         // Repeating a report does not restart its trust period, or one member could pause the task
         // forever.
-        let first_at = if now < report.first_at + times::WORK_MAX {
+        let first_at = if now < report.first_at + times::LONGEST_WAIT {
             report.first_at
         } else {
             now
@@ -102,7 +103,7 @@ impl Pauses {
     }
 
     /// Records that a fetcher's registry is still preparing its response, so other members should
-    /// not trigger the same work. A member can hold them off for at most [`times::WORK_MAX`].
+    /// not trigger the same work. A member can hold them off for at most [`times::LONGEST_WAIT`].
     pub fn record_preparing(&mut self, from: NodeId, pause: Pause, now: Instant) {
         if !self.preparing.contains_key(&from) && self.preparing.len() >= REPORTS_MAX {
             return;
@@ -114,13 +115,13 @@ impl Pauses {
             until,
         });
         pending.registry = pause.registry;
-        pending.until = until.min(pending.since + times::WORK_MAX);
+        pending.until = until.min(pending.since + times::LONGEST_WAIT);
     }
 
     /// Records that a member's registry has started to respond, or that the member has stopped
     /// fetching.
     pub fn clear_preparing(&mut self, from: NodeId) {
-        // The entry stays, so that a new report cannot restart the member's `WORK_MAX`.
+        // The entry stays, so that a new report cannot restart the member's `LONGEST_WAIT`.
         if let Some(pending) = self.preparing.get_mut(&from) {
             pending.until = pending.since;
         }
@@ -221,7 +222,7 @@ mod tests {
         let now = Instant::now();
         pauses.record_pause(node(1), pause(60), now);
         pauses.record_pause(node(2), pause(100), now);
-        assert_eq!(left(&pauses, now), times::MEMORY);
+        assert_eq!(left(&pauses, now), times::FORGET_AFTER);
         pauses.record_pause(node(3), pause(80), now);
         assert_eq!(left(&pauses, now), SECOND * 60);
         (1..=3).for_each(|byte| pauses.record_pause(node(byte), pause(100_000), now));
@@ -256,7 +257,7 @@ mod tests {
                 registry: RegistryTag(999),
                 left: SECOND,
             },
-            now + times::WORK_MAX,
+            now + times::LONGEST_WAIT,
         );
         assert_eq!(pauses.registries.len(), 1, "old reports expire");
     }

@@ -52,13 +52,13 @@ pub struct Swarm {
     geometry: Option<Geometry>,
     members: BTreeMap<NodeId, MemberState>,
     /// The number of holders of each piece.
-    holders: Vec<u32>,
+    holder_counts: Vec<u32>,
     /// When each piece was last fetched from the registry under a lease.
     fetched_at: Vec<Option<Instant>>,
     /// Average time from a piece's fetch until a second member has the piece.
     spread_time: Duration,
     /// The number of pieces removed from holders' bitmaps because a peer could not get them.
-    withdrawn: u32,
+    withdrawn_pieces: u32,
     leases: Leases,
     introductions: Introductions,
     /// Members with complaints against them. Only these few can be banned or distrusted (`blame`).
@@ -109,10 +109,10 @@ impl Swarm {
             tuning,
             geometry: None,
             members: BTreeMap::new(),
-            holders: Vec::new(),
+            holder_counts: Vec::new(),
             fetched_at: Vec::new(),
             spread_time: Duration::ZERO,
-            withdrawn: 0,
+            withdrawn_pieces: 0,
             leases: Leases::new(tuning),
             introductions: Introductions::default(),
             suspects: BTreeSet::new(),
@@ -163,12 +163,12 @@ impl Swarm {
     /// Whether any member is known to hold a piece.
     #[must_use]
     pub fn has_holders(&self) -> bool {
-        self.holders.iter().any(|holders| *holders > 0)
+        self.holder_counts.iter().any(|holders| *holders > 0)
     }
 
     /// The number of pieces, or 0 while the piece layout is unknown.
     pub(super) fn pieces(&self) -> usize {
-        self.holders.len()
+        self.holder_counts.len()
     }
 
     /// An approximate upper bound on memory use. It assumes that every member has a bitmap and
@@ -238,7 +238,7 @@ impl Swarm {
         next_lease: &mut u64,
         now: Instant,
     ) -> Vec<Lease> {
-        let total = self.holders.len() as u32;
+        let total = self.holder_counts.len() as u32;
         if Mark::Whole.is_on(runs) {
             return self
                 .lease_whole(node, runs, next_lease, now)
@@ -249,7 +249,7 @@ impl Swarm {
         for run in runs.iter().take(RegisterRequest::RUNS_MAX) {
             let free = |piece: &PieceIndex| {
                 piece.0 < total
-                    && self.holders[piece.0 as usize] == 0
+                    && self.holder_counts[piece.0 as usize] == 0
                     && !self.leases.covers(*piece, &BTreeSet::new())
             };
             let count = run.iter().take_while(free).count() as u32;
@@ -369,7 +369,7 @@ impl Swarm {
             let awaited = pause.map(|pause| pause.registry);
             self.leases.set_awaited(lease, awaited);
         }
-        // Only the holder of a lease has contacted the registry, so no other member's pause counts.
+        // Only a member with a lease has contacted the registry, so no other member's pause counts.
         match pause.filter(|_| holds_lease == Some(true)) {
             Some(pause) if request.release => {
                 tracing::debug!(
@@ -467,7 +467,7 @@ impl Swarm {
     #[must_use]
     pub fn can_supply(&self, node: NodeId, now: Instant) -> bool {
         let distrusted = self.distrusted(node, now);
-        let mut pieces = (0..self.holders.len() as u32).map(PieceIndex);
+        let mut pieces = (0..self.holder_counts.len() as u32).map(PieceIndex);
         self.geometry.is_some()
             && pieces
                 .all(|piece| self.usable_holders(piece, &distrusted) > 0 || self.holds(node, piece))
@@ -524,7 +524,7 @@ impl Swarm {
             // The length may have been wrong. It must not lock out later members that know the
             // right one.
             self.geometry = None;
-            self.holders.clear();
+            self.holder_counts.clear();
             self.fetched_at.clear();
             self.bridge = Bridge::default();
             self.leases = Leases::new(self.tuning);
@@ -547,7 +547,7 @@ impl Swarm {
             }
             (None, Some(offered)) => {
                 self.geometry = Some(offered);
-                self.holders = vec![0; offered.pieces() as usize];
+                self.holder_counts = vec![0; offered.pieces() as usize];
                 self.fetched_at = vec![None; offered.pieces() as usize];
                 Ok(())
             }
@@ -558,7 +558,8 @@ impl Swarm {
     /// Adds the pieces in `have` to those that `node` is known to hold.
     fn merge(&mut self, node: NodeId, have: Option<&Bitmap>, now: Instant) {
         // Ignore a bitmap for a different piece layout.
-        let Some(have) = have.filter(|have| have.pieces() as usize == self.holders.len()) else {
+        let Some(have) = have.filter(|have| have.pieces() as usize == self.holder_counts.len())
+        else {
             return;
         };
         let mut added = have.clone();
@@ -581,17 +582,17 @@ impl Swarm {
         };
         let have = member
             .have
-            .get_or_insert_with(|| Bitmap::new(self.holders.len() as u32));
+            .get_or_insert_with(|| Bitmap::new(self.holder_counts.len() as u32));
         if have.insert(piece) {
             let leased = self.leases.covers(piece, &BTreeSet::new());
             // A first holder without a lease had the piece in its cache, so the time of an earlier
             // fetch says nothing about it.
-            if leased || self.holders[piece.0 as usize] == 0 {
+            if leased || self.holder_counts[piece.0 as usize] == 0 {
                 self.fetched_at[piece.0 as usize] = leased.then_some(now);
             }
-            self.holders[piece.0 as usize] += 1;
+            self.holder_counts[piece.0 as usize] += 1;
             if let Some(at) = self.fetched_at(piece)
-                && self.holders[piece.0 as usize] == 2
+                && self.holder_counts[piece.0 as usize] == 2
             {
                 self.spread_time = (self.spread_time * 7 + now.saturating_duration_since(at)) / 8;
             }
@@ -608,13 +609,13 @@ impl Swarm {
             return;
         };
         for piece in have.iter() {
-            self.holders[piece.0 as usize] -= 1;
+            self.holder_counts[piece.0 as usize] -= 1;
         }
     }
 
     /// Counts the holders of `piece` that are not in `distrusted`.
     pub(super) fn usable_holders(&self, piece: PieceIndex, distrusted: &BTreeSet<NodeId>) -> usize {
-        match self.holders[piece.0 as usize] as usize {
+        match self.holder_counts[piece.0 as usize] as usize {
             0 => 0,
             holders => {
                 holders
@@ -657,7 +658,7 @@ impl Swarm {
             .copied()
             .take(PullPieceRequest::LACKING_MAX);
         let mut sources: Vec<PieceSource> = Vec::new();
-        let pieces = self.holders.len() as u32;
+        let pieces = self.holder_counts.len() as u32;
         for piece in wanted
             .chain(lacking)
             .flat_map(|run| run.iter().take_while(|piece| piece.0 < pieces))

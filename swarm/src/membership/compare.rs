@@ -29,10 +29,10 @@ pub(super) enum Comparison {
         /// One sum per bucket. The count is a power of two.
         sums: Vec<u32>,
         /// Whether this digest is a response, which must not trigger a third.
-        answer: bool,
+        is_response: bool,
     },
     /// A list of members in foca's encoding.
-    Told(Vec<u8>),
+    Members(Vec<u8>),
 }
 
 /// Bounds on buckets per digest. A differing bucket is sent whole, so buckets are kept at about 16
@@ -53,10 +53,10 @@ fn buckets(members: usize) -> usize {
 }
 
 /// Returns the digest of the live members in `known`.
-pub(super) fn digest(known: &[foca::Member<SwimIdentity>], answer: bool) -> Comparison {
+pub(super) fn digest(known: &[foca::Member<SwimIdentity>], is_response: bool) -> Comparison {
     Comparison::Digest {
         sums: sums(known, buckets(live(known).count())),
-        answer,
+        is_response,
     }
 }
 
@@ -143,7 +143,7 @@ pub(super) fn differing(
         lists
             .into_iter()
             .filter(|list| !list.is_empty())
-            .map(Comparison::Told)
+            .map(Comparison::Members)
             .collect(),
     )
 }
@@ -152,7 +152,7 @@ pub(super) fn differing(
 pub(super) fn singleton(member: &foca::Member<SwimIdentity>) -> Option<Comparison> {
     let mut list = Vec::new();
     PostcardCodec.encode_member(member, &mut list).ok()?;
-    Some(Comparison::Told(list))
+    Some(Comparison::Members(list))
 }
 
 /// Decodes a member list. Returns `None` if it is malformed.
@@ -237,7 +237,7 @@ mod tests {
             for comparison in encoded {
                 messages += 1;
                 assert!(postcard::to_allocvec(&comparison).unwrap().len() <= MESSAGE_BYTES_MAX);
-                let Comparison::Told(encoded) = comparison else {
+                let Comparison::Members(encoded) = comparison else {
                     continue;
                 };
                 if to == 0 {
@@ -310,7 +310,7 @@ mod tests {
     fn the_largest_digest_fits_and_nonsense_is_refused() {
         let largest = Comparison::Digest {
             sums: vec![u32::MAX; BUCKETS_MAX],
-            answer: true,
+            is_response: true,
         };
         assert!(postcard::to_allocvec(&largest).unwrap().len() <= MESSAGE_BYTES_MAX);
         let mut rng = StdRng::seed_from_u64(6);

@@ -21,7 +21,7 @@ const STEP_BITS_MAX: u32 = 32;
 pub(super) struct Rejoin {
     due: Option<Instant>,
     /// When the epoch last changed.
-    last: Option<Instant>,
+    changed_at: Option<Instant>,
     /// The number of changes in the current series.
     streak: u32,
 }
@@ -38,7 +38,10 @@ impl Rejoin {
     /// Schedules a change as early as the rate limit allows.
     pub(super) fn plan(&mut self, now: Instant) {
         if self.due.is_none() {
-            self.due = Some(self.last.map_or(now, |last| (last + INTERVAL).max(now)));
+            self.due = Some(
+                self.changed_at
+                    .map_or(now, |changed_at| (changed_at + INTERVAL).max(now)),
+            );
         }
     }
 
@@ -55,14 +58,14 @@ impl Rejoin {
         conflicting: Option<u64>,
     ) -> u64 {
         let continues = self
-            .last
-            .is_some_and(|last| now.saturating_duration_since(last) < STREAK_TIMEOUT);
+            .changed_at
+            .is_some_and(|changed_at| now.saturating_duration_since(changed_at) < STREAK_TIMEOUT);
         self.streak = if continues {
             self.streak.saturating_add(1)
         } else {
             1
         };
-        self.last = Some(now);
+        self.changed_at = Some(now);
         self.due = None;
         let bits = self
             .streak

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The header is authenticated along with the ciphertext. The key is derived from a secret of the
-//! ring and a random salt, generated at each start. The counter serves as the nonce and as the
-//! position in the receiver's replay window.
+//! key ring ([`ClusterKeys`]) and a random salt, generated at each start. The counter serves as the
+//! nonce and as the position in the receiver's replay window.
 //!
 //! A datagram with an unknown salt may be a replay from an earlier start of its sender, so the
 //! sender must first answer a challenge. The receiver holds its datagrams, asks it to seal a fresh
@@ -117,7 +117,7 @@ struct SenderKeyId {
 
 struct DatagramHeader {
     kind: DatagramKind,
-    source: SenderKeyId,
+    sender: SenderKeyId,
     counter: u64,
 }
 
@@ -126,8 +126,8 @@ impl DatagramHeader {
         let mut bytes = [0; HEADER_BYTES];
         bytes[0] = VERSION;
         bytes[1] = self.kind as u8;
-        bytes[2..6].copy_from_slice(&self.source.key_id.0);
-        bytes[6..22].copy_from_slice(&self.source.salt);
+        bytes[2..6].copy_from_slice(&self.sender.key_id.0);
+        bytes[6..22].copy_from_slice(&self.sender.salt);
         bytes[22..].copy_from_slice(&self.counter.to_be_bytes());
         bytes
     }
@@ -143,14 +143,14 @@ impl DatagramHeader {
             (VERSION, 3) => DatagramKind::Answer,
             _ => return None,
         };
-        let source = SenderKeyId {
+        let sender = SenderKeyId {
             key_id: KeyId(header[2..6].try_into().ok()?),
             salt: header[6..22].try_into().ok()?,
         };
         Some((
             Self {
                 kind,
-                source,
+                sender,
                 counter: u64::from_be_bytes(header[22..].try_into().ok()?),
             },
             sealed,
@@ -177,7 +177,7 @@ fn nonce(counter: u64) -> Nonce {
 
 /// Seals this node's datagrams, all under one salt.
 pub struct Sealer {
-    source: SenderKeyId,
+    sender: SenderKeyId,
     key: LessSafeKey,
     counter: u64,
 }
@@ -191,7 +191,7 @@ impl Sealer {
         let key_id = keys.sending_key_id();
         let key = keys.datagram_key(key_id, &salt)?;
         Some(Self {
-            source: SenderKeyId { key_id, salt },
+            sender: SenderKeyId { key_id, salt },
             key,
             counter: 0,
         })
@@ -212,7 +212,7 @@ impl Sealer {
         let counter = self.counter.checked_add(1).ok_or(SealError::Exhausted)?;
         let header = DatagramHeader {
             kind,
-            source: self.source,
+            sender: self.sender,
             counter,
         }
         .encode();
@@ -276,10 +276,10 @@ impl Opener {
             return OpenOutcome::Drop(DropReason::Malformed);
         };
         // This node's own datagram has been reflected back to it.
-        if header.source == sealer.source {
+        if header.sender == sealer.sender {
             return OpenOutcome::Drop(DropReason::Replayed);
         }
-        if let Some(known) = self.known.get_mut(&header.source) {
+        if let Some(known) = self.known.get_mut(&header.sender) {
             if !known.window.is_fresh(header.counter) {
                 return OpenOutcome::Drop(DropReason::Replayed);
             }
@@ -306,10 +306,10 @@ impl Opener {
         rng: &mut impl RngExt,
     ) -> OpenOutcome {
         // `new_key` is the key of a salt that is not being challenged yet.
-        let (plaintext, new_key) = match self.pending.peek(&header.source) {
+        let (plaintext, new_key) = match self.pending.peek(&header.sender) {
             Some(pending) => (header.open(&pending.key, sealed), None),
             None => {
-                let SenderKeyId { key_id, salt } = header.source;
+                let SenderKeyId { key_id, salt } = header.sender;
                 let Some(key) = self.keys.datagram_key(key_id, &salt) else {
                     return OpenOutcome::Drop(DropReason::OtherCluster(key_id));
                 };
@@ -336,14 +336,14 @@ impl Opener {
         sealer: &mut Sealer,
         rng: &mut impl RngExt,
     ) -> OpenOutcome {
-        let source = header.source;
+        let sender = header.sender;
         let expired =
             |pending: &PendingSender| now.duration_since(pending.since) >= PENDING_TIMEOUT;
         // A new salt gets its first challenge, and an expired challenge is replaced.
         let key = match new_key {
             Some(key) => Some(key),
-            None if self.pending.peek(&source).is_some_and(expired) => {
-                self.pending.remove(&source).map(|old| old.key)
+            None if self.pending.peek(&sender).is_some_and(expired) => {
+                self.pending.remove(&sender).map(|old| old.key)
             }
             None => None,
         };
@@ -351,7 +351,7 @@ impl Opener {
             let held = vec![(header.counter, plaintext)];
             let nonce = rng.random();
             self.pending.insert(
-                source,
+                sender,
                 PendingSender {
                     key,
                     nonce,
@@ -360,9 +360,9 @@ impl Opener {
                     held,
                 },
             );
-            return challenge(&source, &nonce, sealer);
+            return challenge(&sender, &nonce, sealer);
         }
-        let Some(pending) = self.pending.get_mut(&source) else {
+        let Some(pending) = self.pending.get_mut(&sender) else {
             return OpenOutcome::Drop(DropReason::Full);
         };
         if pending
@@ -379,7 +379,7 @@ impl Opener {
         if now.duration_since(pending.challenged_at) >= CHALLENGE_INTERVAL {
             pending.challenged_at = now;
             let nonce = pending.nonce;
-            return challenge(&source, &nonce, sealer);
+            return challenge(&sender, &nonce, sealer);
         }
         if full {
             OpenOutcome::Drop(DropReason::Full)
@@ -391,29 +391,29 @@ impl Opener {
     /// Accepts a salt that has sealed our nonce. The window starts at the answer, which is newer
     /// than any recording.
     fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
-        let expected = self.pending.peek(&header.source).is_some_and(|pending| {
+        let expected = self.pending.peek(&header.sender).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext
                 && now.duration_since(pending.since) < PENDING_TIMEOUT
         });
         if !expected {
             return OpenOutcome::Drop(DropReason::Replayed);
         }
-        let Some(PendingSender { key, mut held, .. }) = self.pending.remove(&header.source) else {
+        let Some(PendingSender { key, mut held, .. }) = self.pending.remove(&header.sender) else {
             return OpenOutcome::Drop(DropReason::Replayed);
         };
         let mut window = ReplayWindow::starting_at(header.counter);
         held.sort_by_key(|(counter, _)| *counter);
         held.retain(|(counter, _)| window.mark(*counter));
         self.known
-            .insert(header.source, VerifiedSender { key, window });
+            .insert(header.sender, VerifiedSender { key, window });
         OpenOutcome::Deliver(held.into_iter().map(|(_, plaintext)| plaintext).collect())
     }
 }
 
 /// Builds a challenge. It names the salt that must seal the nonce, so no other member can answer
 /// it.
-fn challenge(source: &SenderKeyId, nonce: &[u8; NONCE_BYTES], sealer: &mut Sealer) -> OpenOutcome {
-    let body = [nonce.as_slice(), &source.key_id.0, &source.salt].concat();
+fn challenge(sender: &SenderKeyId, nonce: &[u8; NONCE_BYTES], sealer: &mut Sealer) -> OpenOutcome {
+    let body = [nonce.as_slice(), &sender.key_id.0, &sender.salt].concat();
     reply(sealer.seal_as(DatagramKind::Challenge, &body))
 }
 
@@ -423,7 +423,7 @@ fn answer(challenge: &[u8], sealer: &mut Sealer) -> OpenOutcome {
     let Some((nonce, rest)) = challenge.split_first_chunk::<NONCE_BYTES>() else {
         return OpenOutcome::Drop(DropReason::Malformed);
     };
-    if rest != [sealer.source.key_id.0.as_slice(), &sealer.source.salt].concat() {
+    if rest != [sealer.sender.key_id.0.as_slice(), &sealer.sender.salt].concat() {
         return OpenOutcome::Drop(DropReason::Replayed);
     }
     reply(sealer.seal_as(DatagramKind::Answer, nonce))

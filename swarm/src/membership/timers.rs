@@ -12,7 +12,7 @@ use super::limits::MEMBERS_MAX;
 
 /// Queue length at which timers for removing dead members are dropped. Those members are evicted
 /// when newcomers need the space.
-const DEATHS_MAX: usize = 4 * MEMBERS_MAX;
+const REMOVAL_TIMERS_LIMIT: usize = 4 * MEMBERS_MAX;
 
 /// A queue of timers: a few per period, one per suspect, and one per death.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct Timers {
 
 impl Timers {
     pub(super) fn push(&mut self, at: Instant, timer: Timer<SwimIdentity>) {
-        if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= DEATHS_MAX {
+        if matches!(timer, Timer::RemoveDown(_)) && self.heap.len() >= REMOVAL_TIMERS_LIMIT {
             return;
         }
         self.pushed += 1;

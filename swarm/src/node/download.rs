@@ -67,13 +67,15 @@ impl Node {
     /// Handles a peer's refusal of this node's offer.
     pub fn handle_declined(&mut self, number: RequestNumber, now: Instant) {
         if let Some((peer, task)) = self.close_offer(number) {
-            self.with_task(&task, now, |pull| pull.handle_declined(peer, now));
+            self.with_pull_of(&task, now, |pull| pull.handle_declined(peer, now));
         }
     }
 
     /// Handles a neighbour's announcement of new pieces.
     pub fn handle_have(&mut self, from: NodeId, task: &TaskId, new: &[PieceRange], now: Instant) {
-        self.with_downloader(task, now, |task| task.handle_have(from, new, now));
+        self.with_downloader(task, now, |downloader| {
+            downloader.handle_have(from, new, now)
+        });
     }
 
     /// Handles the end of a session. `serving` means that the peer still serves the pieces that it
@@ -85,7 +87,7 @@ impl Node {
         serving: bool,
         now: Instant,
     ) {
-        self.with_task(task, now, |pull| {
+        self.with_pull_of(task, now, |pull| {
             pull.handle_session_ended(peer, serving, now);
         });
     }
@@ -141,8 +143,8 @@ impl Node {
         if refusal == Some(ErrorKind::Unreachable) {
             self.member_failed(from, view, now);
         }
-        self.with_downloader(task, now, |task| {
-            task.handle_turn_failed(from, refusal, now)
+        self.with_downloader(task, now, |downloader| {
+            downloader.handle_turn_failed(from, refusal, now)
         });
     }
 

@@ -9,13 +9,13 @@ use darter_tracker::{LeaseId, NodeId, TaskId};
 pub(super) struct OpenRequest {
     pub(super) to: NodeId,
     pub(super) kind: RequestKind,
-    pub(super) sent: Instant,
+    pub(super) sent_at: Instant,
     /// The recipient's packet count when the request was sent.
-    pub(super) received: u64,
+    pub(super) packets_at_send: u64,
     /// The time of the next check for signs of life.
     pub(super) check_at: Instant,
     /// The recipient's packet count at the previous check.
-    pub(super) received_at_check: u64,
+    pub(super) packets_at_check: u64,
 }
 
 /// The purpose of a request, which decides where its response goes.

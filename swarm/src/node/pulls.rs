@@ -83,7 +83,7 @@ pub(super) struct ActivePull {
     pub(super) in_flight: BTreeMap<(NodeId, PieceIndex), u32>,
     pub(super) unshared: UnsharedPieces,
     /// The downloader's next deadline.
-    pub(super) wake: Instant,
+    pub(super) wake_at: Instant,
     /// The time of the first membership change that its homes do not reflect.
     pub(super) homes_stale_since: Option<Instant>,
     /// Packet counts of the members that owe a response.
@@ -123,13 +123,13 @@ impl Node {
             return;
         }
         self.mark_active(now);
-        let isolated = !start.alone && self.reach.isolation.is_isolated(now);
+        let isolated = !start.alone && self.reachability.isolation.is_isolated(now);
         let homes = if start.alone {
             Vec::new()
         } else {
-            self.reach.homes(self.id, &start.task, view, now)
+            self.reachability.homes(self.id, &start.task, view, now)
         };
-        let mut task = Downloader::new(
+        let mut downloader = Downloader::new(
             start.task,
             start.geometry,
             start.have,
@@ -137,14 +137,14 @@ impl Node {
             start.seed,
             now,
         );
-        task.set_tuning(self.tuning);
-        task.set_scattered(start.is_scattered);
-        task.set_wanted_pieces(start.parts, now);
+        downloader.set_tuning(self.tuning);
+        downloader.set_scattered(start.is_scattered);
+        downloader.set_wanted_pieces(start.parts, now);
         self.pulls.push(ActivePull {
-            pull: Pull::new(task, start.alone),
+            pull: Pull::new(downloader, start.alone),
             in_flight: BTreeMap::new(),
             unshared: UnsharedPieces::default(),
-            wake: now,
+            wake_at: now,
             homes_stale_since: None,
             packets: PacketCounts::default(),
             upstream: start.upstream,
@@ -169,7 +169,7 @@ impl Node {
         now: Instant,
         f: impl FnOnce(&mut Downloader),
     ) {
-        self.with_task(task, now, |pull| f(&mut pull.task));
+        self.with_pull_of(task, now, |pull| f(&mut pull.task));
     }
 
     /// Decides whether the pull of `task` gives up without its blob. Call this regularly.
@@ -248,7 +248,9 @@ impl Node {
             // tries to register.
             let have = Bitmap::full(geometry.pieces());
             let request = RegisterRequest::new(task, Some(geometry), Some(have));
-            let homes = self.reach.responsive_homes(self.id, &task, view, now);
+            let homes = self
+                .reachability
+                .responsive_homes(self.id, &task, view, now);
             (homes[0], Call::Register(request))
         };
         self.call(home, task, RequestKind::Notice, call, now);
@@ -257,7 +259,7 @@ impl Node {
 
     /// Supplies the pulls with signs of life, and with the start or end of an isolation.
     pub(super) fn pulse_pulls(&mut self, view: &dyn NodeView, now: Instant) {
-        let isolated = self.reach.isolation.is_isolated(now);
+        let isolated = self.reachability.isolation.is_isolated(now);
         let deliveries = std::mem::take(&mut self.deliveries);
         for at in 0..self.pulls.len() {
             let active = &mut self.pulls[at];
@@ -311,7 +313,8 @@ impl Node {
         let homes = if isolated {
             Vec::new()
         } else {
-            self.reach.responsive_homes(self.id, &task, view, now)
+            self.reachability
+                .responsive_homes(self.id, &task, view, now)
         };
         let may_stay = |home| !isolated && view.is_member(home);
         self.with_pull(at, now, |pull| pull.handle_members(homes, may_stay, now));
@@ -325,7 +328,7 @@ impl Node {
     }
 
     /// Applies `f` to the pull of `task`, if there is one, and executes the resulting actions.
-    pub(super) fn with_task(&mut self, task: &TaskId, now: Instant, f: impl FnOnce(&mut Pull)) {
+    pub(super) fn with_pull_of(&mut self, task: &TaskId, now: Instant, f: impl FnOnce(&mut Pull)) {
         if let Some(at) = self.find(task) {
             self.with_pull(at, now, f);
         }
@@ -354,8 +357,8 @@ impl Node {
             let active = &mut self.pulls[at];
             let task = active.pull.task.id();
             let geometry = active.pull.task.geometry();
-            active.wake = active.pull.task.poll_timeout(now);
-            if active.pull.task.is_starved() {
+            active.wake_at = active.pull.task.poll_timeout(now);
+            if active.pull.task.is_waiting_for_slot() {
                 self.download_slots.wait(task, active.piece_bytes());
             } else {
                 self.download_slots.leave(&task);

@@ -28,8 +28,8 @@ impl Node {
     /// Records that a call or an offer is leaving this node.
     pub(super) fn record_sent(&mut self, number: RequestNumber, view: &dyn NodeView) {
         if let Some(request) = self.requests.get_mut(&number) {
-            request.received = view.received(request.to);
-            request.received_at_check = request.received;
+            request.packets_at_send = view.received(request.to);
+            request.packets_at_check = request.packets_at_send;
         }
     }
 
@@ -59,7 +59,7 @@ impl Node {
         match request.kind {
             RequestKind::HomeUpdate => {}
             RequestKind::Session(_) => self.member_failed(request.to, view, now),
-            _ => self.home_failed(request.to, request.received, view, now),
+            _ => self.home_failed(request.to, request.packets_at_send, view, now),
         }
         let failure = Reply::Failed(TrackerError::Unreachable { reason });
         self.deliver_reply(number, request.to, request.kind, failure, now);
@@ -69,10 +69,10 @@ impl Node {
     /// counts as failed, so that the next caller does not wait for it too.
     pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
         if let Some(request) = self.requests.remove(&number)
-            && now >= request.sent + times::SILENCE
-            && view.received(request.to) == request.received
+            && now >= request.sent_at + times::SILENCE
+            && view.received(request.to) == request.packets_at_send
         {
-            self.home_failed(request.to, request.received, view, now);
+            self.home_failed(request.to, request.packets_at_send, view, now);
         }
     }
 
@@ -86,12 +86,12 @@ impl Node {
     ) {
         match (kind, reply) {
             (RequestKind::Pull(task, lease), reply) => {
-                self.with_task(&task, now, |pull| {
+                self.with_pull_of(&task, now, |pull| {
                     pull.handle_reply(from, lease, reply, now)
                 });
             }
             (RequestKind::Session(task), _) => {
-                self.with_task(&task, now, |pull| pull.task.handle_unreachable(from, now));
+                self.with_pull_of(&task, now, |pull| pull.task.handle_unreachable(from, now));
             }
             (RequestKind::HomeUpdate, Reply::Compared(Some(update))) => {
                 self.home().handle_update(from, update, now);
@@ -115,11 +115,11 @@ impl Node {
             if now < request.check_at {
                 continue;
             }
-            let received = view.received(request.to);
-            let is_silent = received == request.received_at_check;
+            let packets = view.received(request.to);
+            let is_silent = packets == request.packets_at_check;
             request.check_at = now + times::GONE;
-            request.received_at_check = received;
-            if is_silent || now >= request.sent + times::TIMEOUT {
+            request.packets_at_check = packets;
+            if is_silent || now >= request.sent_at + times::TIMEOUT {
                 expired.push(*number);
             }
         }
@@ -158,10 +158,10 @@ impl Node {
         let request = OpenRequest {
             to,
             kind,
-            sent: now,
-            received: 0,
+            sent_at: now,
+            packets_at_send: 0,
             check_at: now + timeout,
-            received_at_check: 0,
+            packets_at_check: 0,
         };
         self.requests.insert(self.last_request, request);
         self.last_request
@@ -193,13 +193,13 @@ impl Node {
     /// Records that `member` has responded, or has contacted this node.
     pub(super) fn member_responded(&mut self, member: NodeId) {
         if member != self.id {
-            self.reach.isolation.record_response();
+            self.reachability.isolation.record_response();
         }
     }
 
     /// Records that `member` has answered a call.
     fn home_responded(&mut self, member: NodeId) {
-        self.reach.silent.record_response(member);
+        self.reachability.silent.record_response(member);
         self.member_responded(member);
     }
 
@@ -207,15 +207,26 @@ impl Node {
     pub(super) fn member_failed(&mut self, member: NodeId, view: &dyn NodeView, now: Instant) {
         if member != self.id && view.is_member(member) && !self.has_stalled(now) {
             let others = view.members().saturating_sub(1);
-            self.reach.isolation.record_failure(member, others, now);
+            self.reachability
+                .isolation
+                .record_failure(member, others, now);
         }
     }
 
-    /// Records that `member` did not answer a call. `received` was its packet count at the call.
-    fn home_failed(&mut self, member: NodeId, received: u64, view: &dyn NodeView, now: Instant) {
+    /// Records that `member` did not answer a call. `packets_at_send` was its packet count at the
+    /// call.
+    fn home_failed(
+        &mut self,
+        member: NodeId,
+        packets_at_send: u64,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
         if member != self.id && !self.has_stalled(now) {
-            let unchanged = (view.received(member) == received).then_some(received);
-            self.reach.silent.record_silence(member, unchanged, now);
+            let unchanged = (view.received(member) == packets_at_send).then_some(packets_at_send);
+            self.reachability
+                .silent
+                .record_silence(member, unchanged, now);
             self.member_failed(member, view, now);
         }
     }

@@ -36,7 +36,7 @@ pub enum SearchProgress {
 /// Returns how long a search waits for a member that verifies a blob of `length` bytes.
 #[must_use]
 pub fn verification_timeout(length: u64) -> Duration {
-    (times::GONE + Duration::from_secs(length / READ_RATE_MIN)).min(times::MEMORY)
+    (times::GONE + Duration::from_secs(length / READ_RATE_MIN)).min(times::FORGET_AFTER)
 }
 
 /// The running and the recent searches of a home.
@@ -146,7 +146,8 @@ impl Searches {
             SearchProgress::Over => {
                 self.running.remove(&task);
                 let recent = self.recent(task, now)?;
-                recent.valid_until = now + backoff(times::GONE, recent.repeats, times::MEMORY);
+                recent.valid_until =
+                    now + backoff(times::GONE, recent.repeats, times::FORGET_AFTER);
                 recent.repeats += 1;
             }
         }

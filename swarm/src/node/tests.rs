@@ -173,7 +173,7 @@ fn a_silent_peer_loses_its_slot_but_not_its_upload() {
     let outputs = bench.wait(times::SILENCE + times::PULSE, false);
     assert_eq!(bench.node.uploads().active(), 0);
     assert!(stopped(&outputs).is_empty());
-    let outputs = bench.wait(times::MEMORY, false);
+    let outputs = bench.wait(times::FORGET_AFTER, false);
     assert_eq!(stopped(&outputs), BTreeSet::from([ticket]));
 }
 
@@ -453,7 +453,7 @@ fn one_refused_login_holds_back_no_other_but_two_do() {
             NodeOutput::Registry(of, Action::Fetch { run, .. }) if *of == refused => Some(*run),
             _ => None,
         });
-        let refusal = ErrorClass::Limited(times::MEMORY);
+        let refusal = ErrorClass::Limited(times::FORGET_AFTER);
         node.with_downloader(&refused, now, |it| {
             it.handle_origin_failed(run.unwrap(), refusal, now)
         });

@@ -12,7 +12,7 @@ use crate::upload::{TurnTicket, UploadStep};
 use crate::{batch, times};
 
 /// An upload is stopped after this long, so that no peer can hold a slot indefinitely.
-const UPLOAD_TIMEOUT: Duration = times::MEMORY;
+const UPLOAD_TIMEOUT: Duration = times::FORGET_AFTER;
 
 /// Limit on the uploads to silent peers that continue without a slot. Together with the slots, this
 /// bounds the piece bytes in memory.
@@ -35,9 +35,9 @@ pub(super) struct UploadTurn {
     /// The time of the offer, and later the time of the peer's choice.
     since: Instant,
     /// The peer's packet count at the last check.
-    received: u64,
+    packets: u64,
     /// The time since which that count has been unchanged.
-    heard_at: Instant,
+    last_seen: Instant,
 }
 
 /// The stage that a turn has reached.
@@ -58,12 +58,12 @@ enum TurnPhase {
 impl UploadTurn {
     /// Whether no packet has arrived from the peer for [`times::SILENCE`].
     fn is_silent(&mut self, view: &dyn NodeView, now: Instant) -> bool {
-        let received = view.received(self.to);
-        if received != self.received {
-            self.received = received;
-            self.heard_at = now;
+        let packets = view.received(self.to);
+        if packets != self.packets {
+            self.packets = packets;
+            self.last_seen = now;
         }
-        now >= self.heard_at + times::SILENCE
+        now >= self.last_seen + times::SILENCE
     }
 }
 
@@ -100,8 +100,8 @@ impl Node {
             pieces: None,
             phase: TurnPhase::Queued,
             since: now,
-            received: 0,
-            heard_at: now,
+            packets: 0,
+            last_seen: now,
         };
         self.turns.insert(ticket, turn);
         self.run_steps(steps, view, now);
@@ -115,7 +115,7 @@ impl Node {
             && turn.phase == TurnPhase::Offered
         {
             turn.since = now;
-            turn.heard_at = now;
+            turn.last_seen = now;
         }
     }
 
@@ -204,7 +204,9 @@ impl Node {
             self.download_slots
                 .adapt_to_latency(self.uploads.response_time(), now);
             self.run_actions([], now);
-            self.with_downloader(&turn.task, now, |task| task.handle_uploaded(pieces, now));
+            self.with_downloader(&turn.task, now, |downloader| {
+                downloader.handle_uploaded(pieces, now)
+            });
         }
         self.free_slot(ticket, view, now);
     }
@@ -284,8 +286,8 @@ impl Node {
             };
             let to = turn.to;
             let task = turn.task;
-            turn.received = view.received(to);
-            turn.heard_at = now;
+            turn.packets = view.received(to);
+            turn.last_seen = now;
             if let Some(pieces) = turn.pieces {
                 turn.phase = TurnPhase::Serving;
                 self.outputs.push_back(NodeOutput::Serve {

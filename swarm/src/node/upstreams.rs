@@ -70,20 +70,20 @@ impl Node {
         }
         let mut resumed = Vec::new();
         for (at, active) in self.pulls.iter_mut().enumerate() {
-            let name = controller(&self.controllers, active);
-            let concurrency = self.controllers.get(&name);
+            let key = controller(&self.controllers, active);
+            let concurrency = self.controllers.get(&key);
             let runs_max = concurrency.map_or(1, Concurrency::runs);
             let advice = concurrency
                 .map(|controller| controller.advice(now))
                 .unwrap_or_default();
             active.pull.task.set_upstream_advice(advice);
-            let total = totals.entry(name).or_default();
-            let task = &mut active.pull.task;
+            let total = totals.entry(key).or_default();
+            let downloader = &mut active.pull.task;
             let others = *total - active.runs;
-            if task.handle_fetching_elsewhere(others, runs_max, now) {
+            if downloader.handle_fetching_elsewhere(others, runs_max, now) {
                 // Count the resumed pull's run now, or every later pull would take the same free
                 // run.
-                *total = (*total).max(others + task.active_runs());
+                *total = (*total).max(others + downloader.active_runs());
                 resumed.push(at);
             }
         }
@@ -107,8 +107,8 @@ impl Node {
             .filter(|active| active.pull.task.has_runs());
         let busy =
             BTreeSet::from_iter(fetching.map(|active| controller(&self.controllers, active)));
-        for (name, concurrency) in &mut self.controllers {
-            if !busy.contains(name) {
+        for (key, concurrency) in &mut self.controllers {
+            if !busy.contains(key) {
                 concurrency.record_idle();
             }
         }

@@ -30,9 +30,9 @@ pub(super) struct ListedManifest<C, T> {
     pub(super) template: Option<T>,
     pub(super) last_used: Instant,
     /// The client's peak number of concurrent requests.
-    pub(super) peak: usize,
+    pub(super) peak_requests: usize,
     /// The time since which the client could have sent another request ([`Self::has_free_slot`]).
-    pub(super) free_since: Option<Instant>,
+    pub(super) slot_free_since: Option<Instant>,
 }
 
 /// The state of one layer of such a manifest.
@@ -94,7 +94,7 @@ impl<C, T> ListedManifest<C, T> {
     /// no more layers to download.
     pub(super) fn has_free_slot(&self) -> bool {
         match self.order {
-            RequestOrder::Manifest => self.open_requests() < self.peak,
+            RequestOrder::Manifest => self.open_requests() < self.peak_requests,
             // containerd 2 may read a layer in chunks, whose requests overlap and inflate the peak:
             // <https://github.com/containerd/containerd/blob/024775dab150/core/remotes/docker/fetcher.go>
             RequestOrder::Any => self.open_requests() == 0,
@@ -135,9 +135,9 @@ impl<C, T> ListedManifest<C, T> {
                 layer.tried = false;
             }
         }
-        self.peak = self.peak.max(self.open_requests());
+        self.peak_requests = self.peak_requests.max(self.open_requests());
         if !self.has_free_slot() {
-            self.free_since = None;
+            self.slot_free_since = None;
         }
         Some(LayerRequest {
             image: self.id,
@@ -148,7 +148,7 @@ impl<C, T> ListedManifest<C, T> {
     /// Returns a prefetch that should end. A running one is returned only once.
     pub(super) fn next_to_stop(&mut self, now: Instant) -> Option<PrefetchId> {
         let free = self
-            .free_since
+            .slot_free_since
             .is_some_and(|since| now >= since + times::GONE);
         for layer in self.layers.iter_mut().filter(|layer| layer.is_prefetched()) {
             let skipped = layer
@@ -201,7 +201,7 @@ impl<C, T> ListedManifest<C, T> {
     /// Returns the index from which layers are expected, if any may start at present.
     fn prefetches_from(&self) -> Option<usize> {
         let awaits_piece = |layer: &ListedLayer| layer.open_requests > 0 && !layer.streaming;
-        if self.free_since.is_some() || self.layers.iter().any(awaits_piece) {
+        if self.slot_free_since.is_some() || self.layers.iter().any(awaits_piece) {
             return None;
         }
         self.expected_from()

@@ -166,7 +166,10 @@ fn the_retry_delay_grows_with_the_waiters() {
         })
         .collect();
     assert!(waits.is_sorted());
-    assert_eq!((waits[0], waits[999]), (times::MOMENT, times::SILENCE));
+    assert_eq!(
+        (waits[0], waits[999]),
+        (times::REPEAT_DELAY_MIN, times::SILENCE)
+    );
 }
 
 #[test]

@@ -36,7 +36,8 @@ impl Downloader {
         mut senders: impl Iterator<Item = NodeId>,
         now: Instant,
     ) {
-        let lacks_slot = self.is_starved() && self.neighbours.values().all(Neighbour::is_idle);
+        let lacks_slot =
+            self.is_waiting_for_slot() && self.neighbours.values().all(Neighbour::is_idle);
         let awaited = self.awaited_pieces();
         let is_awaited = |sender: &Neighbour| match awaited.as_slice() {
             [] => !sender.is_idle(),
@@ -87,7 +88,7 @@ impl Downloader {
     pub(super) fn urgent_piece(&self, now: Instant) -> Option<PieceIndex> {
         let has_listed_holder = |piece: PieceIndex| {
             self.link
-                .pulls
+                .pull_calls
                 .has_recent_sources(piece, self.tuning.urgent_retry_delay, now)
                 && self.has_usable_offer(piece, now)
         };
@@ -105,7 +106,7 @@ impl Downloader {
     fn has_usable_offer(&self, piece: PieceIndex, now: Instant) -> bool {
         self.neighbours
             .values()
-            .any(|neighbour| neighbour.has(piece) && !neighbour.is_paused(now))
+            .any(|neighbour| neighbour.has(piece) && !neighbour.is_backed_off(now))
     }
 
     /// Returns whether a reader waits for a missing piece.
@@ -212,7 +213,7 @@ impl Downloader {
     /// leased a reader's `piece` in spite of those offers. Otherwise the reader would wait for the
     /// whole timeout again at each further piece.
     pub(super) fn forget_withheld(&mut self, piece: PieceIndex, now: Instant) {
-        if self.link.pulls.urgent != Some(piece) || self.stalled.is_queued(now) {
+        if self.link.pull_calls.urgent != Some(piece) || self.stalled.is_queued(now) {
             return;
         }
         let is_long_ago = |since: Instant| now >= since + self.tuning.withheld;
@@ -267,7 +268,7 @@ impl Downloader {
     /// wait, so that a frozen home does not make every member fetch everything. This state is
     /// brief, since a node that reaches no other home becomes its own.
     fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
-        if !self.origin.may_request(now) || self.origin.whole_only() {
+        if !self.upstream.may_request(now) || self.upstream.whole_only() {
             return;
         }
         let reason = if self.is_offered(piece) {
@@ -276,7 +277,7 @@ impl Downloader {
             Fallback::HomeSilent
         };
         self.actions.push_back(Action::CountFallback(reason));
-        let actions = self.origin.start(
+        let actions = self.upstream.start(
             None,
             PieceRange {
                 first: piece,
@@ -290,10 +291,10 @@ impl Downloader {
     /// Fetches the missing pieces run by run when there is no home, starting at a reader's piece or
     /// the first gap.
     fn fetch_all(&mut self, now: Instant) {
-        if !self.origin.is_idle() || !self.origin.may_request(now) {
+        if !self.upstream.is_idle() || !self.upstream.may_request(now) {
             return;
         }
-        if self.origin.whole_only() {
+        if self.upstream.whole_only() {
             return self.fetch_whole(now);
         }
         let awaited = self.awaited_pieces().first().map(|waiting| waiting.piece);
@@ -314,12 +315,12 @@ impl Downloader {
             first,
             count: gap.count() as u32,
         };
-        let actions = self.origin.start(None, pieces, now);
+        let actions = self.upstream.start(None, pieces, now);
         self.actions.extend(actions);
     }
 
     fn fetch_whole(&mut self, now: Instant) {
-        let actions = self.origin.start_whole(self.geometry.pieces(), now);
+        let actions = self.upstream.start_whole(self.geometry.pieces(), now);
         self.actions.extend(actions);
     }
 }

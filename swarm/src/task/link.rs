@@ -44,7 +44,7 @@ pub(super) struct HomeLink {
     moved: bool,
     /// The Register state of each home that was tried.
     register_states: BTreeMap<NodeId, RegisterState>,
-    pub(super) pulls: PullPieceCalls,
+    pub(super) pull_calls: PullPieceCalls,
     reports: ReportPieceCalls,
     /// The current home's last observed sign of life.
     last_seen: Option<Instant>,
@@ -56,7 +56,7 @@ pub(super) struct HomeLink {
 #[derive(Clone, Copy, Debug, Default)]
 struct RegisterState {
     /// When the pending Register was sent.
-    sent: Option<Instant>,
+    sent_at: Option<Instant>,
     /// The earliest time for a retry.
     retry_at: Option<Instant>,
     /// Consecutive failures and failovers.
@@ -65,13 +65,13 @@ struct RegisterState {
 
 impl RegisterState {
     fn is_ready(&self, now: Instant) -> bool {
-        self.sent.is_none() && self.retry_at.is_none_or(|at| now >= at)
+        self.sent_at.is_none() && self.retry_at.is_none_or(|at| now >= at)
     }
 
     fn back_off(&mut self, now: Instant) {
-        let pause = backoff(times::PAUSE, self.failures, times::STALE);
+        let delay = backoff(times::PAUSE, self.failures, times::STALE);
         self.failures += 1;
-        self.retry_at = Some(now + pause);
+        self.retry_at = Some(now + delay);
     }
 }
 
@@ -83,7 +83,7 @@ impl HomeLink {
             registered: false,
             moved: false,
             register_states: BTreeMap::new(),
-            pulls: PullPieceCalls::new(now),
+            pull_calls: PullPieceCalls::new(now),
             reports: ReportPieceCalls::default(),
             last_seen: None,
             silent_since: None,
@@ -126,24 +126,24 @@ impl HomeLink {
         let Some(at) = self.order.iter().position(|node| *node == home) else {
             return false;
         };
-        let sent = self
+        let sent_at = self
             .register_states
             .insert(home, RegisterState::default())
-            .and_then(|state| state.sent);
+            .and_then(|state| state.sent_at);
         // A late response from a home that ranks below the current one.
         if at > self.current {
             return false;
         }
         // The home stalled and does not know the newer runs, so switching would stop them. Register
         // again.
-        if at < self.current && sent.is_some_and(began_since) {
+        if at < self.current && sent_at.is_some_and(began_since) {
             return false;
         }
         if at < self.current {
             self.current = at;
             self.last_seen = None;
-            self.pulls.sent = None;
-            self.reports.sent = None;
+            self.pull_calls.sent_at = None;
+            self.reports.sent_at = None;
             // The Register may be old, so report all pieces again to bring the home up to date.
             self.reports.pieces = have.iter().collect();
             self.reports.due = true;
@@ -151,18 +151,18 @@ impl HomeLink {
         self.registered = true;
         self.moved = true;
         self.silent_since = None;
-        self.pulls.next = now;
+        self.pull_calls.next_at = now;
         true
     }
 
     /// Records a response to a PullPiece, and returns whether it came from the current home.
     pub(super) fn record_pulled(&mut self, home: NodeId, now: Instant) -> bool {
-        self.record_answered(home, now, |link| link.pulls.sent = None)
+        self.record_answered(home, now, |link| link.pull_calls.sent_at = None)
     }
 
     /// Records a response to a ReportPiece, and returns whether it came from the current home.
     pub(super) fn record_reported(&mut self, home: NodeId, now: Instant) -> bool {
-        self.record_answered(home, now, |link| link.reports.sent = None)
+        self.record_answered(home, now, |link| link.reports.sent_at = None)
     }
 
     /// Records a response. If it came from the current home, runs `clear` and returns true.
@@ -187,7 +187,7 @@ impl HomeLink {
     /// Records a failed call, and fails over if the current home cannot serve.
     pub(super) fn record_failure(&mut self, home: NodeId, error: &TrackerError, now: Instant) {
         let state = self.register_states.entry(home).or_default();
-        state.sent = None;
+        state.sent_at = None;
         let is_current = self.order.get(self.current) == Some(&home);
         match error {
             // The home has restarted. Register again.
@@ -212,13 +212,13 @@ impl HomeLink {
             self.register_states.insert(home, RegisterState::default());
         }
         self.registered = false;
-        self.pulls.sent = None;
-        self.reports.sent = None;
+        self.pull_calls.sent_at = None;
+        self.reports.sent_at = None;
     }
 
     /// Schedules the next PullPiece.
     pub(super) fn pull_at(&mut self, at: Instant) {
-        self.pulls.next = at;
+        self.pull_calls.next_at = at;
     }
 
     pub(super) fn queue_report(&mut self, piece: PieceIndex) {
@@ -255,9 +255,9 @@ impl HomeLink {
         // Once registered, ignore a Register that is still pending.
         let register = self
             .current_state()
-            .and_then(|state| state.sent)
+            .and_then(|state| state.sent_at)
             .filter(|_| !self.registered);
-        [register, self.pulls.sent, self.reports.sent]
+        [register, self.pull_calls.sent_at, self.reports.sent_at]
             .into_iter()
             .flatten()
             .min()
@@ -322,8 +322,8 @@ impl HomeLink {
         self.current = if at < self.order.len() { at } else { 0 };
         self.registered = false;
         self.last_seen = None;
-        self.reports.sent = None;
-        self.pulls.reset();
+        self.reports.sent_at = None;
+        self.pull_calls.reset();
     }
 
     /// Returns the homes to register with now: the current one and any higher-ranked ones that are
@@ -341,7 +341,7 @@ impl HomeLink {
             }
         }
         for node in &due {
-            self.register_states.entry(*node).or_default().sent = Some(now);
+            self.register_states.entry(*node).or_default().sent_at = Some(now);
         }
         due
     }
@@ -351,7 +351,8 @@ impl HomeLink {
         timeouts: &SilenceEstimator,
         now: Instant,
     ) -> impl Iterator<Item = Instant> {
-        let pull = (self.registered && self.pulls.sent.is_none()).then_some(self.pulls.next);
+        let pull = (self.registered && self.pull_calls.sent_at.is_none())
+            .then_some(self.pull_calls.next_at);
         let retry_at: Vec<Instant> = self
             .order
             .iter()
@@ -359,7 +360,7 @@ impl HomeLink {
             .filter_map(|node| {
                 self.register_states
                     .get(node)
-                    .filter(|state| state.sent.is_none())?
+                    .filter(|state| state.sent_at.is_none())?
                     .retry_at
             })
             .collect();
@@ -442,10 +443,10 @@ impl Downloader {
     /// Sends a ReportPiece if one is due. Only one is pending at a time. Pieces from peers wait for
     /// the next report or the end of the task, which saves the home a call per piece.
     fn send_report_if_due(&mut self, home: NodeId, now: Instant) {
-        if self.link.reports.sent.is_some() {
+        if self.link.reports.sent_at.is_some() {
             return;
         }
-        let next_report = self.origin.next_report(home, now);
+        let next_report = self.upstream.next_report(home, now);
         let done = self.is_complete() && !self.link.reports.pieces.is_empty();
         if next_report.is_none() && !self.link.reports.due && !done {
             return;
@@ -458,7 +459,7 @@ impl Downloader {
         self.link.reports.pieces.sort_unstable();
         let pieces = PieceRange::gather(self.link.reports.pieces.drain(..));
         self.link.reports.due = false;
-        self.link.reports.sent = Some(now);
+        self.link.reports.sent_at = Some(now);
         let request = ReportPieceRequest {
             task: self.id,
             lease,
@@ -474,27 +475,27 @@ impl Downloader {
     /// other tasks.
     #[must_use]
     pub fn active_runs(&self) -> usize {
-        self.origin.open_count() - self.origin.preparing_count()
-            + usize::from(self.link.pulls.sent.is_some() && self.link.pulls.may_lease)
+        self.upstream.open_count() - self.upstream.preparing_count()
+            + usize::from(self.link.pull_calls.sent_at.is_some() && self.link.pull_calls.may_lease)
     }
 
     /// Returns the measurements of the upstream since the last call.
     pub(crate) fn take_upstream_sample(&mut self) -> UpstreamSample {
-        std::mem::take(&mut self.origin.sample)
+        std::mem::take(&mut self.upstream.sample)
     }
 
     /// The number of runs with pieces left to read.
     pub(crate) fn open_runs(&self) -> usize {
-        self.origin.open_count()
+        self.upstream.open_count()
     }
 
     /// Whether any response of the registry is open.
     pub(crate) fn has_runs(&self) -> bool {
-        !self.origin.is_idle()
+        !self.upstream.is_idle()
     }
 
     pub(crate) fn set_upstream_advice(&mut self, advice: UpstreamAdvice) {
-        self.origin.advice = advice;
+        self.upstream.advice = advice;
     }
 
     /// Sets the number of runs that this node's other tasks have at the same upstream, and the
@@ -506,12 +507,13 @@ impl Downloader {
         runs_max: usize,
         now: Instant,
     ) -> bool {
-        let could_start = self.origin.can_start(now);
+        let could_start = self.upstream.can_start(now);
         let piece_bytes = self.geometry.piece_size().bytes();
-        self.origin.fetching_elsewhere = runs;
-        self.origin.upstream_runs_max =
+        self.upstream.fetching_elsewhere = runs;
+        self.upstream.upstream_runs_max =
             runs_max.min(RUNS_ALONE_MAX.max((RUNS_BYTES_MAX / piece_bytes) as usize));
-        let was_waiting = self.link.pulls.throttled || (!could_start && self.origin.can_start(now));
+        let was_waiting =
+            self.link.pull_calls.throttled || (!could_start && self.upstream.can_start(now));
         let resumes = was_waiting && self.may_fetch_more();
         if resumes {
             self.link.pull_at(now);
@@ -523,15 +525,18 @@ impl Downloader {
     /// Whether this is a prefetch from an upstream that limits requests. It must leave the few that
     /// are allowed to the blobs that clients read.
     pub(super) fn is_prefetch_suspended(&self) -> bool {
-        self.readers.background && self.origin.advice.is_limiting
+        self.readers.background && self.upstream.advice.is_limiting
     }
 
     /// Whether the node's limit on runs at this upstream leaves room for another. Without that
     /// limit, one slow node might take the leases for all layers of an image.
     pub(super) fn may_fetch_more(&self) -> bool {
-        let runs_max = self.origin.concurrency().max(self.origin.upstream_runs_max);
+        let runs_max = self
+            .upstream
+            .concurrency()
+            .max(self.upstream.upstream_runs_max);
         !self.is_prefetch_suspended()
-            && self.active_runs() + self.origin.fetching_elsewhere
+            && self.active_runs() + self.upstream.fetching_elsewhere
                 < self.tuning.runs_per_node.max(runs_max)
     }
 
@@ -546,7 +551,7 @@ impl Downloader {
 
     /// Sends a PullPiece if one is due and the home could help with it.
     fn send_pull_if_due(&mut self, home: NodeId, now: Instant) {
-        if self.link.pulls.sent.is_some() || self.is_complete() {
+        if self.link.pull_calls.sent_at.is_some() || self.is_complete() {
             return;
         }
         if let Some(lacking) = self.request_trial(now) {
@@ -554,12 +559,12 @@ impl Downloader {
         }
         // An urgent piece does not wait for the next scheduled request.
         let urgent = self.urgent_piece(now);
-        let due = if std::mem::take(&mut self.link.pulls.is_outdated) {
+        let due = if std::mem::take(&mut self.link.pull_calls.is_outdated) {
             now
         } else if urgent.is_some() {
-            self.link.pulls.last + times::PULSE
+            self.link.pull_calls.last_sent_at + times::PULSE
         } else {
-            self.link.pulls.next
+            self.link.pull_calls.next_at
         };
         if now < due {
             return;
@@ -569,7 +574,7 @@ impl Downloader {
         for neighbour in self
             .neighbours
             .values()
-            .filter(|neighbour| !neighbour.is_paused(now))
+            .filter(|neighbour| !neighbour.is_backed_off(now))
         {
             unoffered.remove_all(neighbour.offered());
         }
@@ -580,10 +585,10 @@ impl Downloader {
         let is_partial = self.is_partial_read();
         // A reader that waits for a piece which no peer offers overrides the node's limit on runs.
         let needed = is_partial || self.reader_needs_unoffered(&unoffered, now);
-        self.link.pulls.throttled = !needed && !self.may_fetch_more();
+        self.link.pull_calls.throttled = !needed && !self.may_fetch_more();
         // With no neighbours and no free run, the call is pointless until a reader has waited long
         // enough to override the limit.
-        if self.link.pulls.throttled
+        if self.link.pull_calls.throttled
             && self.neighbours.is_empty()
             && let Some(needed_at) = self
                 .readers
@@ -593,18 +598,18 @@ impl Downloader {
                 .min()
                 .filter(|at| *at > now)
         {
-            self.link.pulls.next = needed_at;
+            self.link.pull_calls.next_at = needed_at;
             return;
         }
         // A node whose neighbours are slow to take its pieces leaves further leases to others.
         // Otherwise pieces would pile up behind its uplink.
-        let can_fetch = self.origin.can_start(now)
-            && !self.link.pulls.throttled
-            && (needed || self.origin.keeps_up(self.tuning.taken_within, now));
+        let can_fetch = self.upstream.can_start(now)
+            && !self.link.pull_calls.throttled
+            && (needed || self.upstream.keeps_up(self.tuning.taken_within, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
         // the home time, and it may have thousands of members.
         if urgent.is_none() && (unoffered.is_empty() || supplied && !can_fetch) {
-            self.link.pulls.next = now + times::PULSE;
+            self.link.pull_calls.next_at = now + times::PULSE;
             return;
         }
         let urgent = if urgent.is_none() && is_partial {
@@ -633,7 +638,7 @@ impl Downloader {
         }
         if self.is_scattered {
             lacking.truncate(scatter::RUNS_MAX);
-            self.link.pulls.scattered.clone_from(&lacking);
+            self.link.pull_calls.scattered.clone_from(&lacking);
             scatter::mark(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
@@ -642,7 +647,7 @@ impl Downloader {
             let UpstreamAdvice {
                 run_bytes,
                 is_limiting,
-            } = self.origin.advice;
+            } = self.upstream.advice;
             let bytes = run_bytes * if is_limiting { 4 } else { 1 };
             let pieces = bytes / u64::from(self.geometry.piece_size().bytes());
             run_length::request(&mut lacking, pieces as u32);
@@ -671,10 +676,10 @@ impl Downloader {
         can_fetch: bool,
         now: Instant,
     ) {
-        self.link.pulls.sent = Some(now);
-        self.link.pulls.last = now;
-        self.link.pulls.may_lease = can_fetch;
-        self.link.pulls.urgent = urgent;
+        self.link.pull_calls.sent_at = Some(now);
+        self.link.pull_calls.last_sent_at = now;
+        self.link.pull_calls.may_lease = can_fetch;
+        self.link.pull_calls.urgent = urgent;
         let request = PullPieceRequest {
             task: self.id,
             have: self.held_for_request(),

@@ -26,11 +26,11 @@ const RATE_MIN: u64 = 256 * 1024;
 #[derive(Debug)]
 pub struct Neighbour {
     /// The pieces that the peer offers.
-    has: Bitmap,
+    offered: Bitmap,
     /// Whether a session is open or being opened.
-    connected: bool,
+    is_open_or_opening: bool,
     /// Whether a session is open.
-    up: bool,
+    is_open: bool,
     /// The earliest time to open another session.
     reconnect_at: Option<Instant>,
     /// When the pending turn was requested.
@@ -40,7 +40,7 @@ pub struct Neighbour {
     /// The number of pieces to request on the next turn.
     batch_size: u32,
     /// The end of the backoff, during which the peer is asked for nothing.
-    paused_until: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// Failures since the last delivery. Each doubles the backoff.
     failures: u32,
     /// The times that the peer was busy since the last delivery.
@@ -61,14 +61,14 @@ struct PieceRequest {
 impl Neighbour {
     pub(super) fn new(pieces: u32, silence_timeout: Duration) -> Self {
         Self {
-            has: Bitmap::new(pieces),
-            connected: false,
-            up: false,
+            offered: Bitmap::new(pieces),
+            is_open_or_opening: false,
+            is_open: false,
             reconnect_at: None,
             turn_requested_at: None,
             requests: BTreeMap::new(),
             batch_size: 1,
-            paused_until: None,
+            backoff_until: None,
             failures: 0,
             refusals: 0,
             last_seen: None,
@@ -79,27 +79,27 @@ impl Neighbour {
     /// Returns whether to open a session, and records the attempt. A peer with all pieces has no
     /// updates and needs none.
     pub(super) fn begin_connect(&mut self, now: Instant) -> bool {
-        let must_wait = self.is_paused(now) || self.reconnect_at.is_some_and(|at| now < at);
-        if must_wait || self.has.is_full() || self.connected {
+        let must_wait = self.is_backed_off(now) || self.reconnect_at.is_some_and(|at| now < at);
+        if must_wait || self.offered.is_full() || self.is_open_or_opening {
             return false;
         }
-        self.connected = true;
+        self.is_open_or_opening = true;
         true
     }
 
     /// Whether a session is open.
     pub(super) fn is_up(&self) -> bool {
-        self.up
+        self.is_open
     }
 
     pub(super) fn mark_open(&mut self) {
-        self.connected = true;
-        self.up = true;
+        self.is_open_or_opening = true;
+        self.is_open = true;
     }
 
     pub(super) fn mark_closed(&mut self, now: Instant) {
-        self.connected = false;
-        self.up = false;
+        self.is_open_or_opening = false;
+        self.is_open = false;
         // Delay reconnecting. Homes keep listing the peer, and a peer without updates ends each
         // session immediately.
         self.reconnect_at = Some(now + times::GONE);
@@ -108,26 +108,27 @@ impl Neighbour {
     pub(super) fn mark_failed(&mut self, now: Instant) {
         self.mark_closed(now);
         self.failures += 1;
-        self.pause_until(now + self.failure_backoff().max(times::GONE));
+        self.extend_backoff(now + self.failure_backoff().max(times::GONE));
     }
 
     /// Extends the backoff to `until`. It never shortens one, so a peer that lied is not retried
     /// sooner because it was also busy.
-    fn pause_until(&mut self, until: Instant) {
-        self.paused_until = self.paused_until.max(Some(until));
+    fn extend_backoff(&mut self, until: Instant) {
+        self.backoff_until = self.backoff_until.max(Some(until));
     }
 
     /// Whether the peer can be evicted at no cost: it has no session, no pending request and no
     /// useful piece.
     pub(super) fn is_evictable(&self, have: &Bitmap, now: Instant) -> bool {
-        let useful = !self.is_paused(now) && self.has.iter().any(|piece| !have.contains(piece));
-        !self.connected && self.is_idle() && !useful
+        let useful =
+            !self.is_backed_off(now) && self.offered.iter().any(|piece| !have.contains(piece));
+        !self.is_open_or_opening && self.is_idle() && !useful
     }
 
     /// Whether the peer offers `piece`.
     #[must_use]
     pub fn has(&self, piece: PieceIndex) -> bool {
-        self.has.contains(piece)
+        self.offered.contains(piece)
     }
 
     /// The `wanted` pieces that the peer offers, in order.
@@ -135,27 +136,27 @@ impl Neighbour {
         &'a self,
         wanted: &'a Bitmap,
     ) -> impl Iterator<Item = PieceIndex> + 'a {
-        self.has.common(wanted)
+        self.offered.common(wanted)
     }
 
     /// Whether the peer is connected and lacks `piece`.
     #[must_use]
     pub fn lacks(&self, piece: PieceIndex) -> bool {
-        self.connected && !self.has.contains(piece)
+        self.is_open_or_opening && !self.offered.contains(piece)
     }
 
     /// Records an offer of `piece` and returns whether it is new.
     pub(super) fn offer(&mut self, piece: PieceIndex) -> bool {
-        self.has.insert(piece)
+        self.offered.insert(piece)
     }
 
     pub(super) fn withdraw(&mut self, piece: PieceIndex) -> bool {
-        self.has.remove(piece)
+        self.offered.remove(piece)
     }
 
     pub(super) fn withdraw_all(&mut self) -> Vec<PieceIndex> {
-        let pieces = self.has.iter().collect();
-        self.has = Bitmap::new(self.has.pieces());
+        let pieces = self.offered.iter().collect();
+        self.offered = Bitmap::new(self.offered.pieces());
         pieces
     }
 
@@ -168,18 +169,20 @@ impl Neighbour {
 
     /// Whether the peer offers any of `wanted`.
     pub(super) fn offers_any(&self, wanted: &Bitmap) -> bool {
-        self.has.intersects(wanted)
+        self.offered.intersects(wanted)
     }
 
     /// All pieces that the peer offers.
     pub(super) fn offered(&self) -> &Bitmap {
-        &self.has
+        &self.offered
     }
 
     /// Whether a turn may be requested at `now`.
     #[must_use]
     pub fn is_ready(&self, now: Instant) -> bool {
-        self.turn_requested_at.is_none() && self.requests.len() < PIPELINE && !self.is_paused(now)
+        self.turn_requested_at.is_none()
+            && self.requests.len() < PIPELINE
+            && !self.is_backed_off(now)
     }
 
     /// Whether no request is pending.
@@ -200,8 +203,8 @@ impl Neighbour {
 
     /// Whether the peer is backed off at `now`.
     #[must_use]
-    pub fn is_paused(&self, now: Instant) -> bool {
-        self.paused_until.is_some_and(|until| now < until)
+    pub fn is_backed_off(&self, now: Instant) -> bool {
+        self.backoff_until.is_some_and(|until| now < until)
     }
 
     /// Whether a request for `piece` is pending.
@@ -340,21 +343,21 @@ impl Neighbour {
 
     /// Backs off after a failure of this `kind`, which is `None` if the peer was only busy.
     fn back_off(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
-        let pause = match kind {
+        let delay = match kind {
             None => {
-                let pause = backoff(times::MOMENT, self.refusals, times::SIGN_OF_LIFE);
+                let delay = backoff(times::REPEAT_DELAY_MIN, self.refusals, times::SIGN_OF_LIFE);
                 self.refusals += 1;
                 // The jitter keeps the peers that were refused together from returning together.
-                pause + pause.mul_f64(rng.random::<f64>())
+                delay + delay.mul_f64(rng.random::<f64>())
             }
-            Some(ErrorKind::NotFound) => times::MOMENT,
+            Some(ErrorKind::NotFound) => times::REPEAT_DELAY_MIN,
             Some(ErrorKind::Unreachable | ErrorKind::Silent) => {
                 self.failures += 1;
                 self.failure_backoff()
             }
-            Some(ErrorKind::Mismatch) => times::MEMORY,
+            Some(ErrorKind::Mismatch) => times::FORGET_AFTER,
         };
-        self.pause_until(now + pause);
+        self.extend_backoff(now + delay);
     }
 
     /// Whether the turn request has timed out in silence.
@@ -383,13 +386,17 @@ impl Neighbour {
             .values()
             .flat_map(move |request| [silent(request.since), request.deadline]);
         requests
-            .chain(self.paused_until)
+            .chain(self.backoff_until)
             .chain(self.turn_requested_at.map(silent))
             .filter(move |at| *at > now)
     }
 
     /// The backoff after the latest failure.
     fn failure_backoff(&self) -> Duration {
-        backoff(times::PAUSE, self.failures.saturating_sub(1), times::MEMORY)
+        backoff(
+            times::PAUSE,
+            self.failures.saturating_sub(1),
+            times::FORGET_AFTER,
+        )
     }
 }

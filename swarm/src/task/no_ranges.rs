@@ -14,22 +14,22 @@ use super::Downloader;
 impl Downloader {
     /// Requests a lease for the whole blob, unless this node is already reading it.
     pub(super) fn request_whole(&mut self) {
-        if self.origin.reads_whole() {
+        if self.upstream.reads_whole() {
             return;
         }
-        self.origin.claims_whole = true;
+        self.upstream.wants_whole_lease = true;
         self.link.register_again();
     }
 
     /// Starts the whole-blob run if the home granted it. Otherwise another member is reading it.
     pub(super) fn begin_whole(&mut self, leases: &[Lease], now: Instant) {
-        let claimed = std::mem::take(&mut self.origin.claims_whole);
-        if claimed
+        let was_requested = std::mem::take(&mut self.upstream.wants_whole_lease);
+        if was_requested
             && leases
                 .iter()
                 .any(|lease| lease.pieces.first == PieceIndex(0))
         {
-            let actions = self.origin.start_whole(self.geometry.pieces(), now);
+            let actions = self.upstream.start_whole(self.geometry.pieces(), now);
             self.actions.extend(actions);
         }
     }
@@ -40,12 +40,12 @@ impl Downloader {
             first: PieceIndex(0),
             count: self.geometry.pieces(),
         };
-        let mut runs = if self.origin.claims_whole {
+        let mut runs = if self.upstream.wants_whole_lease {
             vec![all]
         } else {
-            self.origin.outstanding()
+            self.upstream.outstanding()
         };
-        if self.origin.claims_whole || self.origin.reads_whole() {
+        if self.upstream.wants_whole_lease || self.upstream.reads_whole() {
             Mark::Whole.put(&mut runs);
         }
         runs

@@ -48,7 +48,7 @@ impl Downloader {
         );
         // This is by far the most common event, so avoid the full pass of `advance`. It can only
         // trigger a request to this neighbour or mark a fetched piece as passed on.
-        if self.origin.has_awaiting_upload() {
+        if self.upstream.has_awaiting_upload() {
             self.advance(now);
         } else {
             self.drive_request(peer, now);
@@ -144,7 +144,7 @@ impl Downloader {
         for piece in pieces {
             if neighbour.offer(piece) {
                 self.pieces.add_offer(piece);
-                self.origin.mark_shared(piece);
+                self.upstream.mark_shared(piece);
             }
         }
     }

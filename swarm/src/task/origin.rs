@@ -24,7 +24,7 @@ use crate::{batch, times};
 
 /// Time to first byte for a registry that has already served part of the blob. It allows for a cold
 /// object store behind two redirects. Longer silence costs the lease. Until the registry has
-/// responded quickly, [`times::WORK_MAX`] applies.
+/// responded quickly, [`times::LONGEST_WAIT`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limit on the pieces of a run that may be read but have not been reported.
@@ -41,7 +41,7 @@ const _: () = assert!(
 
 /// The runs of one task, and what it has learnt about its upstream.
 #[derive(Debug)]
-pub(super) struct OriginRuns {
+pub(super) struct UpstreamRuns {
     runs: BTreeMap<RunId, Run>,
     next_run: u64,
     /// The number of runs that this node's other tasks have at the same upstream.
@@ -69,7 +69,7 @@ pub(super) struct OriginRuns {
     /// Whether the registry serves the blob only whole.
     whole_only: bool,
     /// Whether a lease for the whole blob is being requested, or is about to be.
-    pub(super) claims_whole: bool,
+    pub(super) wants_whole_lease: bool,
     /// Whether the registry has begun its latest response quickly.
     is_prompt: bool,
     /// When the home last reported that the registry is working on another member's request.
@@ -202,7 +202,7 @@ impl Run {
     }
 }
 
-impl OriginRuns {
+impl UpstreamRuns {
     /// Starts a run.
     pub(super) fn start(
         &mut self,
@@ -359,7 +359,7 @@ impl OriginRuns {
             unshared: held.iter().collect(),
             policy: RetryPolicy::new(held.count(), now),
             whole_only: false,
-            claims_whole: false,
+            wants_whole_lease: false,
             is_prompt: false,
             preparing_elsewhere_at: None,
             releases: VecDeque::new(),
@@ -387,7 +387,7 @@ impl OriginRuns {
             if state.next >= state.pieces.end() {
                 let elapsed = now
                     .saturating_duration_since(state.started_at)
-                    .max(times::MOMENT);
+                    .max(times::REPEAT_DELAY_MIN);
                 let pace = (times::TIMEOUT * state.pieces.count).div_duration_f64(elapsed);
                 self.usual_pace = Some(pace as u32);
             }
@@ -739,12 +739,12 @@ mod tests {
     #[test]
     fn a_fetched_piece_is_unshared_until_a_peer_has_it() {
         let now = Instant::now();
-        let mut origin = OriginRuns::new(&Bitmap::new(8), now);
-        (3..7).for_each(|piece| origin.record_piece(RunId(1), PieceIndex(piece), now));
-        origin.record_upload(PieceIndex(4));
-        origin.mark_shared(PieceIndex(6));
+        let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
+        (3..7).for_each(|piece| upstream.record_piece(RunId(1), PieceIndex(piece), now));
+        upstream.record_upload(PieceIndex(4));
+        upstream.mark_shared(PieceIndex(6));
         assert_eq!(
-            origin
+            upstream
                 .unshared
                 .iter()
                 .map(|piece| piece.0)
@@ -756,36 +756,36 @@ mod tests {
     #[test]
     fn a_run_is_preparing_until_its_response_begins() {
         let now = Instant::now();
-        let mut origin = OriginRuns::new(&Bitmap::new(8), now);
-        origin.start_whole(8, now);
-        origin.record_preparing(RunId(1), now);
-        assert_eq!((origin.open_count(), origin.preparing_count()), (1, 1));
-        origin.record_progress(RunId(1), now);
-        assert_eq!((origin.open_count(), origin.preparing_count()), (1, 0));
+        let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
+        upstream.start_whole(8, now);
+        upstream.record_preparing(RunId(1), now);
+        assert_eq!((upstream.open_count(), upstream.preparing_count()), (1, 1));
+        upstream.record_progress(RunId(1), now);
+        assert_eq!((upstream.open_count(), upstream.preparing_count()), (1, 0));
     }
 
     #[test]
     fn a_registry_that_was_slow_may_be_slow_again() {
         for (delay, preparing) in [(times::PAUSE, 0), (FIRST_BYTE_TIMEOUT * 2, 1)] {
             let now = Instant::now();
-            let mut origin = OriginRuns::new(&Bitmap::new(8), now);
+            let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
             for run in [RunId(1), RunId(2)] {
-                origin.start_whole(8, now);
-                origin.record_preparing(run, now);
-                origin.record_progress(RunId(1), now + delay);
+                upstream.start_whole(8, now);
+                upstream.record_preparing(run, now);
+                upstream.record_progress(RunId(1), now + delay);
             }
-            assert_eq!(origin.preparing_count(), preparing, "{delay:?}");
+            assert_eq!(upstream.preparing_count(), preparing, "{delay:?}");
         }
     }
 
     #[test]
     fn nothing_new_is_fetched_while_a_piece_waits_for_a_neighbour() {
         let now = Instant::now();
-        let mut origin = OriginRuns::new(&Bitmap::new(8), now);
-        origin.record_piece(RunId(1), PieceIndex(1), now);
+        let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
+        upstream.record_piece(RunId(1), PieceIndex(1), now);
         let within = Duration::from_millis(100);
-        assert!(origin.keeps_up(within, now) && !origin.keeps_up(within, now + within));
-        origin.record_upload(PieceIndex(1));
-        assert!(origin.keeps_up(within, now + within));
+        assert!(upstream.keeps_up(within, now) && !upstream.keeps_up(within, now + within));
+        upstream.record_upload(PieceIndex(1));
+        assert!(upstream.keeps_up(within, now + within));
     }
 }

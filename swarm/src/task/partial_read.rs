@@ -52,7 +52,7 @@ impl Downloader {
             .geometry
             .pieces()
             .min((at / step + WINDOW_STEPS) * step);
-        let needs_one_response = (self.origin.whole_only() || self.readers.may_be_last)
+        let needs_one_response = (self.upstream.whole_only() || self.readers.may_be_last)
             && !self.is_offered(self.geometry.last());
         let end = (!needs_one_response).then_some(end);
         if self.readers.window_end == end {
@@ -79,7 +79,7 @@ impl Downloader {
         if self.pieces.unwanted != unwanted {
             self.pieces.unwanted = unwanted;
             self.link.pull_at(now);
-            self.link.pulls.is_outdated |= self.is_partial_read();
+            self.link.pull_calls.is_outdated |= self.is_partial_read();
             self.advance(now);
         }
     }

@@ -33,7 +33,7 @@ const ASKS_PER_SLOT: usize = 2;
 #[derive(Debug, Default)]
 pub(super) struct TurnRequests {
     /// Whether requests are suspended for lack of a download slot.
-    pub(super) starved: bool,
+    pub(super) is_waiting_for_slot: bool,
     /// The number of turn requests that have failed since the last `Downloader::advance`. A task
     /// that waits for a slot asks as many other peers instead, or the slots that it was offered
     /// would stay unused.
@@ -110,14 +110,14 @@ impl Downloader {
 
     /// Whether the task is waiting for [`Self::handle_capacity`].
     #[must_use]
-    pub fn is_starved(&self) -> bool {
-        self.turn_requests.starved
+    pub fn is_waiting_for_slot(&self) -> bool {
+        self.turn_requests.is_waiting_for_slot
     }
 
     /// Handles a free download slot and returns whether the task requested a turn for it. If it did
     /// not, the caller offers the slot to the next waiting pull.
     pub fn handle_capacity(&mut self, now: Instant) -> bool {
-        self.is_starved() && self.ask_for_slot(ASKS_PER_SLOT, now)
+        self.is_waiting_for_slot() && self.ask_for_slot(ASKS_PER_SLOT, now)
     }
 
     /// Handles a refused turn. `kind` is `None` if the peer was only busy.
@@ -205,7 +205,7 @@ impl Downloader {
         if self.is_complete() {
             return;
         }
-        let ask = if self.is_starved() {
+        let ask = if self.is_waiting_for_slot() {
             self.peers_by_priority(now)
                 .into_iter()
                 .take(unanswered)
@@ -221,7 +221,7 @@ impl Downloader {
     /// Requests turns from up to `max` neighbours and returns whether there was any.
     fn ask_for_slot(&mut self, max: usize, now: Instant) -> bool {
         let mut eligible_peers = self.peers_by_priority(now);
-        self.turn_requests.starved = eligible_peers.len() > max;
+        self.turn_requests.is_waiting_for_slot = eligible_peers.len() > max;
         eligible_peers.truncate(max);
         for peer in &eligible_peers {
             self.ask(*peer, now);
@@ -281,7 +281,7 @@ impl Downloader {
         let useful =
             |neighbour: &Neighbour| neighbour.is_ready(now) && neighbour.offers_any(&self.wanted());
         if !self.is_complete()
-            && !self.is_starved()
+            && !self.is_waiting_for_slot()
             && self.neighbours.get(&peer).is_some_and(useful)
         {
             self.ask(peer, now);
@@ -307,7 +307,7 @@ impl Downloader {
         now: Instant,
     ) -> Option<PieceIndex> {
         if !has_slot {
-            self.turn_requests.starved = true;
+            self.turn_requests.is_waiting_for_slot = true;
             return None;
         }
         if self.readers.background && self.in_flight() >= PIPELINE {
@@ -373,14 +373,14 @@ impl Downloader {
 
     /// The wanted pieces that are neither held nor in flight.
     pub(super) fn wanted(&self) -> Cow<'_, Bitmap> {
-        if self.origin.is_idle() && self.pieces.unwanted().is_none() {
+        if self.upstream.is_idle() && self.pieces.unwanted().is_none() {
             return Cow::Borrowed(self.pieces.unrequested());
         }
         let mut wanted = self.pieces.unrequested().clone();
         if let Some(unwanted) = self.pieces.unwanted() {
             wanted.remove_all(unwanted);
         }
-        for piece in self.origin.pending_pieces() {
+        for piece in self.upstream.pending_pieces() {
             wanted.remove(piece);
         }
         Cow::Owned(wanted)
@@ -402,7 +402,7 @@ impl Downloader {
 
     /// Whether a piece is in flight from the registry or a peer.
     pub(super) fn is_in_flight(&self, piece: PieceIndex) -> bool {
-        self.origin.will_deliver(piece)
+        self.upstream.will_deliver(piece)
             || self
                 .neighbours
                 .values()

@@ -44,9 +44,9 @@ impl Downloader {
     /// whether the upstream has just won a trial of another pull.
     pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
         let is_free = matches!(self.trial, TrialState::Idle)
-            && self.origin.may_replace
-            && self.origin.is_idle()
-            && !self.origin.whole_only()
+            && self.upstream.may_replace
+            && self.upstream.is_idle()
+            && !self.upstream.whole_only()
             && !self.is_partial_read()
             && self.is_awaited();
         if !is_free {
@@ -100,7 +100,7 @@ impl Downloader {
     /// Advances the trial's state. If a trial has ended since the last call, returns whether the
     /// upstream has won it.
     pub(crate) fn poll_trial(&mut self, now: Instant) -> Option<bool> {
-        let is_idle = self.origin.is_idle() && self.link.pulls.sent.is_none();
+        let is_idle = self.upstream.is_idle() && self.link.pull_calls.sent_at.is_none();
         self.trial = match self.trial {
             TrialState::Wanted(_) if self.wanted().is_empty() => TrialState::Idle,
             // The home has refused, or ended the lease.
@@ -123,7 +123,7 @@ impl Downloader {
         let ranges = PieceRange::gather(self.wanted().iter()).into_iter().rev();
         let mut run = ranges.max_by_key(|range| range.count.min(trial.pieces))?;
         run.count = run.count.min(trial.pieces);
-        if !self.origin.can_start(now) {
+        if !self.upstream.can_start(now) {
             return None;
         }
         self.trial = TrialState::Requested(trial);
@@ -134,7 +134,7 @@ impl Downloader {
     /// pull.
     #[must_use]
     pub fn is_trial(&self, run: RunId) -> bool {
-        self.origin.is_hedge(run) || matches!(self.trial, TrialState::Running(..))
+        self.upstream.is_hedge(run) || matches!(self.trial, TrialState::Running(..))
     }
 
     /// Starts the trial with the leased `pieces`, if the last PullPiece has requested one.

@@ -130,7 +130,7 @@ fn probes_grow_rare_while_nobody_asks_and_end_with_the_outage() {
     world.now += Duration::from_secs(600);
     world.probe(Fails(0));
     assert_eq!(world.health.down_since(PATIENCE, world.now), Some(began));
-    world.now += PROBE_PAUSE_MAX;
+    world.now += PROBE_INTERVAL_MAX;
     assert_eq!(world.health.next_probe(), Some(world.now));
     world.probe(Answers);
     assert_eq!(world.health.next_probe(), None);

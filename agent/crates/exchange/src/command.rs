@@ -183,27 +183,28 @@ impl Commander {
         let mut commands = Vec::new();
         let mut suits_old_releases = true;
         for &(whole, length) in tasks {
-            let shared = match self.store.peek(&whole) {
+            let stored_as = match self.store.peek(&whole) {
                 Some((_, held)) if held.is_full() => vec![(whole, length)],
                 _ => tasks_of(whole, length, &self.sizes),
             };
-            // A release up to commit 2c327da cannot use parts. It also misreads a task whose name
-            // combines a SHA-256 digest with an upstream, and takes that name for a SHA-512 digest.
-            let names_upstream = whole
+            // Release 0.1.0 cannot use parts. It also misreads a task whose ID combines a SHA-256
+            // digest with an upstream, and takes that ID for a SHA-512 digest.
+            let id_includes_upstream = whole
                 .content()
                 .is_some_and(|digest| digest != *whole.digest());
-            suits_old_releases &= shared.len() == 1 && !names_upstream;
+            suits_old_releases &= stored_as.len() == 1 && !id_includes_upstream;
             let fetch = |(task, length)| Command::Fetch { task, length };
-            commands.extend(shared.into_iter().map(fetch));
+            commands.extend(stored_as.into_iter().map(fetch));
         }
         let commands = &commands;
         let on_done = &on_done;
         let fetch_on = move |member: Member| async move {
-            // Releases up to commit 2c327da support neither such tasks nor `Open::Introduce`, so
+            // Release 0.1.0 supports neither such tasks nor `Open::Introduce`, so
             // that request serves as a test of the member's release.
             if !suits_old_releases {
-                let name = members::ask(&self.transport, member, Open::Introduce, times::STALE);
-                match name.await {
+                let introduction =
+                    members::ask(&self.transport, member, Open::Introduce, times::STALE);
+                match introduction.await {
                     MemberResponse::Replied(Introduction { .. }) => {}
                     MemberResponse::Unsupported => return MemberResponse::Unsupported,
                     MemberResponse::NoResponse => return MemberResponse::NoResponse,

@@ -1,5 +1,6 @@
 //! The human-readable names of members. Gossip has no space for names, so they are requested from
-//! each member on demand.
+//! each member on demand. The response is the member's *introduction*, which is unrelated to a
+//! home's introduction of neighbours.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};

@@ -221,7 +221,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 Some(request) = inputs.peers.recv() => LoopEvent::Peer(request),
                 Some(event) = inputs.tracker.recv() => LoopEvent::Tracker(event),
                 Some(outcome) = self.calls.replies.next() => LoopEvent::Call(outcome),
-                Some(finding) = self.searches.next() => LoopEvent::Search(finding),
+                Some(progress) = self.searches.next() => LoopEvent::Search(progress),
                 Some(event) = next_event(&mut inputs.gossip) => LoopEvent::Gossip(event),
                 Some(()) = roster_change(&mut inputs.roster) => LoopEvent::Roster,
                 () = &mut timer => LoopEvent::Timeout,
@@ -249,9 +249,9 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             LoopEvent::Peer(request) => self.handle_peer_request(request),
             LoopEvent::Tracker(event) => self.handle_tracker_event(event),
             LoopEvent::Call(outcome) => self.handle_call_outcome(outcome),
-            LoopEvent::Search((task, finding)) => {
+            LoopEvent::Search((task, progress)) => {
                 self.node
-                    .handle_search_progress(task, finding, &*self.view, clock::now());
+                    .handle_search_progress(task, progress, &*self.view, clock::now());
             }
             LoopEvent::Gossip(event) => self.handle_gossip(event),
             LoopEvent::Roster => self.handle_roster(),
@@ -357,9 +357,9 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 }
                 NodeOutput::Search { task, caller } => {
                     tracing::debug!(%task, "searching the cluster for holders");
-                    let findings = self.tracker.search.find(task, caller);
+                    let search = self.tracker.search.find(task, caller);
                     self.searches
-                        .push(findings.map(move |finding| (task, finding)).boxed());
+                        .push(search.map(move |progress| (task, progress)).boxed());
                 }
                 NodeOutput::Completed(task, geometry) => {
                     // Only a seed subscribes, so having no receiver is not an error.

@@ -13,12 +13,12 @@ const NOTES_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 /// Limit on the length of a note. A longer one counts as empty, and so deletes the stored note.
 const NOTE_BYTES_MAX: usize = 2048;
 
-/// The notes whose home is this node. Each lasts for [`times::WORK_MAX`].
+/// The notes whose home is this node. Each lasts for [`times::LONGEST_WAIT`].
 pub(crate) struct Notes(Expiring<TaskId, Vec<u8>>);
 
 impl Notes {
     pub(crate) fn new() -> Self {
-        Self(Expiring::new(NOTES_MAX, times::WORK_MAX))
+        Self(Expiring::new(NOTES_MAX, times::LONGEST_WAIT))
     }
 
     /// Handles [`darter_swarm::wire::Open::Note`]: stores `text` if there is one, and returns the

@@ -33,9 +33,9 @@ pub struct Traces(Option<mpsc::Sender<Span>>);
 struct Span {
     ids: TraceIds,
     /// The span id, or `None` for the root span of the pull.
-    step: Option<[u8; 8]>,
+    child_id: Option<[u8; 8]>,
     ended_at: SystemTime,
-    work: FinishedSpan,
+    operation: FinishedSpan,
 }
 
 /// The ids of a trace and its root span.
@@ -142,8 +142,8 @@ impl Traces {
         };
         permit.send(Span {
             ids: TraceIds::new(task, puller),
-            step: id(),
-            work: build(),
+            child_id: id(),
+            operation: build(),
             ended_at: SystemTime::now(),
         });
     }

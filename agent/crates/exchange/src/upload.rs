@@ -9,4 +9,4 @@ pub mod requests;
 pub mod serve;
 mod turns;
 
-pub use self::serve::{ReportHold, ReportOwn, ServeImages, Uploader};
+pub use self::serve::{BuildNodeReport, ReportHold, ServeImages, Uploader};

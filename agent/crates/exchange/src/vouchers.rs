@@ -57,8 +57,8 @@ impl Vouchers {
         }
         let check = |(piece, proof, shortcuts): (PieceIndex, PieceProof, Shortcuts)| {
             let bytes = bytes.split_to(geometry.piece_length(piece) as usize);
-            let guarantor = |borders| {
-                let claim = Claim::new(task, geometry, piece, &proof, borders);
+            let guarantor = |boundary_states| {
+                let claim = Claim::new(task, geometry, piece, &proof, boundary_states);
                 let voucher = sent
                     .iter()
                     .find(|voucher| voucher.claims.contains(&claim))?;
@@ -141,7 +141,7 @@ impl<'a> BatchVouchers<'a> {
         let geometry = blob.geometry();
         let plain = Claim::new(task, geometry, piece, proof, None);
         let with_midstates = midstates
-            .map(|states| Claim::new(task, geometry, piece, proof, Some(states.borders())));
+            .map(|states| Claim::new(task, geometry, piece, proof, Some(states.boundary_states())));
         let mut voucher = with_midstates.and_then(|claim| known.by_claim.get(&claim));
         if voucher.is_none() {
             blob.confirm(piece, proof, bytes).await?;

@@ -280,7 +280,7 @@ impl Blob {
                 Ok(pair) => {
                     let mut opened =
                         BlobFiles::new(self.task, self.geometry, pair, &self.check_memo);
-                    opened.start = held_file_offset.unwrap_or(0);
+                    opened.blob_offset = held_file_offset.unwrap_or(0);
                     let opened = Arc::new(opened);
                     if always_verify {
                         opened.set_always_verify();
@@ -335,7 +335,7 @@ impl Blob {
 
     /// Returns whether the task's id is not just the digest of its bytes. Such an id includes an
     /// upstream (`TaskId::claimed`), or a file's version (`TaskId::file`).
-    pub(super) fn has_compound_name(&self) -> bool {
+    pub(super) fn has_compound_id(&self) -> bool {
         self.task.content() != Some(*self.task.digest())
     }
 

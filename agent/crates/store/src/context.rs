@@ -128,16 +128,16 @@ pub(crate) struct StoreContext {
     pub(crate) not_kept: AtomicU64,
     pub(crate) redundancy_rule: OnceLock<RedundancyRule>,
     /// Held while a `writeback` job writes and syncs its blob, so that only one does so at a time.
-    pub(crate) publishing: tokio::sync::Mutex<()>,
+    pub(crate) publish_lock: tokio::sync::Mutex<()>,
     /// All jobs that run on blocking threads or are waiting to.
     pub(crate) jobs: TaskTracker,
     /// Makes long jobs end after their current piece.
     pub(crate) stopping: AtomicBool,
     /// The time at which the store began to close.
-    pub(crate) closing: OnceLock<Instant>,
+    pub(crate) closing_since: OnceLock<Instant>,
     /// The *disk lock*, which is held to create, move or remove files. Lock it before the index if
     /// both are needed.
-    pub(crate) disk: Mutex<()>,
+    pub(crate) disk_lock: Mutex<()>,
 }
 
 impl StoreContext {

@@ -262,7 +262,7 @@ impl CacheDirectory {
     }
 
     /// Returns the path of a task's blob in the runtime's store. The runtime names a file by the
-    /// digest of its content, while a task's name may also include an upstream.
+    /// digest of its content, while a task's id may also include an upstream.
     fn runtime_blob_path(&self, task: &Digest) -> io::Result<PathBuf> {
         let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no runtime has this blob");
         let digest = TaskId::blob(*task).content().ok_or_else(no_runtime)?;

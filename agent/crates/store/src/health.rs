@@ -209,7 +209,7 @@ impl Store {
 
     /// Removes a blob whose files are missing or damaged. Blocking. Takes the disk lock.
     pub(super) fn remove_invalid(&self, blob: &Blob) {
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         if self.is_indexed(blob) {
             self.remove_missing(blob.task())
         } else {

@@ -60,7 +60,7 @@ impl Store {
             return Ok(());
         };
         let proofs = cache_files.proofs().unwrap_or_default();
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         let has_all_proofs = proofs.len() == geometry.pieces() as usize;
         // The blob may have changed while its proofs were read, so it is checked again under the
         // disk lock.

@@ -14,9 +14,9 @@ use darter_tracker::{Geometry, PieceDigest, PieceIndex, PieceProof, PieceSize, S
 /// `darter` and a suffix for the file type.
 const MAGIC: [u8; 8] = *b"darterpj";
 
-/// Replaces [`MAGIC`] for a partial blob of which only some ranges are wanted. Releases up to
-/// commit 13a7c7a do not know this value and drop the blob. With [`MAGIC`], they would allocate its
-/// whole length at startup.
+/// Replaces [`MAGIC`] for a partial blob of which only some ranges are wanted. Releases up to 0.2.0
+/// do not know this value and drop the blob. With [`MAGIC`], they would allocate its whole length
+/// at startup.
 const SPARSE_MAGIC: [u8; 8] = *b"darterps";
 
 /// Incremented with every change of the format.

@@ -163,11 +163,11 @@ impl Store {
                 closing_space: closing::ClosingSpace::default(),
                 not_kept: AtomicU64::default(),
                 redundancy_rule: OnceLock::new(),
-                publishing: tokio::sync::Mutex::default(),
+                publish_lock: tokio::sync::Mutex::default(),
                 jobs: TaskTracker::new(),
                 stopping: AtomicBool::new(false),
-                closing: OnceLock::new(),
-                disk: Mutex::new(()),
+                closing_since: OnceLock::new(),
+                disk_lock: Mutex::new(()),
                 settings,
             };
             Self {
@@ -187,7 +187,7 @@ impl Store {
         });
         // The first probe opens the directory and recovers the blobs.
         let opened = {
-            let _disk = lock(&store.context.disk);
+            let _disk = lock(&store.context.disk_lock);
             store.probe_disk()
         };
         match opened {
@@ -216,7 +216,7 @@ impl Store {
     /// [`StoreError::Poisoned`] if it was poisoned. [`Self::removed`] does not report it, because
     /// the caller already knows.
     pub fn discard(&self, task: &TaskId) {
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         let blob = lock(&self.index).remove(task);
         if let Some(blob) = blob {
             self.erase(&blob);
@@ -232,7 +232,7 @@ impl Store {
 
     /// Evicts one blob on request, unless it is in use.
     pub fn remove(&self, task: &TaskId) -> Removal {
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         let mut removal = Removal::NotHeld;
         // The check runs inside `evict`, under the index's lock, so the blob cannot come into use
         // in between.
@@ -330,7 +330,7 @@ impl Store {
         self.context.memory.sweep(now);
         self.context.buffers.release();
         self.trim_unused();
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         let disk_status = self.check_disk();
         self.remove_all_missing();
         if matches!(disk_status, Err(StoreError::Unwritable { .. })) {
@@ -369,7 +369,7 @@ impl Store {
     /// started only during the first few seconds. Blobs that are in use stay usable, but their
     /// whole-blob hash no longer advances.
     pub async fn close(&self) {
-        self.context.closing.get_or_init(Instant::now);
+        self.context.closing_since.get_or_init(Instant::now);
         self.context.stopping.store(true, Ordering::Relaxed);
         self.context.jobs.close();
         self.context.jobs.wait().await;
@@ -383,7 +383,7 @@ impl Store {
             blob.update_state(BlobState::mark_gone);
         }
         self.context.jobs.wait().await;
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         self.context.directory.close();
     }
 
@@ -412,8 +412,8 @@ impl Store {
                     // External blobs take no space and are normally not evicted. But any client can
                     // add runtime blobs whose task ids include an upstream (`TaskId::claimed`), so
                     // those must expire.
-                    let is_evictable = is_in_cache
-                        || (blob.has_compound_name() && state.held_file_offset.is_none());
+                    let is_evictable =
+                        is_in_cache || (blob.has_compound_id() && state.held_file_offset.is_none());
                     if !is_evictable {
                         return None;
                     }

@@ -59,7 +59,7 @@ impl PieceMidstates {
 
     /// Returns the states before and after the piece.
     #[must_use]
-    pub fn borders(&self) -> [StateBytes; 2] {
+    pub fn boundary_states(&self) -> [StateBytes; 2] {
         [self.states.starts[0], self.states.end]
     }
 

@@ -37,13 +37,13 @@ pub(super) struct BlobFiles {
     pub(super) task: TaskId,
     pub(super) geometry: Geometry,
     /// The data file.
-    bytes: File,
+    data: File,
     /// Counts the space of a deleted data file until it is closed. It must be declared after
-    /// `bytes`, because fields are dropped in order.
+    /// `data`, because fields are dropped in order.
     closing: OnceLock<ClosingShare>,
-    /// The offset of the blob in `bytes`. It is 0 except in a held file (see `held_files`), which
+    /// The offset of the blob in `data`. It is 0 except in a held file (see `held_files`), which
     /// the store never writes.
-    pub(super) start: u64,
+    pub(super) blob_offset: u64,
     pub(super) journal: File,
     /// The midstates that are not in the journal yet.
     pub(super) midstates: Mutex<MidstateRecords>,
@@ -66,16 +66,16 @@ impl BlobFiles {
     pub(super) fn new(
         task: TaskId,
         geometry: Geometry,
-        (bytes, journal): (File, File),
+        (data, journal): (File, File),
         check_memo: &Arc<CheckMemo>,
     ) -> Self {
-        let checked = check_memo.take(&bytes);
-        let checked = checked.unwrap_or_else(|| CheckedPieces::empty(geometry.pieces(), &bytes));
+        let checked = check_memo.take(&data);
+        let checked = checked.unwrap_or_else(|| CheckedPieces::empty(geometry.pieces(), &data));
         Self {
             task,
             geometry,
-            bytes,
-            start: 0,
+            data,
+            blob_offset: 0,
             journal,
             midstates: Mutex::default(),
             buffer: OnceLock::new(),
@@ -96,11 +96,11 @@ impl BlobFiles {
         digest: Digest,
     ) -> io::Result<Option<Self>> {
         let task = TaskId::blob(digest);
-        let (bytes, journal) = directory.open_pair(area, &digest)?;
+        let (data, journal) = directory.open_pair(area, &digest)?;
         let header = read_journal(&journal, journal::HEADER_BYTES as u64)?;
         let geometry = journal::read_header(&task, &header);
         let files =
-            geometry.map(|geometry| Self::new(task, geometry, (bytes, journal), &Arc::default()));
+            geometry.map(|geometry| Self::new(task, geometry, (data, journal), &Arc::default()));
         let files = match files {
             // A complete blob must have all its records. Otherwise readers would fail at each
             // missing one in turn.
@@ -163,7 +163,7 @@ impl BlobFiles {
 
     /// Adds the data file's space to `space` until the file is closed.
     pub(super) fn count_until_closed(&self, space: &ClosingSpace) {
-        self.closing.get_or_init(|| space.add(&self.bytes));
+        self.closing.get_or_init(|| space.add(&self.data));
     }
 
     /// Records in the journal whether only ranges of the blob are wanted.
@@ -223,9 +223,9 @@ impl BlobFiles {
                 continue;
             }
             match rustix::io::pread(
-                &self.bytes,
+                &self.data,
                 rustix::buffer::spare_capacity(into),
-                self.start + at,
+                self.blob_offset + at,
             ) {
                 Ok(0) => break,
                 // The read may run into the next piece, which may be in the write buffer instead.
@@ -252,7 +252,7 @@ impl BlobFiles {
             return None;
         }
         let mut buffer = buffers.take(length);
-        try_read_cached(&self.bytes, &mut buffer, self.start + offset)
+        try_read_cached(&self.data, &mut buffer, self.blob_offset + offset)
             .then(|| buffer.freeze(length))
     }
 
@@ -417,14 +417,14 @@ impl BlobFiles {
     /// `checks`.
     pub(super) fn is_checked(&self, piece: PieceIndex) -> bool {
         !self.always_verify.load(Ordering::Relaxed)
-            && lock(&self.checked).contains(&self.bytes, piece)
+            && lock(&self.checked).contains(&self.data, piece)
     }
 
     /// Changes the data file without invalidating the record of verified pieces.
     fn change<T>(&self, change: impl FnOnce(&File) -> T) -> T {
-        lock(&self.checked).begin_change(&self.bytes);
-        let outcome = change(&self.bytes);
-        lock(&self.checked).end_change(&self.bytes);
+        lock(&self.checked).begin_change(&self.data);
+        let outcome = change(&self.data);
+        lock(&self.checked).end_change(&self.data);
         outcome
     }
 
@@ -460,8 +460,8 @@ impl BlobFiles {
         let length = NonZeroU64::new(u64::from(self.geometry.piece_length(piece)));
         // This is only a hint.
         let _ = rustix::fs::fadvise(
-            &self.bytes,
-            self.start + self.geometry.offset(piece),
+            &self.data,
+            self.blob_offset + self.geometry.offset(piece),
             length,
             Advice::DontNeed,
         );
@@ -472,18 +472,18 @@ impl BlobFiles {
     /// The descriptors stay open, but nothing is written through them afterwards. Closing them
     /// therefore has no error left to report (rule S7 in docs/dev/requirements.md).
     pub(super) fn sync(&self) -> io::Result<()> {
-        self.bytes.sync_all()?;
+        self.data.sync_all()?;
         self.journal.sync_all()
     }
 
     /// Waits until the disk has the bytes that were written to the data file.
-    pub(super) fn sync_bytes(&self) -> io::Result<()> {
-        self.bytes.sync_data()
+    pub(super) fn sync_data_file(&self) -> io::Result<()> {
+        self.data.sync_data()
     }
 
     /// Returns the length of the data file.
     pub(super) fn length(&self) -> io::Result<u64> {
-        Ok(self.bytes.metadata()?.len())
+        Ok(self.data.metadata()?.len())
     }
 
     /// Returns the time of the last use, as recorded on disk.

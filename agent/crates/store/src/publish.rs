@@ -81,7 +81,7 @@ fn relocate(
     // The files are held open, so that readers neither need their names nor wait for the move.
     let _open = blob.files().map_err(std::io::Error::other)?;
     let moved = {
-        let _disk = lock(&blob.context.disk);
+        let _disk = lock(&blob.context.disk_lock);
         let should_move = blob.with_state(|state| state.status() == expected && state.area == from);
         if !should_move || !blob.is_current() {
             return Ok(());
@@ -109,7 +109,7 @@ pub(super) fn poison(
     let statements = blob.statements_in(files);
     // A caller that sees the new status may recreate the blob, but must wait until the file names
     // are free.
-    let _disk = lock(&blob.context.disk);
+    let _disk = lock(&blob.context.disk_lock);
     let is_poisoned = blob.update_state(|state| {
         let is_poisoned = decide(state);
         if is_poisoned {

@@ -53,8 +53,8 @@ pub struct BlobReader {
     ends_early: bool,
     /// The bytes just before `offset` that were streamed before their piece was stored.
     unverified: Vec<Bytes>,
-    /// How many pieces the blob had dropped as corrupt (*lost*) when the reader was created.
-    lost: u64,
+    /// How many pieces the blob had dropped as corrupt when the reader was created.
+    lost_pieces_at_start: u64,
 }
 
 impl Blob {
@@ -84,7 +84,7 @@ impl Blob {
             from_start: range.start == 0,
             ends_early: false,
             unverified: Vec::new(),
-            lost: self.with_state(|state| state.lost()),
+            lost_pieces_at_start: self.with_state(|state| state.lost_pieces()),
         }
     }
 }
@@ -117,7 +117,9 @@ impl BlobReader {
         }
         let offset = self.offset;
         let end = if self.from_start {
-            self.blob.wait_for_digest_at(offset, self.lost).await?
+            self.blob
+                .wait_for_digest_at(offset, self.lost_pieces_at_start)
+                .await?
         } else if self.blob.with_state(|state| state.ends_readers()) {
             EarlyEnd {
                 offset,
@@ -193,7 +195,7 @@ impl BlobReader {
             // The progress is marked as seen before the check, so that no update in between is
             // missed.
             self.progress.borrow_and_update();
-            let Some(lost) = self.check_readable(piece)? else {
+            let Some(lost_pieces) = self.check_readable(piece)? else {
                 self.progress
                     .changed()
                     .await
@@ -230,7 +232,7 @@ impl BlobReader {
                 },
             };
             // A piece that was dropped and rewritten during the read may be a mix of both versions.
-            if self.check_readable(piece)? == Some(lost) {
+            if self.check_readable(piece)? == Some(lost_pieces) {
                 return Ok(chunk);
             }
         }
@@ -338,8 +340,8 @@ impl BlobReader {
         self.blob.with_state(|state| {
             // The lost piece was in the blob's new files. This reader still has the old, complete
             // ones.
-            if state.lost() > self.lost && self.has_replaced_files() {
-                return Ok(Some(state.lost()));
+            if state.lost_pieces() > self.lost_pieces_at_start && self.has_replaced_files() {
+                return Ok(Some(state.lost_pieces()));
             }
             state.ensure_usable()?;
             if piece < state.freed_before {
@@ -347,7 +349,7 @@ impl BlobReader {
             }
             // The caller continues the digest from the state that `end_early` returned, and that
             // state does not cover a repaired piece.
-            if self.ends_early && state.lost() > self.lost {
+            if self.ends_early && state.lost_pieces() > self.lost_pieces_at_start {
                 return Err(StoreError::Lost);
             }
             if self.reaches_end() && !state.held().contains(piece) {
@@ -360,8 +362,8 @@ impl BlobReader {
             let readable = state.status().is_verified() || !withheld;
             state.touch();
             if readable && state.held().contains(piece) {
-                Ok(Some(state.lost()))
-            } else if state.lost() > self.lost {
+                Ok(Some(state.lost_pieces()))
+            } else if state.lost_pieces() > self.lost_pieces_at_start {
                 // The pull may assume that the piece is still stored, so the wait might never end.
                 Err(StoreError::Lost)
             } else {

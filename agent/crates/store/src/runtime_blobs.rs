@@ -158,10 +158,10 @@ impl Store {
             }
         }
         found.sort_by_key(|blob| blob.changed);
-        // Any client can add tasks whose names include an upstream, so those must not use up the
+        // Any client can add tasks whose ids include an upstream, so those must not use up the
         // limit.
         let counts_towards_limit =
-            |blob: &&Arc<Blob>| blob.is_external() && !blob.has_compound_name();
+            |blob: &&Arc<Blob>| blob.is_external() && !blob.has_compound_id();
         let capacity = IMPORTED_MAX.saturating_sub(
             lock(&self.index)
                 .values()
@@ -250,7 +250,7 @@ impl Store {
         midstates: &[u8],
         location: Option<&FileLocation>,
     ) -> Result<bool, StoreError> {
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         let abandoned = {
             let mut index = lock(&self.index);
             if !index.get(&task).is_none_or(is_unfinished) {
@@ -302,7 +302,7 @@ impl Store {
     /// Offloads a complete, unpublished blob: turns it into a runtime blob, and returns its new
     /// files. Current readers finish with the old files, `cache_files`. Blocking.
     ///
-    /// Only this function lets a task whose name includes an upstream use a runtime's file. That is
+    /// Only this function lets a task whose id includes an upstream use a runtime's file. That is
     /// safe, because the upstream has then proved that it has the bytes.
     pub(super) fn offload(
         &self,
@@ -335,7 +335,7 @@ impl Store {
         };
         let proofs = cache_files.proofs().map_err(unreadable)?;
         let files = {
-            let _disk = lock(&self.context.disk);
+            let _disk = lock(&self.context.disk_lock);
             if !may_offload() || proofs.len() != geometry.pieces() as usize {
                 return Err(StoreError::Gone);
             }
@@ -359,7 +359,7 @@ impl Store {
                 Err(StoreError::Poisoned)
             }
         });
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         // The blob may have been removed or pinned while the lock was released.
         let result = checked.and_then(|files| {
             if may_offload() {
@@ -399,7 +399,7 @@ impl Store {
         }
         let original = blob.files()?;
         let copy = {
-            let _disk = lock(&self.context.disk);
+            let _disk = lock(&self.context.disk_lock);
             if !self.is_indexed(blob) {
                 return Err(StoreError::Gone);
             }
@@ -423,7 +423,7 @@ impl Store {
         original.copy_midstates(&copy);
         let copied = copied.and_then(|()| copy.sync().map_err(write_error));
         let moved = {
-            let _disk = lock(&self.context.disk);
+            let _disk = lock(&self.context.disk_lock);
             if !self.is_indexed(blob) {
                 // Another blob for this task may own the partial files by now.
                 if !lock(&self.index).contains_key(blob.task()) {

@@ -105,7 +105,7 @@ impl Store {
         bytes: u64,
         is_certain: bool,
     ) -> Result<Arc<Blob>, StoreError> {
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         match self.check_disk() {
             // Eviction may free enough space.
             Ok(()) | Err(StoreError::Full { .. }) => {}
@@ -228,7 +228,7 @@ impl Store {
     pub fn evict_for_directory(&self, directory: &Path, bytes: u64) {
         let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
         if device(directory) == device(self.context.directory.path()) {
-            let _disk = lock(&self.context.disk);
+            let _disk = lock(&self.context.disk_lock);
             self.evict(
                 |candidates| evict::select_to_free(bytes, candidates),
                 clock::now(),
@@ -308,7 +308,7 @@ impl Blob {
             return Ok(());
         }
         let store = self.context.store.upgrade().ok_or(StoreError::Stopped)?;
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         self.with_state(|state| state.ensure_usable())?;
         // Another thread may have reserved the space while this one waited for the lock.
         let (bytes, is_whole) = self.with_state(|state| {

@@ -51,7 +51,7 @@ pub struct BlobProgress {
     /// The number of pieces that were dropped as corrupt. When it grows, check
     /// [`Blob::held`](crate::blob::Blob::held) again, because a stored piece has to be fetched
     /// again.
-    pub lost: u64,
+    pub lost_pieces: u64,
     /// The blob's status.
     pub status: BlobStatus,
 }
@@ -82,7 +82,7 @@ pub(super) struct BlobState {
     /// The stored pieces.
     held: Bitmap,
     /// The number of pieces that were dropped as corrupt.
-    lost: u64,
+    lost_pieces: u64,
     status: BlobStatus,
     hashing: HashProgress,
     last_use: LastUse,
@@ -159,7 +159,7 @@ impl BlobState {
             pieces: geometry.pieces(),
             reservation: Reservation::for_held(geometry, &held),
             held,
-            lost: 0,
+            lost_pieces: 0,
             status,
             hashing: HashProgress {
                 generation: 0,
@@ -195,7 +195,7 @@ impl BlobState {
 
     pub(super) fn progress(&self) -> BlobProgress {
         BlobProgress {
-            lost: self.lost,
+            lost_pieces: self.lost_pieces,
             status: self.status,
         }
     }
@@ -221,8 +221,8 @@ impl BlobState {
         self.hashing.generation
     }
 
-    pub(super) fn lost(&self) -> u64 {
-        self.lost
+    pub(super) fn lost_pieces(&self) -> u64 {
+        self.lost_pieces
     }
 
     /// Returns the time since the blob was last used.
@@ -292,7 +292,7 @@ impl BlobState {
         if self.ensure_usable().is_err() || !self.held.remove(piece) {
             return false;
         }
-        self.lost += 1;
+        self.lost_pieces += 1;
         self.guarantees.remove(piece);
         // A repair is requested only if the whole blob is wanted, and not for one that is read in
         // ranges.

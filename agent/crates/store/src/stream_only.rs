@@ -157,13 +157,18 @@ impl Blob {
     /// Waits until the digest of a truncated blob has reached `offset`, and returns the position
     /// and the state of the digest. All bytes before `offset` must be stored.
     ///
-    /// `lost` is the blob's count of lost pieces when the reader began. Returns `None` if that
-    /// count has changed, the truncation is not in effect, all pieces are hashed, or the wait times
-    /// out.
-    pub(super) async fn wait_for_digest_at(&self, offset: u64, lost: u64) -> Option<EarlyEnd> {
+    /// `lost_pieces` is the blob's count of lost pieces when the reader began. Returns `None` if
+    /// that count has changed, the truncation is not in effect, all pieces are hashed, or the wait
+    /// times out.
+    pub(super) async fn wait_for_digest_at(
+        &self,
+        offset: u64,
+        lost_pieces: u64,
+    ) -> Option<EarlyEnd> {
         for _ in 0..HASH_POLLS_MAX {
             let progress = |state: &mut BlobState| {
-                (state.ends_readers() && state.lost() == lost).then(|| state.hash_position())
+                (state.ends_readers() && state.lost_pieces() == lost_pieces)
+                    .then(|| state.hash_position())
             };
             match self.with_state(progress)? {
                 (next, _) if !self.geometry.contains(next) => break,

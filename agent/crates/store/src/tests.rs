@@ -337,7 +337,7 @@ async fn blob_unsynced_at_close_is_recovered() {
         complete_and_fetching_blobs(settings(dir.path()), &first, &second).await;
     store
         .context
-        .closing
+        .closing_since
         .set(Instant::now() - TEST_TIMEOUT)
         .unwrap();
     tokio::time::timeout(TEST_TIMEOUT, store.close())

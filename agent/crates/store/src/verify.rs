@@ -98,7 +98,7 @@ impl HashedBytes {
         });
         let digest_guarantor = midstates
             .as_ref()
-            .and_then(|midstates| guarantor(Some(midstates.borders())));
+            .and_then(|midstates| guarantor(Some(midstates.boundary_states())));
         let covers_digest = digest_guarantor.is_some();
         let guarantee = digest_guarantor
             .or_else(|| guarantor(None))

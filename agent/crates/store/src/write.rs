@@ -179,7 +179,7 @@ impl Blob {
         proof: &PieceProof,
         bytes: &Bytes,
     ) -> Result<(), StoreError> {
-        let lost = self.with_state(|state| state.lost());
+        let lost_pieces = self.with_state(|state| state.lost_pieces());
         if !self.is_unconfirmed(piece) {
             return self.with_state(|state| state.check_servable(piece));
         }
@@ -187,7 +187,7 @@ impl Blob {
             // If a piece was lost during the hashing, other bytes may have replaced the ones that
             // were checked.
             self.with_state(|state| {
-                if state.lost() == lost {
+                if state.lost_pieces() == lost_pieces {
                     state.guarantees.confirm(piece);
                 }
             });

@@ -108,7 +108,7 @@ enum WritebackStep {
     /// write all dirty pages, including the client's, as soon as they exceed half of the free
     /// space. See `ext4_nonda_switch` in Linux:
     /// <https://github.com/torvalds/linux/blob/master/fs/ext4/inode.c>
-    Release,
+    ReleaseSpace,
     /// Replaces the cache's copy with the runtime's.
     Offload,
     /// Writes the blob to the cache's disk.
@@ -130,8 +130,8 @@ struct WritebackJob {
     has_offload_failed: bool,
     /// Whether a write has failed. The blob then lasts only while it is in use.
     has_write_failed: bool,
-    /// The bytes that [`WritebackStep::Release`] has given back to the file system. `None` before
-    /// that step.
+    /// The bytes that [`WritebackStep::ReleaseSpace`] has given back to the file system. `None`
+    /// before that step.
     released_bytes: Option<u64>,
 }
 
@@ -155,7 +155,7 @@ impl WritebackJob {
             let _one_at_a_time = match step {
                 WritebackStep::Wait => continue,
                 WritebackStep::Write => {
-                    match timeout(POLL_INTERVAL, context.publishing.lock()).await {
+                    match timeout(POLL_INTERVAL, context.publish_lock.lock()).await {
                         Ok(guard) => Some(guard),
                         Err(_) => continue,
                     }
@@ -238,7 +238,7 @@ impl WritebackJob {
             return WritebackStep::Write;
         }
         if status == BlobStatus::Complete && self.released_bytes.is_none() {
-            return WritebackStep::Release;
+            return WritebackStep::ReleaseSpace;
         }
         let delay = context.settings.write_delay;
         let is_quiet = !is_used && clock::since(*lock(&context.written_at)) >= delay;
@@ -265,10 +265,10 @@ impl WritebackJob {
         let task = self.files.task;
         match step {
             WritebackStep::Wait => true,
-            WritebackStep::Release => {
+            WritebackStep::ReleaseSpace => {
                 // The disk lock keeps an eviction from seeing the space as free before it is
                 // counted as released.
-                let _disk = lock(&store.context.disk);
+                let _disk = lock(&store.context.disk_lock);
                 self.set_released(self.files.release_space());
                 true
             }
@@ -323,7 +323,7 @@ impl WritebackJob {
     fn write(&mut self, store: &Store) -> Result<bool, StoreError> {
         if self.released_bytes.is_some_and(|bytes| bytes > 0) {
             let blob = self.blob.upgrade().ok_or(StoreError::Gone)?;
-            let _disk = lock(&store.context.disk);
+            let _disk = lock(&store.context.disk_lock);
             let allocated = self.files.allocate();
             allocated.map_err(|error| flush_error(&blob, error))?;
             self.set_released(0);
@@ -345,8 +345,9 @@ impl WritebackJob {
             state.awaits_writeback = false;
             state.status()
         });
-        let closing = self.context.closing.get();
-        let is_past_close_deadline = closing.is_some_and(|since| since.elapsed() >= CLOSE_TIME_MAX);
+        let closing_since = self.context.closing_since.get();
+        let is_past_close_deadline =
+            closing_since.is_some_and(|since| since.elapsed() >= CLOSE_TIME_MAX);
         if status == BlobStatus::Complete && !is_past_close_deadline {
             publish::publish(&blob, &self.files);
         }
@@ -403,7 +404,7 @@ impl<'a> WritePace<'a> {
         if may_pause && self.unsynced_bytes >= BURST_BYTES {
             self.unsynced_bytes = 0;
             let started_at = Instant::now();
-            files.sync_bytes()?;
+            files.sync_data_file()?;
             #[allow(clippy::disallowed_methods, reason = "writes run on a blocking thread")]
             std::thread::sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
         }
@@ -527,7 +528,7 @@ impl Store {
 
     /// Removes a blob unless it is in use. Returns whether it is gone. Blocking.
     fn drop_unused(&self, task: &TaskId, blob: &Weak<Blob>) -> bool {
-        let _disk = lock(&self.context.disk);
+        let _disk = lock(&self.context.disk_lock);
         let removed = {
             let mut index = lock(&self.index);
             match index.get(task) {

@@ -15,7 +15,7 @@ use crate::home::introductions::DEGREE_MAX;
 use crate::times;
 
 /// A member with this many distinct complainants is not offered to any member for
-/// [`times::MEMORY`]. One complaint is not enough.
+/// [`times::FORGET_AFTER`]. One complaint is not enough.
 const BLAME_QUORUM: usize = 2;
 
 /// Limit on complaints kept per member, enough for all its neighbours. The latest are kept.
@@ -38,7 +38,7 @@ pub(super) struct Complaint {
 
 impl Complaint {
     pub(super) fn is_fresh(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.at) < times::MEMORY
+        now.saturating_duration_since(self.at) < times::FORGET_AFTER
     }
 }
 
@@ -127,12 +127,12 @@ impl Swarm {
             .iter()
             .flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
         for piece in pieces.take(total as usize) {
-            if self.withdrawn > total / WITHDRAWN_DIVISOR {
+            if self.withdrawn_pieces > total / WITHDRAWN_DIVISOR {
                 return false;
             }
             if have.remove(piece) {
-                self.holders[piece.0 as usize] -= 1;
-                self.withdrawn += 1;
+                self.holder_counts[piece.0 as usize] -= 1;
+                self.withdrawn_pieces += 1;
             }
         }
         true

@@ -134,8 +134,8 @@ impl Bridge {
             let last = sent
                 .at
                 .max(self.rivals.get(node).map(|rival| rival.last_seen));
-            let pause = backoff(times::MOMENT, sent.unanswered, times::PAUSE);
-            if last.is_none_or(|last| now.saturating_duration_since(last) >= pause) {
+            let delay = backoff(times::REPEAT_DELAY_MIN, sent.unanswered, times::PAUSE);
+            if last.is_none_or(|last| now.saturating_duration_since(last) >= delay) {
                 sent.at = Some(now);
                 sent.unanswered += 1;
                 due.push(*node);
@@ -191,7 +191,7 @@ impl Swarm {
         let geometry = self.geometry?;
         let mut held = Bitmap::new(geometry.pieces());
         for (piece, _) in (0..)
-            .zip(&self.holders)
+            .zip(&self.holder_counts)
             .filter(|(_, holders)| **holders > 0)
         {
             held.insert(PieceIndex(piece));
@@ -247,7 +247,7 @@ impl Swarm {
         update: HomeUpdate,
         now: Instant,
     ) -> bool {
-        let total = self.holders.len();
+        let total = self.holder_counts.len();
         let fits = self.geometry == Some(update.geometry) && update.held.pieces() as usize == total;
         if !fits || !self.is_active(now) || !self.bridge.admit(from, now) {
             return false;
@@ -310,7 +310,7 @@ impl Swarm {
         now: Instant,
     ) {
         let bridge = &mut self.bridge;
-        bridge.claimed_at.resize(self.holders.len(), None);
+        bridge.claimed_at.resize(self.holder_counts.len(), None);
         let mut new = Bitmap::new(claims.pieces());
         for piece in claims.iter() {
             let since = &mut bridge.claimed_at[piece.0 as usize];

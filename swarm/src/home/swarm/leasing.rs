@@ -21,7 +21,7 @@ struct LeaseRequest<'a> {
     distrusted: &'a BTreeSet<NodeId>,
     /// The members that no one can get pieces from.
     banned: BTreeSet<NodeId>,
-    /// The holder of each lease that is stuck at another registry than that of `from`.
+    /// The fetcher of each lease that is stuck at a registry other than that of `from`.
     stuck: Vec<NodeId>,
     /// The run length in pieces that `from` has asked for, or 0.
     asked_length: u32,
@@ -289,14 +289,14 @@ impl Swarm {
         next_lease: &mut u64,
         now: Instant,
     ) -> Option<Lease> {
-        let total = self.holders.len() as u32;
+        let total = self.holder_counts.len() as u32;
         let mut unheld = Bitmap::new(total);
         for piece in runs
             .iter()
             .flat_map(|run| run.iter().take_while(|piece| piece.0 < total))
             .take(total as usize)
         {
-            if self.holders[piece.0 as usize] == 0 {
+            if self.holder_counts[piece.0 as usize] == 0 {
                 unheld.insert(piece);
             }
         }
@@ -319,7 +319,7 @@ impl Swarm {
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
         // Other members should start fetching as soon as the first run shows that they may.
         let base = if self.is_first_alone(now) {
-            times::MOMENT
+            times::REPEAT_DELAY_MIN
         } else {
             times::SILENCE
         };

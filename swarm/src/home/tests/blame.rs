@@ -13,7 +13,7 @@ fn is_named(response: &PullPieceResponse, byte: u8) -> bool {
 }
 
 /// One complaint hides a member from the complainant, and two hide it from all members, for
-/// [`times::MEMORY`].
+/// [`times::FORGET_AFTER`].
 #[test]
 fn two_complaints_ban_a_member_for_a_while() {
     for kind in [ErrorKind::Mismatch, ErrorKind::Unreachable] {
@@ -56,7 +56,7 @@ fn two_complaints_ban_a_member_for_a_while() {
         );
 
         // The first complaint expires, then the second.
-        rig.now += times::MEMORY - Duration::from_secs(1) - Duration::from_millis(1);
+        rig.now += times::FORGET_AFTER - Duration::from_secs(1) - Duration::from_millis(1);
         assert!(
             !is_named(&rig.pull(4, None, false), bad),
             "until the first complaint has decayed"
@@ -132,7 +132,7 @@ fn an_only_holder_is_blamed_by_the_time_that_a_reader_has_waited() {
     rig.register(1);
     let lease = rig.lease(1);
     rig.report(1, Some(lease), 0, 256);
-    rig.now += times::MEMORY;
+    rig.now += times::FORGET_AFTER;
     rig.register(2);
     let start = rig.now;
     while is_named(&rig.pull(2, Some(0), true), 1) {

@@ -11,7 +11,8 @@ fn the_first_fetcher_runs_alone_until_its_first_piece() {
         assert!(
             matches!(
                 rig.pull(2, None, true),
-                PullPieceResponse::Wait { retry_after, .. } if retry_after == times::MOMENT
+                PullPieceResponse::Wait { retry_after, .. }
+                    if retry_after == times::REPEAT_DELAY_MIN
             ),
             "it shall come again soon"
         );

@@ -49,7 +49,7 @@ fn pull_all(rig: &mut HomeRig, byte: u8, mut disturb: impl FnMut(&mut HomeRig, u
             since = rig.now;
         }
         assert!(
-            rig.now < start + times::WORK_MAX * 6,
+            rig.now < start + times::LONGEST_WAIT * 6,
             "an hour is over, and {next} pieces are there"
         );
     }
@@ -86,8 +86,8 @@ fn empty_renewals_delay_a_client_for_a_bounded_time() {
         left: times::PAUSE,
     });
     for (works, most) in [
-        (None, times::MEMORY * 2),
-        (works, times::WORK_MAX + times::MEMORY * 2),
+        (None, times::FORGET_AFTER * 2),
+        (works, times::LONGEST_WAIT + times::FORGET_AFTER * 2),
     ] {
         let mut rig = HomeRig::new(10);
         rig.register(LIAR);

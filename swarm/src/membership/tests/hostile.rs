@@ -16,7 +16,7 @@ fn member_list(members: &[foca::Member<SwimIdentity>]) -> Comparison {
             .encode_member(member, &mut member_list)
             .unwrap()
     });
-    Comparison::Told(member_list)
+    Comparison::Members(member_list)
 }
 
 /// Fabricates as many identities as fit in a datagram.

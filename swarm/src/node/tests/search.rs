@@ -103,7 +103,7 @@ fn a_task_with_a_known_holder_needs_no_search() {
     let mut bench = NodeBench::searching();
     bench.find(holder(2));
     bench.find(SearchProgress::Over);
-    bench.wait(times::MEMORY, true);
+    bench.wait(times::FORGET_AFTER, true);
     assert!(bench.call(register(1)).is_some());
     assert!(!bench.has_searched());
 }

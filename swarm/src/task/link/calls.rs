@@ -9,7 +9,7 @@ use darter_tracker::{PieceIndex, PieceRange, PieceSource};
 #[derive(Debug)]
 pub(in crate::task) struct PullPieceCalls {
     /// When the pending call was sent.
-    pub(in crate::task) sent: Option<Instant>,
+    pub(in crate::task) sent_at: Option<Instant>,
     /// Whether the pending call may return a lease.
     pub(in crate::task) may_lease: bool,
     /// The piece that the last call has named as urgent.
@@ -17,9 +17,9 @@ pub(in crate::task) struct PullPieceCalls {
     /// Urgent pieces for which the home has listed peers, with the time.
     sources_listed_at: BTreeMap<PieceIndex, Instant>,
     /// When the last call was sent, or the pull started.
-    pub(in crate::task) last: Instant,
+    pub(in crate::task) last_sent_at: Instant,
     /// When the next call is due.
-    pub(in crate::task) next: Instant,
+    pub(in crate::task) next_at: Instant,
     /// Whether only the node's limit on runs stops this task from requesting a lease.
     pub(in crate::task) throttled: bool,
     /// Whether the wanted pieces of a partial read have changed since the last call. The next call
@@ -33,7 +33,7 @@ pub(in crate::task) struct PullPieceCalls {
 #[derive(Debug, Default)]
 pub(super) struct ReportPieceCalls {
     /// When the pending call was sent.
-    pub(super) sent: Option<Instant>,
+    pub(super) sent_at: Option<Instant>,
     /// Pieces that have not been reported yet.
     pub(super) pieces: Vec<PieceIndex>,
     /// Whether a report is due even if no lease needs renewal.
@@ -43,12 +43,12 @@ pub(super) struct ReportPieceCalls {
 impl PullPieceCalls {
     pub(in crate::task) fn new(now: Instant) -> Self {
         Self {
-            sent: None,
+            sent_at: None,
             may_lease: false,
             urgent: None,
             sources_listed_at: BTreeMap::new(),
-            last: now,
-            next: now,
+            last_sent_at: now,
+            next_at: now,
             throttled: false,
             is_outdated: false,
             scattered: Vec::new(),
@@ -59,11 +59,11 @@ impl PullPieceCalls {
     pub(in crate::task) fn record_sources(
         &mut self,
         sources: &[PieceSource],
-        pause: Duration,
+        max_age: Duration,
         now: Instant,
     ) {
         self.sources_listed_at
-            .retain(|_, at| now.saturating_duration_since(*at) < pause);
+            .retain(|_, at| now.saturating_duration_since(*at) < max_age);
         if let Some(piece) = self
             .urgent
             .filter(|piece| sources.iter().any(|source| source.pieces.contains(*piece)))
@@ -72,21 +72,21 @@ impl PullPieceCalls {
         }
     }
 
-    /// Whether the home listed peers for `piece` less than `pause` ago.
+    /// Whether the home listed peers for `piece` less than `max_age` ago.
     pub(in crate::task) fn has_recent_sources(
         &self,
         piece: PieceIndex,
-        pause: Duration,
+        max_age: Duration,
         now: Instant,
     ) -> bool {
         self.sources_listed_at
             .get(&piece)
-            .is_some_and(|at| now.saturating_duration_since(*at) < pause)
+            .is_some_and(|at| now.saturating_duration_since(*at) < max_age)
     }
 
     /// Resets the state after a change of home.
     pub(in crate::task) fn reset(&mut self) {
-        self.sent = None;
+        self.sent_at = None;
         self.sources_listed_at.clear();
     }
 }

@@ -26,7 +26,7 @@ impl Downloader {
                 && now >= run.measured_since + times::TIMEOUT
         };
         let due: Vec<_> = self
-            .origin
+            .upstream
             .runs
             .iter()
             .filter(|(_, run)| is_due(run))
@@ -34,11 +34,15 @@ impl Downloader {
             .collect();
         for id in due {
             let wanted_outside_runs = self.wanted().count();
-            let may_hedge = self.origin.may_replace
-                && self.origin.policy.may_request(now)
+            let may_hedge = self.upstream.may_replace
+                && self.upstream.policy.may_request(now)
                 && self.may_judge_peers(now)
-                && self.origin.runs.values().all(|run| run.hedges != Some(id));
-            let Some(run) = self.origin.runs.get_mut(&id) else {
+                && self
+                    .upstream
+                    .runs
+                    .values()
+                    .all(|run| run.hedges != Some(id));
+            let Some(run) = self.upstream.runs.get_mut(&id) else {
                 continue;
             };
             // The pace is in pieces per measurement, so `count / pace` measurements remain.
@@ -46,7 +50,7 @@ impl Downloader {
             run.measured_since = now;
             run.measured_from = run.next;
             let count = run.pieces.end().saturating_sub(run.next);
-            let is_slow = match self.origin.usual_pace {
+            let is_slow = match self.upstream.usual_pace {
                 Some(usual) => usual >= FAR_FASTER * pace.max(1) && count > 2 * pace,
                 None => {
                     count > 4 * pace
@@ -58,10 +62,10 @@ impl Downloader {
                 let first = PieceIndex(run.next);
                 // The hedge is compared with this pace, so a slow upstream is not hedged again and
                 // again.
-                self.origin.usual_pace = Some(pace);
-                let actions = self.origin.start(None, PieceRange { first, count }, now);
+                self.upstream.usual_pace = Some(pace);
+                let actions = self.upstream.start(None, PieceRange { first, count }, now);
                 self.actions.extend(actions);
-                if let Some(mut newest) = self.origin.runs.last_entry() {
+                if let Some(mut newest) = self.upstream.runs.last_entry() {
                     newest.get_mut().hedges = Some(id);
                 }
             }
@@ -70,7 +74,7 @@ impl Downloader {
 
     /// Stops a slow run whose hedge delivers, and a hedge whose slow run has ended.
     pub(super) fn settle_hedges(&mut self) {
-        let runs = &mut self.origin.runs;
+        let runs = &mut self.upstream.runs;
         let pairs = runs.iter().filter_map(|(id, run)| Some((*id, run.hedges?)));
         for (new, old) in pairs.collect::<Vec<_>>() {
             let slow = runs.get(&old).filter(|slow| slow.next < slow.pieces.end());

@@ -21,7 +21,7 @@ impl Downloader {
         now: Instant,
     ) -> Instant {
         let granted = Some((home, lease.id));
-        if self.origin.whole_only() {
+        if self.upstream.whole_only() {
             // The upstream serves no ranges, and the member that fetched the whole blob has
             // stopped.
             self.request_whole();
@@ -30,13 +30,13 @@ impl Downloader {
         if self.is_scattered
             && let Some(span) = self.clamp_range(lease.pieces)
         {
-            let pieces = scatter::leased(span, &self.link.pulls.scattered).collect();
-            let actions = self.origin.start_scattered(granted, span, pieces, now);
+            let pieces = scatter::leased(span, &self.link.pull_calls.scattered).collect();
+            let actions = self.upstream.start_scattered(granted, span, pieces, now);
             self.actions.extend(actions);
             return now;
         }
         let Some(pieces) = self.wanted_range(lease.pieces) else {
-            self.origin.release(granted);
+            self.upstream.release(granted);
             let delay = if self.is_partial_read() {
                 times::PULSE
             } else {
@@ -44,7 +44,7 @@ impl Downloader {
             };
             return now + delay;
         };
-        let actions = self.origin.start(granted, pieces, now);
+        let actions = self.upstream.start(granted, pieces, now);
         self.actions.extend(actions);
         now
     }
@@ -53,9 +53,9 @@ impl Downloader {
     /// since no peer has to take its pieces first.
     pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.measure_run(run, now);
-        self.origin.sample.bytes += u64::from(self.geometry.piece_length(piece));
-        self.origin.sample.pieces += 1;
-        if self.neighbours.is_empty() && self.origin.can_start(now) {
+        self.upstream.sample.bytes += u64::from(self.geometry.piece_length(piece));
+        self.upstream.sample.pieces += 1;
+        if self.neighbours.is_empty() && self.upstream.can_start(now) {
             self.link.pull_at(now);
         }
     }
@@ -63,15 +63,15 @@ impl Downloader {
     /// Measures the wait for a run's first piece and the rate after it, and updates the run length
     /// that amortises such a wait (`run_length`).
     fn measure_run(&mut self, run: RunId, now: Instant) {
-        let origin = &mut self.origin;
-        let Some(run) = origin
+        let upstream = &mut self.upstream;
+        let Some(run) = upstream
             .runs
             .get_mut(&run)
             .filter(|run| run.scattered.is_none())
         else {
             return;
         };
-        origin.sample.responses += usize::from(run.first_piece_at.is_none());
+        upstream.sample.responses += usize::from(run.first_piece_at.is_none());
         let first_piece_at = *run.first_piece_at.get_or_insert(now);
         let further = run.next.saturating_sub(run.pieces.first.0 + 1);
         let elapsed = now.saturating_duration_since(first_piece_at);
@@ -80,15 +80,15 @@ impl Downloader {
         };
         let wait = first_piece_at.saturating_duration_since(run.started_at + piece_time);
         let bytes = u64::from(further) * u64::from(self.geometry.piece_size().bytes());
-        let run_bytes = run_length::estimate(origin.advice.run_bytes, wait, bytes, elapsed);
-        origin.advice.run_bytes = run_bytes;
-        origin.sample.wait = Some(wait);
-        origin.sample.run_bytes = Some(run_bytes);
+        let run_bytes = run_length::estimate(upstream.advice.run_bytes, wait, bytes, elapsed);
+        upstream.advice.run_bytes = run_bytes;
+        upstream.sample.wait = Some(wait);
+        upstream.sample.run_bytes = Some(run_bytes);
     }
 
     /// Whether `pieces` of a run complete a group that peers can take as one batch.
     pub(in crate::task) fn ends_batch(&self, run: RunId, pieces: PieceRange, now: Instant) -> bool {
-        self.origin.runs.get(&run).is_none_or(|run| {
+        self.upstream.runs.get(&run).is_none_or(|run| {
             let size = run.batch_size(&self.geometry, &self.tuning, now);
             !run.is_open() || pieces.first.0 / size < pieces.end() / size
         })
@@ -96,16 +96,16 @@ impl Downloader {
 
     /// Lets each run read further pieces (its credit, see `origin`), and drops dead and finished
     /// ones.
-    pub(in crate::task) fn drive_origin(&mut self, now: Instant) {
+    pub(in crate::task) fn drive_runs(&mut self, now: Instant) {
         self.drop_dead_runs(now);
         self.drop_lost_trial(now);
         self.settle_hedges();
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
         let home_silent = self.link.is_silent(&self.timeouts, now);
-        let ended = self.origin.end_unwanted(self.pieces.unwanted());
+        let ended = self.upstream.end_unwanted(self.pieces.unwanted());
         self.actions.extend(ended);
-        for (id, run) in &mut self.origin.runs {
+        for (id, run) in &mut self.upstream.runs {
             let credits = READ_AHEAD_PIECES.max(run.batch_size(&self.geometry, &self.tuning, now));
             while run.credit < credits
                 && run.next + run.credit < run.pieces.end()
@@ -124,7 +124,7 @@ impl Downloader {
         let home = self.link.home();
         let actions = &mut self.actions;
         // A finished run is kept until its last pieces have been reported under its lease.
-        self.origin.runs.retain(|id, run| {
+        self.upstream.runs.retain(|id, run| {
             let finished = run.next >= run.pieces.end();
             // A former home gets no reports.
             let reported = !run.unreported || run.lease.is_none_or(|(to, _)| Some(to) != home);
@@ -139,7 +139,7 @@ impl Downloader {
     /// Returns up to [`UnsharedPieces::PIECES_MAX`] pieces that only this node is known to have,
     /// whether fetched or held earlier. They are suggested to peers along with their turns.
     pub fn unshared(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
-        self.origin
+        self.upstream
             .unshared
             .iter()
             .copied()
@@ -152,12 +152,12 @@ impl Downloader {
             return;
         };
         if let Some((&run, _)) = self
-            .origin
+            .upstream
             .runs
             .iter()
             .find(|(_, run)| run.will_deliver(last))
         {
-            self.origin.abandon(run);
+            self.upstream.abandon(run);
             self.actions.push_back(Action::Stop { run });
         }
     }
@@ -168,7 +168,7 @@ impl Downloader {
             return;
         }
         let dead: Vec<RunId> = self
-            .origin
+            .upstream
             .runs
             .iter()
             .filter(|(_, run)| {
@@ -178,7 +178,7 @@ impl Downloader {
             .collect();
         for run in dead {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
-            self.origin
+            self.upstream
                 .record_failure(run, ErrorClass::Down, false, now);
             self.actions.push_back(Action::Stop { run });
         }
@@ -187,7 +187,7 @@ impl Downloader {
     /// Stops waiting for the upload of pieces that are too old, or that no neighbour lacks.
     fn prune_awaiting_upload(&mut self, now: Instant) {
         let neighbours = &self.neighbours;
-        self.origin.awaiting_upload.retain(|piece, since| {
+        self.upstream.awaiting_upload.retain(|piece, since| {
             now.saturating_duration_since(*since) < times::GONE
                 && neighbours.values().any(|neighbour| neighbour.lacks(*piece))
         });

@@ -237,7 +237,7 @@ fn a_free_slot_triggers_two_turn_requests() {
     };
     assert_eq!(asked(&mut task).len(), 8);
     assert!((1..=8).all(|peer| task.handle_turn(node(peer), None, false, start).is_none()));
-    assert!(task.is_starved() && asked(&mut task).is_empty());
+    assert!(task.is_waiting_for_slot() && asked(&mut task).is_empty());
     let mut ever = std::collections::BTreeSet::new();
     let mut now = start + Tuning::DEFAULT.reader_priority_delay;
     assert!(task.handle_capacity(now));

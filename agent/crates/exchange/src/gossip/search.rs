@@ -172,7 +172,7 @@ impl HolderSearch {
                 self.view.store.request_import(task);
                 let _ = findings.send(SearchProgress::Verifying).await;
             }
-            sleep(times::MOMENT).await;
+            sleep(times::REPEAT_DELAY_MIN).await;
         }
         let stored = self.view.store.peek(&task);
         if let Some((geometry, have)) = stored.filter(|(_, have)| !have.is_empty()) {

@@ -90,10 +90,10 @@ impl GossipTracker {
 
     /// Asks all members for a complete copy of a task, and returns its length.
     pub(crate) async fn search_length(&self, task: TaskId) -> Option<u64> {
-        let findings = self.search.find(task, self.view.me);
-        let mut findings = pin!(findings.take_until(tokio::time::sleep(times::SILENCE)));
+        let search = self.search.find(task, self.view.me);
+        let mut search = pin!(search.take_until(tokio::time::sleep(times::SILENCE)));
         loop {
-            match findings.next().await? {
+            match search.next().await? {
                 SearchProgress::Holder(holder) if holder.have.is_full() => {
                     return Some(holder.geometry.length());
                 }

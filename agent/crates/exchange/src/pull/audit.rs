@@ -80,7 +80,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
     for copy in &copies {
         open_files.push(copy.keep_open().await);
     }
-    let matches = timeout(times::WORK_MAX, matches(digest, slices)).await;
+    let matches = timeout(times::LONGEST_WAIT, matches(digest, slices)).await;
     let is_complete = pulls.find_complete(&task).is_some();
     match matches {
         Ok(Ok(true)) if is_complete => {

@@ -69,7 +69,7 @@ impl PlannedRange {
                 .record_whole_only(self.blob.request.task);
         }
         if self.read.suits_excerpt(self.blob.sizes()) {
-            self.blob.forget_surveys(rest);
+            self.blob.forget_searches(rest);
         }
         let mut failed = std::mem::take(&mut self.known.failed);
         failed.push((self.form, failure));
@@ -203,7 +203,7 @@ impl RequestedBlob {
                 || store.peek(task).is_none_or(|(_, held)| held.is_empty()));
         if read.resumption(self.sizes()).is_some() {
             known.has_start = self.is_cached(Form::Whole, &(0..read.range.start));
-            known.was_served = self.knows_holder_of_start();
+            known.may_have_served_start = self.knows_holder_of_start();
         }
         if read.suits_excerpt(self.sizes()) {
             let usual = read.usual_form(self.sizes());
@@ -212,8 +212,8 @@ impl RequestedBlob {
             known.is_verified_elsewhere =
                 read.has_digest && self.announced_quarters(task).any(is_full);
             known.is_whole_only = pulls.reads.is_whole_only(*task);
-            known.here = vec![usual, Form::Excerpt];
-            known.here.retain(|form| self.is_cached(*form, rest));
+            known.local_forms = vec![usual, Form::Excerpt];
+            known.local_forms.retain(|form| self.is_cached(*form, rest));
             known.cost = self.cost(usual, rest).zip(self.cost(Form::Excerpt, rest));
         }
         known
@@ -270,11 +270,11 @@ impl RequestedBlob {
             let Ok(geometry) = self.pulls.geometry(&task, length) else {
                 return false;
             };
-            let survey = self
+            let cached_search = self
                 .pulls
                 .reads
-                .survey(task, self.pulls.announced_holders(&task));
-            let held = survey
+                .cached_search(task, self.pulls.announced_holders(&task));
+            let held = cached_search
                 .held
                 .get_or_init(|| self.search(task, geometry))
                 .await;
@@ -285,12 +285,12 @@ impl RequestedBlob {
         true
     }
 
-    /// Drops the cached searches (surveys) for a range, so that the next [`Self::members_have`]
+    /// Drops the cached searches for a range, so that the next [`Self::members_have`]
     /// asks the members again.
-    fn forget_surveys(&self, range: &Range<u64>) {
+    fn forget_searches(&self, range: &Range<u64>) {
         for form in [Form::Whole, Form::Parts, Form::Excerpt] {
             for TaskRange { task, .. } in self.task_ranges(form, range) {
-                self.pulls.reads.forget_survey(&task);
+                self.pulls.reads.forget_search(&task);
             }
         }
     }
@@ -299,9 +299,9 @@ impl RequestedBlob {
     async fn search(&self, task: TaskId, geometry: Geometry) -> Bitmap {
         let mut held = Bitmap::new(geometry.pieces());
         let deadline = Box::pin(sleep(times::SILENCE));
-        let mut findings = self.pulls.find_holders(task).take_until(deadline);
-        while let Some(finding) = findings.next().await {
-            match finding {
+        let mut search = self.pulls.find_holders(task).take_until(deadline);
+        while let Some(progress) = search.next().await {
+            match progress {
                 SearchProgress::Holder(holder) if holder.geometry == geometry => {
                     held.add_all(&holder.have)
                 }
@@ -377,13 +377,13 @@ impl RequestedBlob {
     /// Like [`Self::knows_holder_of_start`], but also asks the members, because gossip may have
     /// dropped the announcement.
     pub(super) async fn finds_holder_of_start(&self) -> bool {
-        let holds_start = |finding| match finding {
+        let holds_start = |progress| match progress {
             SearchProgress::Holder(holder) => ready(self.may_include_start(quarters(&holder.have))),
             _ => ready(false),
         };
-        let findings = self.pulls.find_holders(self.first_task());
-        let findings = findings.take_while(|finding| ready(*finding != SearchProgress::Settled));
-        self.knows_holder_of_start() || findings.any(holds_start).await
+        let search = self.pulls.find_holders(self.first_task());
+        let search = search.take_while(|progress| ready(*progress != SearchProgress::Settled));
+        self.knows_holder_of_start() || search.any(holds_start).await
     }
 
     /// Returns whether a holder of `quarters` quarters of the blob may have all bytes before the

@@ -1,5 +1,5 @@
 //! Caches a small blob whose download bypassed the swarm, so that peers can fetch it from this
-//! node.
+//! node. This is unrelated to keeping an image on a number of nodes.
 
 use std::sync::Arc;
 

@@ -344,85 +344,85 @@ mod tests {
 
     use super::*;
 
-    fn origin(host: &str) -> UpstreamRequest {
+    fn upstream_request(host: &str) -> UpstreamRequest {
         let url = format!("https://{host}/v2/a/blobs/b").parse().unwrap();
         UpstreamRequest::new(url, HeaderMap::new())
     }
 
     fn pull_client(host: &str) -> PullClient {
-        PullClient::new(origin(host))
+        PullClient::new(upstream_request(host))
     }
 
-    fn best(origins: &PullClients) -> &str {
-        origins.best().unwrap().request.url.host().unwrap()
+    fn best(clients: &PullClients) -> &str {
+        clients.best().unwrap().request.url.host().unwrap()
     }
 
     #[test]
     fn a_client_is_used_until_it_fails_and_not_during_its_pause() {
-        let mut origins = PullClients::default();
+        let mut clients = PullClients::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        assert!(origins.add(pull_client("alice"), at(0)));
-        assert!(!origins.add(pull_client("bob"), at(1)));
-        origins.record_failure(&pull_client("alice"), at(2));
-        assert_eq!(best(&origins), "bob");
-        origins.record_failure(&pull_client("bob"), at(300));
-        origins.record_failure(&pull_client("alice"), at(4));
-        assert!(!origins.add(pull_client("bob"), at(5)));
-        assert_eq!(best(&origins), "alice");
-        origins.pause(pull_client("alice").tag, at(20));
-        assert!(origins.add(pull_client("carol"), at(6)));
-        origins.record_refusal(&pull_client("carol"));
-        assert_eq!(best(&origins), "alice");
+        assert!(clients.add(pull_client("alice"), at(0)));
+        assert!(!clients.add(pull_client("bob"), at(1)));
+        clients.record_failure(&pull_client("alice"), at(2));
+        assert_eq!(best(&clients), "bob");
+        clients.record_failure(&pull_client("bob"), at(300));
+        clients.record_failure(&pull_client("alice"), at(4));
+        assert!(!clients.add(pull_client("bob"), at(5)));
+        assert_eq!(best(&clients), "alice");
+        clients.pause(pull_client("alice").tag, at(20));
+        assert!(clients.add(pull_client("carol"), at(6)));
+        clients.record_refusal(&pull_client("carol"));
+        assert_eq!(best(&clients), "alice");
         assert!(
-            origins.may_be_last(SystemTime::now()),
+            clients.may_be_last(SystemTime::now()),
             "the next ones will end as well"
         );
     }
 
     #[test]
     fn a_crowd_with_opaque_tokens_does_not_push_out_another_repository() {
-        let mut origins = PullClients::default();
+        let mut clients = PullClients::default();
         let now = Instant::now();
         for number in 0..2 * CLIENTS_MAX {
             if number == CLIENTS_MAX {
-                origins.add(pull_client("alice"), now);
+                clients.add(pull_client("alice"), now);
             }
-            let mut job = origin("bob");
+            let mut job = upstream_request("bob");
             job.headers.insert(AUTHORIZATION, number.into());
-            origins.add(PullClient::new(job), now);
+            clients.add(PullClient::new(job), now);
         }
-        assert!(origins.position(&pull_client("alice")).is_some());
+        assert!(clients.position(&pull_client("alice")).is_some());
     }
 
     #[test]
     fn a_crowd_does_not_push_out_the_clients_before_it() {
-        let mut origins = PullClients::default();
+        let mut clients = PullClients::default();
         let now = Instant::now();
         for n in 0..3 * CLIENTS_MAX {
-            origins.add(pull_client(&format!("r{n}")), now);
+            clients.add(pull_client(&format!("r{n}")), now);
         }
-        assert_eq!((origins.queue.len(), best(&origins)), (CLIENTS_MAX, "r0"));
-        let probed = origins.start_probes(&pull_client("r0"), now, now);
+        assert_eq!((clients.queue.len(), best(&clients)), (CLIENTS_MAX, "r0"));
+        let probed = clients.start_probes(&pull_client("r0"), now, now);
         assert_eq!(probed.len(), CLIENTS_MAX - 1);
         assert!(
-            origins
+            clients
                 .start_probes(&pull_client("r0"), now, now)
                 .is_empty()
         );
-        origins.record_probe_response(&pull_client("r5"));
-        assert_eq!(best(&origins), "r5");
+        clients.record_probe_response(&pull_client("r5"));
+        assert_eq!(best(&clients), "r5");
     }
 
     #[test]
     fn a_tag_names_the_url_and_the_user_but_no_secret() {
         let tag = |host, authorization: &str| {
             let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())]);
-            let origin = UpstreamRequest {
+            let upstream_request = UpstreamRequest {
                 headers,
-                ..origin(host)
+                ..upstream_request(host)
             };
-            PullClient::new(origin).tag
+            PullClient::new(upstream_request).tag
         };
         // a:1, a:2 and b:1
         let [one, other_password, other_user] = ["Basic YTox", "Basic YToy", "Basic Yjox"];

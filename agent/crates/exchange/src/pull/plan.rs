@@ -60,7 +60,7 @@ pub(super) struct Knowledge {
     pub(super) has_start: bool,
     /// Whether any member has about as many bytes as lie before the range, and so may have served
     /// them to the client.
-    pub(super) was_served: bool,
+    pub(super) may_have_served_start: bool,
     /// Whether the range is the rest of a blob that this node stopped storing because of a slow
     /// disk.
     pub(super) is_start_discarded: bool,
@@ -71,7 +71,7 @@ pub(super) struct Knowledge {
     /// ([`RangeRead::usual_form`]), and in the excerpt.
     pub(super) cost: Option<(u64, u64)>,
     /// The forms in which this node has the range.
-    pub(super) here: Vec<Form>,
+    pub(super) local_forms: Vec<Form>,
     /// The forms that the members have been asked for, and whether they have the range in each.
     pub(super) members: Vec<(Form, bool)>,
     /// The forms that have failed, oldest first.
@@ -248,7 +248,7 @@ impl Planner<'_> {
     }
 
     fn is_held(&self, form: Form) -> Decided<bool> {
-        Ok(self.known.here.contains(&form) || self.members_have(form)?)
+        Ok(self.known.local_forms.contains(&form) || self.members_have(form)?)
     }
 
     fn may_use_excerpt(&self) -> bool {
@@ -258,7 +258,7 @@ impl Planner<'_> {
     /// Returns the form to use if the excerpt is not used.
     fn blob_form(&self) -> Decided<Form> {
         Ok(match self.read.usual_form(self.sizes) {
-            // Releases up to commit 2c327da keep a file of any length whole. They share no file
+            // Release 0.1.0 keeps a file of any length whole. It shares no file
             // under a digest.
             Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
             _ if self.known.is_start_discarded && self.sizes.is_splittable(self.read.length) => {
@@ -271,11 +271,12 @@ impl Planner<'_> {
     fn prefers_excerpt(&self) -> Decided<bool> {
         let Self { read, known, sizes } = self;
         let usual = read.usual_form(sizes);
-        let has_blob = known.is_complete || known.is_read_whole || known.here.contains(&usual);
+        let has_blob =
+            known.is_complete || known.is_read_whole || known.local_forms.contains(&usual);
         if !self.may_use_excerpt() || has_blob {
             return Ok(false);
         }
-        if known.here.contains(&Form::Excerpt) {
+        if known.local_forms.contains(&Form::Excerpt) {
             // A copy that has matched its digest is worth more than an unverified excerpt.
             return Ok(!known.is_verified_elsewhere);
         }
@@ -335,7 +336,7 @@ impl Planner<'_> {
             // rest.
             Some(Resumption::Closed) if form == Form::Parts => Reread::Never,
             Some(_) if !is_unverified => Reread::Never,
-            Some(_) if known.was_served || read.is_long_tail(sizes) => Reread::Always,
+            Some(_) if known.may_have_served_start || read.is_long_tail(sizes) => Reread::Always,
             Some(_) => Reread::IfServed,
         };
         Ok(Check::BeforeEnd(reread))

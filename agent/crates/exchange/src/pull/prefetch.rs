@@ -225,9 +225,9 @@ async fn fetch(
     let Some(url) = sibling_url(&template.url, &task) else {
         return PrefetchOutcome::Failed(0);
     };
-    let origin = UpstreamRequest { url, ..template };
+    let upstream_request = UpstreamRequest { url, ..template };
     let whole = &(0..length);
-    let client = Some(PullClient::new(origin));
+    let client = Some(PullClient::new(upstream_request));
     let demand = Demand {
         task,
         length,

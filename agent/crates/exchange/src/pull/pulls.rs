@@ -172,7 +172,7 @@ impl Pulls {
     /// copy frees each piece once it has been read, so it cannot serve a second reader.
     pub(super) async fn wait_while_transient(&self, task: &TaskId) {
         let ended = self.context.store.wait_while_transient(task);
-        let ended = tokio::time::timeout(times::WORK_MAX, ended);
+        let ended = tokio::time::timeout(times::LONGEST_WAIT, ended);
         self.running.stopping().run_until_cancelled(ended).await;
     }
 

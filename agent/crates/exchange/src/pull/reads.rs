@@ -41,7 +41,7 @@ const USES_MAX: usize = 4096;
 /// The recent reads of this node's clients.
 pub(super) struct Reads {
     recent: LruTable<TaskId, RecentReads, TASKS_MAX>,
-    surveys: LruTable<TaskId, Arc<Survey>, TASKS_MAX>,
+    cached_searches: LruTable<TaskId, Arc<CachedSearch>, TASKS_MAX>,
     /// The files that were last read in parts, oldest first.
     large_files: Mutex<Vec<LargeFile>>,
     /// Each [`PartInUse`] holds a clone, so the reference count is their number plus one.
@@ -79,7 +79,7 @@ pub(super) struct StoredPieces {
 pub(super) type Audit = Shared<BoxFuture<'static, ()>>;
 
 /// One search for the members' pieces of a task, which concurrent reads share.
-pub(super) struct Survey {
+pub(super) struct CachedSearch {
     started_at: Instant,
     /// The holders in gossip when the search started.
     announced: Vec<(NodeId, u8)>,
@@ -103,7 +103,7 @@ impl Reads {
     pub(super) fn load(directory: &Path) -> Self {
         Self {
             recent: LruTable::default(),
-            surveys: LruTable::default(),
+            cached_searches: LruTable::default(),
             large_files: Mutex::default(),
             parts_in_use: Arc::default(),
             runtimes_only: LruTable::default(),
@@ -152,7 +152,7 @@ impl Reads {
     }
 
     pub(super) fn record_whole_only(&self, task: TaskId) {
-        let until = clock::now() + times::MEMORY;
+        let until = clock::now() + times::FORGET_AFTER;
         self.with_recent(task, |reads| reads.whole_only_until = Some(until));
     }
 
@@ -202,25 +202,29 @@ impl Reads {
 
     /// Returns the shared search for a task's pieces. A new one replaces it after [`times::STALE`],
     /// or when the `announced` holders have changed.
-    pub(super) fn survey(&self, task: TaskId, announced: Vec<(NodeId, u8)>) -> Arc<Survey> {
-        let mut surveys = self.surveys.lock();
-        if let Some(survey) = surveys.get(&task)
-            && clock::since(survey.started_at) < times::STALE
-            && survey.announced == announced
+    pub(super) fn cached_search(
+        &self,
+        task: TaskId,
+        announced: Vec<(NodeId, u8)>,
+    ) -> Arc<CachedSearch> {
+        let mut cached_searches = self.cached_searches.lock();
+        if let Some(cached_search) = cached_searches.get(&task)
+            && clock::since(cached_search.started_at) < times::STALE
+            && cached_search.announced == announced
         {
-            return survey.clone();
+            return cached_search.clone();
         }
-        let survey = Arc::new(Survey {
+        let cached_search = Arc::new(CachedSearch {
             started_at: clock::now(),
             announced,
             held: OnceCell::new(),
         });
-        surveys.put(task, survey.clone());
-        survey
+        cached_searches.put(task, cached_search.clone());
+        cached_search
     }
 
-    pub(super) fn forget_survey(&self, task: &TaskId) {
-        self.surveys.lock().pop(task);
+    pub(super) fn forget_search(&self, task: &TaskId) {
+        self.cached_searches.lock().pop(task);
     }
 
     /// Records that a client has started to read a file in parts.

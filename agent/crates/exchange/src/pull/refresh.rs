@@ -59,7 +59,7 @@ impl Refresh {
             return None;
         }
         let pieces = blob.geometry().pieces();
-        let older = if self.was_running {
+        let earlier_pieces = if self.was_running {
             Bitmap::full(pieces)
         } else {
             self.held.unwrap_or_else(|| Bitmap::new(pieces))
@@ -68,7 +68,7 @@ impl Refresh {
             pulls: self.pulls,
             request: self.request,
             blob,
-            older,
+            earlier_pieces,
             response: None,
             has_ranges: true,
             compared: None,
@@ -87,7 +87,7 @@ pub(super) struct RefreshedRange {
     request: BlobRequest,
     blob: Arc<Blob>,
     /// The pieces that this node may have received before the request.
-    older: Bitmap,
+    earlier_pieces: Bitmap,
     /// The upstream's response, from the first piece that was not fetched for this request, and the
     /// offset at which it ends.
     response: Option<(RangeBody, u64)>,
@@ -110,7 +110,7 @@ impl RefreshedRange {
         let piece = self.blob.geometry().piece_at(rest.start);
         let received = self.pulls.received(self.blob.task());
         // A piece that the pull has just fetched from the upstream need not be fetched again.
-        let is_fresh = !self.older.contains(piece)
+        let is_fresh = !self.earlier_pieces.contains(piece)
             && received.is_some_and(|received| received.from_peers == 0);
         self.response.take_if(|(_, end)| *end == rest.start);
         if self.response.is_none() && (is_fresh || !self.has_ranges) {
@@ -125,7 +125,7 @@ impl RefreshedRange {
         }
         let (mut body, end) = match self.response.take() {
             Some(response) => response,
-            None => match self.fetch_older(rest.clone()).await {
+            None => match self.fetch_earlier_pieces(rest.clone()).await {
                 // The upstream would otherwise send the whole file for each range.
                 Err(UpstreamError::NoRange) => {
                     self.has_ranges = false;
@@ -166,12 +166,18 @@ impl RefreshedRange {
         self.wrong.clear();
     }
 
-    /// Requests `rest` up to its last piece that is in `self.older`. The pull fetches the pieces
-    /// after that anyway.
-    async fn fetch_older(&mut self, rest: Range<u64>) -> Result<(RangeBody, u64), UpstreamError> {
+    /// Requests `rest` up to its last piece that is in `self.earlier_pieces`. The pull fetches the
+    /// pieces after that anyway.
+    async fn fetch_earlier_pieces(
+        &mut self,
+        rest: Range<u64>,
+    ) -> Result<(RangeBody, u64), UpstreamError> {
         let geometry = self.blob.geometry();
         let pieces = pieces_of(geometry, &rest).iter();
-        let end = match pieces.filter(|piece| self.older.contains(*piece)).last() {
+        let end = match pieces
+            .filter(|piece| self.earlier_pieces.contains(*piece))
+            .last()
+        {
             Some(last) => rest
                 .end
                 .min(geometry.offset(last) + u64::from(geometry.piece_length(last))),
@@ -216,7 +222,7 @@ impl RefreshedRange {
 impl Drop for RefreshedRange {
     fn drop(&mut self) {
         if !self.wrong.is_empty() {
-            let report = tokio::time::timeout(times::MEMORY, self.report());
+            let report = tokio::time::timeout(times::FORGET_AFTER, self.report());
             self.pulls.running.spawn(report);
         }
     }

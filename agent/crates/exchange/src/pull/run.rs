@@ -32,7 +32,7 @@ pub(super) struct Run {
     pub(super) pulls: Arc<Pulls>,
     pub(super) handle: Arc<PullHandle>,
     /// The URL and headers to use.
-    pub(super) origin: UpstreamRequest,
+    pub(super) upstream_request: UpstreamRequest,
     pub(super) id: RunId,
 }
 
@@ -60,7 +60,11 @@ impl Run {
         credits: mpsc::Receiver<()>,
     ) -> Option<PullEvent> {
         let started_at = clock::now();
-        let server = self.origin.url.authority().map(ToString::to_string);
+        let server = self
+            .upstream_request
+            .url
+            .authority()
+            .map(ToString::to_string);
         let result = self.read(pieces, is_awaited, credits).await;
         let span = || FinishedSpan {
             error: match &result {
@@ -129,9 +133,11 @@ impl Run {
         let range = bytes_of(pieces, geometry);
         let length = geometry.length();
         if is_awaited {
-            upstream.fetch_urgent(&self.origin, range, length).await
+            upstream
+                .fetch_urgent(&self.upstream_request, range, length)
+                .await
         } else {
-            upstream.fetch(&self.origin, range, length).await
+            upstream.fetch(&self.upstream_request, range, length).await
         }
     }
 

@@ -207,7 +207,7 @@ pub(super) async fn join(
     };
     drop(start_guard);
     PullError::check_length(&handle.blob, demand.length)?;
-    if handle.began_partly && demand.is_whole() && !running.is_read_whole(&task) {
+    if handle.began_with_ranges && demand.is_whole() && !running.is_read_whole(&task) {
         let geometry = *handle.blob.geometry();
         pulls.claim_space(task, geometry, demand.length).await?;
     }
@@ -241,7 +241,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         unavailable_pieces: Mutex::default(),
         rate_limited: Notify::new(),
         arriving: ArrivingPieces::default(),
-        began_partly: !demand.is_whole(),
+        began_with_ranges: !demand.is_whole(),
         belongs_to_file: demand.file.is_some(),
         verifies_first: context.store.verifies_before_stream(),
         download: demand
@@ -350,7 +350,7 @@ pub(super) struct PullHandle {
     pub(super) arriving: ArrivingPieces,
     pub(super) download: Arc<Download>,
     /// Whether the pull began for some ranges only, and so has claimed no space for the whole blob.
-    began_partly: bool,
+    began_with_ranges: bool,
     /// Whether the task is a segment or a part of a file. The file's reader then reports the
     /// outcome.
     pub(super) belongs_to_file: bool,
@@ -438,7 +438,7 @@ impl PullSender {
     /// Adds a client to the pull, which then waits for the client to start reading.
     async fn add_client(&self, client: PullClient) -> Result<(), PullError> {
         let (confirm, confirmed) = oneshot::channel();
-        self.send(PullEvent::Client(Box::new(client), confirm))
+        self.send(PullEvent::ClientJoined(Box::new(client), confirm))
             .await?;
         confirmed.await.map_err(|_| PullError::Abandoned)
     }

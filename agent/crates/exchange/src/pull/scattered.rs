@@ -34,10 +34,10 @@ impl Run {
         let limits = self.pulls.running.range_limits();
         let geometry = self.handle.blob.geometry();
         // A signed request allows no other headers than its own.
-        let mut limit = if self.origin.verbatim.is_some() {
+        let mut limit = if self.upstream_request.verbatim.is_some() {
             1
         } else {
-            limits.get(&self.origin)
+            limits.get(&self.upstream_request)
         };
         // A lower limit is remembered only if the server has declined the ranges as such. Any other
         // failure must not hold its other clients to fewer ranges.
@@ -45,18 +45,22 @@ impl Run {
         while rest.len() > 1 && limit > 1 {
             let (runs, later) = rest.split_at(limit.min(rest.len()));
             let ranges = runs.iter().map(|run| bytes_of(*run, geometry)).collect();
-            let response =
-                multipart::fetch(&self.pulls.context, &self.origin, ranges, geometry.length());
+            let response = multipart::fetch(
+                &self.pulls.context,
+                &self.upstream_request,
+                ranges,
+                geometry.length(),
+            );
             let declined = match self.await_headers(response).await? {
                 Ok(bytes) => {
                     if is_server_limit {
-                        limits.lower(&self.origin, limit);
+                        limits.lower(&self.upstream_request, limit);
                     }
                     // A server whose multipart response is malformed gets single ranges from now
                     // on.
                     let bytes = bytes.inspect_err(|error| {
                         if matches!(error, UpstreamError::Broken(_)) {
-                            limits.lower(&self.origin, 1);
+                            limits.lower(&self.upstream_request, 1);
                         }
                     });
                     self.store_runs(runs, bytes).await?;
@@ -75,7 +79,7 @@ impl Run {
                 rest = &rest[1..];
                 limit = 1;
                 if is_server_limit {
-                    limits.lower(&self.origin, limit);
+                    limits.lower(&self.upstream_request, limit);
                 }
             }
         }

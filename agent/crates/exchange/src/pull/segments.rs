@@ -63,14 +63,18 @@ const CHUNKS_AHEAD: usize = 4;
 /// The delay after a first failure. It doubles with each further one.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Opens a file of unknown length in this agent. `name` identifies the version that `origin` refers
-/// to.
-pub(super) fn open(pulls: Arc<Pulls>, name: TaskId, origin: UpstreamRequest) -> BlobStream {
+/// Opens a file of unknown length in this agent. `task` identifies the version that
+/// `upstream_request` refers to.
+pub(super) fn open(
+    pulls: Arc<Pulls>,
+    task: TaskId,
+    upstream_request: UpstreamRequest,
+) -> BlobStream {
     let (client, mut chunks) = mpsc::channel(CHUNKS_AHEAD);
     let file = SegmentedFile {
         pulls: pulls.clone(),
-        name,
-        origin,
+        task,
+        upstream_request,
         download: Download::new(&pulls.context.limits),
     };
     pulls
@@ -92,8 +96,8 @@ fn segment_length(offset: u64, sizes: &Sizes) -> u64 {
 #[derive(Clone)]
 struct SegmentedFile {
     pulls: Arc<Pulls>,
-    name: TaskId,
-    origin: UpstreamRequest,
+    task: TaskId,
+    upstream_request: UpstreamRequest,
     download: Arc<Download>,
 }
 
@@ -117,17 +121,17 @@ impl SegmentedFile {
             .is_err_and(|error| *error != PullError::Stopping);
         if is_unfinished
             && has_read_upstream
-            && pulls.reads.upstream_reads().find(&self.name).is_none()
+            && pulls.reads.upstream_reads().find(&self.task).is_none()
         {
             let file = self.clone();
             drop(tokio::task::spawn_blocking(move || file.discard()).await);
         }
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
-        let name = origins::file_name(&self.origin);
+        let name = origins::file_name(&self.upstream_request);
         let account = &self.download.account;
         let summary = account.summarize([name.clone(), name], length, started_at.elapsed());
-        ended::report(pulls, &self.name, summary, &outcome, None);
+        ended::report(pulls, &self.task, summary, &outcome, None);
         if let Err(error) = outcome {
             // The client may be gone.
             let _ = client.send(Err(error)).await;
@@ -147,10 +151,11 @@ impl SegmentedFile {
 
     /// Returns the ID of the segment at `offset`.
     fn segment(&self, offset: u64) -> TaskId {
-        let mut name = blake3::Hasher::new_derive_key(CONTEXT);
-        name.update(self.name.to_string().as_bytes())
+        let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
+        hasher
+            .update(self.task.to_string().as_bytes())
             .update(&offset.to_le_bytes());
-        TaskId::file(*name.finalize().as_bytes())
+        TaskId::file(*hasher.finalize().as_bytes())
     }
 
     /// Returns the length of a segment if this node or another member has it.
@@ -191,7 +196,7 @@ impl SegmentDelivery {
             failures: AtomicU32::new(0),
             next_offset: AtomicU64::new(0),
             // Jitter keeps all members from reading the upstream at once.
-            claim_timeout: times::WORK_MAX.mul_f64(1.0 + rand::rng().random::<f64>()),
+            claim_timeout: times::LONGEST_WAIT.mul_f64(1.0 + rand::rng().random::<f64>()),
         }
     }
 
@@ -309,7 +314,7 @@ impl SegmentDelivery {
         let read = {
             let mut current = lock(&self.upstream_read);
             if current.is_none() {
-                *current = self.file.pulls.reads.upstream_reads().find(&self.file.name);
+                *current = self.file.pulls.reads.upstream_reads().find(&self.file.task);
             }
             current.clone()
         };
@@ -346,7 +351,7 @@ impl SegmentDelivery {
         if claim.is_none() {
             let gossip = self.file.pulls.context.gossip.as_ref();
             let members = gossip.map_or(0, |gossip| gossip.current_roster().members.len());
-            sleep(times::MOMENT.max(times::PER_MEMBER * members as u32)).await;
+            sleep(times::REPEAT_DELAY_MIN.max(times::PER_MEMBER * members as u32)).await;
         }
         claim
     }

@@ -54,9 +54,16 @@ impl Successor {
         self.send(&Request::Read(read, delivered)).await
     }
 
-    /// Has the successor handle a notice, and returns the reply.
-    pub(super) async fn notify(&self, task: TaskId, count: usize, notice: DamageNotice) -> bool {
-        let reply = self.send(&Request::Notify(task, count, notice)).await;
+    /// Has the successor run `wrong_bytes::notify` with these arguments, and returns the result.
+    pub(super) async fn notify(
+        &self,
+        task: TaskId,
+        member_count: usize,
+        notice: DamageNotice,
+    ) -> bool {
+        let reply = self
+            .send(&Request::Notify(task, member_count, notice))
+            .await;
         matches!(reply, Err(PullError::Damaged))
     }
 

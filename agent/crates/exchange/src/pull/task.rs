@@ -91,7 +91,7 @@ pub(crate) struct PullIo {
     turns: PendingTurns,
     runs: BTreeMap<RunId, OpenRun>,
     /// The clients' requests, with which the pull may contact the upstream.
-    origins: PullClients,
+    clients: PullClients,
     readers: PullReaders,
     status: PullStatus,
     /// The request that shows whether the upstream serves ranges, before a slow disk makes the
@@ -134,9 +134,9 @@ impl PullIo {
             let account = &entry.handle.download.account;
             account.record_reason(UpstreamReason::Distrusted);
         }
-        let mut origins = PullClients::default();
+        let mut clients = PullClients::default();
         if let Some(client) = pull_client {
-            origins.add(client, now);
+            clients.add(client, now);
         }
         let pull = Self {
             progress: blob.subscribe(),
@@ -148,7 +148,7 @@ impl PullIo {
             sessions: Sessions::default(),
             turns: PendingTurns::default(),
             runs: BTreeMap::new(),
-            origins,
+            clients,
             readers: PullReaders::new(now),
             status,
             parts_probe: None,
@@ -178,12 +178,12 @@ impl PullIo {
     pub(crate) fn watch(&self) -> BoxStream<'static, PullInput> {
         let readers = stream::unfold(self.entry.handle.clone(), async |handle| {
             handle.readers_changed.notified().await;
-            Some((PullEvent::Readers, handle))
+            Some((PullEvent::ReadersChanged, handle))
         });
         let initial = (self.progress.clone(), *self.progress.borrow());
         let status = stream::unfold(initial, async |(mut progress, before)| {
             let current = *progress.wait_for(|current| *current != before).await.ok()?;
-            Some((PullEvent::Changed, (progress, current)))
+            Some((PullEvent::StatusChanged, (progress, current)))
         });
         let stopping = self
             .entry
@@ -192,7 +192,7 @@ impl PullIo {
             .stopping()
             .clone()
             .cancelled_owned();
-        let stop = stream::once(stopping).map(|()| PullEvent::Changed);
+        let stop = stream::once(stopping).map(|()| PullEvent::StatusChanged);
         let id = self.id();
         let handle = self.entry.handle.clone();
         stream::select(readers, stream::select(status, stop))
@@ -209,17 +209,17 @@ impl PullIo {
         // A finished job takes memory until it is joined.
         while self.jobs.try_join_next().is_some() {}
         match event {
-            PullEvent::Client(pull_client, confirm) => {
+            PullEvent::ClientJoined(pull_client, confirm) => {
                 // The client may be gone.
                 let _ = confirm.send(());
                 self.status
                     .repository_names
                     .get_or_insert_with(|| origins::short_and_full_name(&pull_client.request));
-                self.readers.expect(now);
+                self.readers.expect_reader(now);
                 self.add_client(*pull_client, node, now);
             }
-            PullEvent::Readers => {
-                node.with_downloader(task, now, |task| self.sync_readers(task, now))
+            PullEvent::ReadersChanged => {
+                node.with_downloader(task, now, |downloader| self.sync_readers(downloader, now))
             }
             PullEvent::Connected(peer, number, session) => {
                 let (sender, receiver, offer) = *session;
@@ -246,7 +246,7 @@ impl PullIo {
                 node.handle_no_turn(peer, task, refusal, view, now);
             }
             PullEvent::Storing(peer) => {
-                node.with_downloader(task, now, |task| task.handle_storing(peer, now))
+                node.with_downloader(task, now, |downloader| downloader.handle_storing(peer, now))
             }
             PullEvent::Pieces(peer, pieces) => {
                 self.turns.pieces.remove(&(peer, pieces.first));
@@ -265,17 +265,21 @@ impl PullIo {
             }
             PullEvent::RunPieces(run, pieces) => {
                 self.record_run_progress(run, now);
-                node.with_downloader(task, now, |task| {
-                    task.handle_origin_pieces(run, pieces, now)
+                node.with_downloader(task, now, |downloader| {
+                    downloader.handle_origin_pieces(run, pieces, now)
                 });
             }
             PullEvent::RunProgress(run) => {
                 self.record_run_progress(run, now);
-                node.with_downloader(task, now, |task| task.handle_origin_progress(run, now));
+                node.with_downloader(task, now, |downloader| {
+                    downloader.handle_origin_progress(run, now)
+                });
             }
             PullEvent::RunAwaitsHeaders(run) => {
                 self.probe_others(run, node, now);
-                node.with_downloader(task, now, |task| task.handle_origin_preparing(run, now));
+                node.with_downloader(task, now, |downloader| {
+                    downloader.handle_origin_preparing(run, now)
+                });
             }
             PullEvent::RunFailed(run, error) => self.handle_run_failure(run, *error, node, now),
             PullEvent::Probed(client, error) => {
@@ -284,7 +288,7 @@ impl PullIo {
             // The requester may be gone.
             PullEvent::Snapshot(reply) => drop(reply.send(self.snapshot(node, None))),
             PullEvent::StoreFailed(error) => self.status.fail(PullError::store(error)),
-            PullEvent::Changed => {}
+            PullEvent::StatusChanged => {}
         }
     }
 
@@ -292,14 +296,14 @@ impl PullIo {
     pub(crate) fn maintain(&mut self, node: &mut Node) {
         self.turns.drop_idle_streams();
         self.publish_unavailable_pieces(node);
-        let may_be_last = self.origins.may_be_last(WallTime::now().into());
+        let may_be_last = self.clients.may_be_last(WallTime::now().into());
         let download = &self.shared().download;
-        node.with_downloader(&self.id().task, clock::now(), |task| {
-            task.set_next_request_may_be_last(may_be_last, clock::now());
-            task.set_may_replace_slow(!download.limit.is_set());
+        node.with_downloader(&self.id().task, clock::now(), |downloader| {
+            downloader.set_next_request_may_be_last(may_be_last, clock::now());
+            downloader.set_may_replace_slow(!download.limit.is_set());
             download
                 .runs_ahead
-                .store(task.extra_runs_max(), Ordering::Relaxed);
+                .store(downloader.extra_runs_max(), Ordering::Relaxed);
         });
         self.bypass_slow_disk(node);
     }

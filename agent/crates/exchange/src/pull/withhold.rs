@@ -155,7 +155,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_check_lets_out_single_bytes_but_not_the_end() {
         let check = async {
-            tokio::time::sleep(times::WORK_MAX).await;
+            tokio::time::sleep(times::LONGEST_WAIT).await;
             Err(())
         };
         let bytes = [&b"cd"[..], &[0; WITHHELD_BYTES as usize]].concat();

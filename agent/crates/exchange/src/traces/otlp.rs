@@ -161,26 +161,26 @@ pub(super) fn export(node: &TraceResource, spans: &[Span]) -> Value {
 
 /// Encodes one span. The numbers are the values of OTLP's enums `SpanKind` and `StatusCode`.
 fn span(span: &Span) -> Value {
-    let work = &span.work;
-    let started_at = span.ended_at.checked_sub(work.duration);
+    let operation = &span.operation;
+    let started_at = span.ended_at.checked_sub(operation.duration);
     let pull = hex(&span.ids.pull);
     let mut encoded = json!({
         "traceId": hex(&span.ids.trace),
-        "spanId": span.step.map_or_else(|| pull.clone(), |id| hex(&id)),
-        "name": work.name,
-        "kind": match work.kind {
+        "spanId": span.child_id.map_or_else(|| pull.clone(), |id| hex(&id)),
+        "name": operation.name,
+        "kind": match operation.kind {
             SpanKind::Internal => 1,
             SpanKind::Server => 2,
             SpanKind::Client => 3,
         },
         "startTimeUnixNano": nanoseconds(started_at.unwrap_or(span.ended_at)),
         "endTimeUnixNano": nanoseconds(span.ended_at),
-        "attributes": attributes(&work.attributes),
+        "attributes": attributes(&operation.attributes),
     });
-    if span.step.is_some() {
+    if span.child_id.is_some() {
         encoded["parentSpanId"] = pull.into();
     }
-    if let Some(error) = &work.error {
+    if let Some(error) = &operation.error {
         encoded["status"] = json!({"code": 2, "message": error});
     }
     encoded

@@ -24,14 +24,14 @@ fn trace_ids_depend_on_task_and_puller() {
 #[test]
 fn spans_are_encoded_as_otlp_json() {
     let started_at = UNIX_EPOCH + Duration::from_nanos(1_700_000_000_000_000_001);
-    let span = |step, error| Span {
+    let span = |child_id, error| Span {
         ids: TraceIds {
             trace: [0xab; 16],
             pull: [1; 8],
         },
-        step,
+        child_id,
         ended_at: started_at + Duration::from_secs(1),
-        work: FinishedSpan {
+        operation: FinishedSpan {
             name: "get a piece",
             kind: SpanKind::Client,
             duration: Duration::from_secs(1),
@@ -42,13 +42,13 @@ fn spans_are_encoded_as_otlp_json() {
             error,
         },
     };
-    let origin = TraceResource {
+    let resource = TraceResource {
         host: "worker-1".into(),
         cluster: "dc1".into(),
         instance: "02".into(),
     };
     let spans = [span(None, None), span(Some([2; 8]), Some("no".to_owned()))];
-    let export = otlp::export(&origin, &spans);
+    let export = otlp::export(&resource, &spans);
     let [pull, step] =
         [0, 1].map(|at| export["resourceSpans"][0]["scopeSpans"][0]["spans"][at].clone());
     assert_eq!(
@@ -82,23 +82,26 @@ fn spans_are_encoded_as_otlp_json() {
 async fn hanging_collector_does_not_block_shutdown() {
     let hanging = testing::ScriptedServer::start(|_| ScriptedReply::Hang(Vec::new())).await;
     let (upstream, _) = testing::upstream();
-    let origin = TraceResource {
+    let resource = TraceResource {
         host: "worker-1".into(),
         cluster: "dc1".into(),
         instance: "02".into(),
     };
-    let (traces, collector) =
-        TraceExporter::new(upstream, hanging.url("/v1/traces").parse().unwrap(), origin);
+    let (traces, collector) = TraceExporter::new(
+        upstream,
+        hanging.url("/v1/traces").parse().unwrap(),
+        resource,
+    );
     let task = TaskId::blob(Digest::Sha256([1; 32]));
     let puller = NodeId::from_bytes([3; 16]);
-    let work = || FinishedSpan {
+    let operation = || FinishedSpan {
         name: "pull",
         kind: SpanKind::Internal,
         duration: Duration::ZERO,
         attributes: Vec::new(),
         error: None,
     };
-    traces.record_pull(&task, puller, work);
+    traces.record_pull(&task, puller, operation);
     let stopping = tokio_util::sync::CancellationToken::new();
     let running = tokio::spawn(collector.run(stopping.clone()));
     while hanging.seen().is_empty() {

@@ -30,7 +30,7 @@ pub type ServeImages =
     Box<dyn Fn(NodeId, PeerStream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
 
 /// Returns the response to [`Open::Report`].
-pub type ReportOwn = Box<dyn Fn() -> NodeReport + Send + Sync>;
+pub type BuildNodeReport = Box<dyn Fn() -> NodeReport + Send + Sync>;
 
 /// Returns the response to [`Open::Hold`].
 pub type ReportHold = Box<dyn Fn(Vec<HoldQuery>) -> BoxFuture<'static, HoldReport> + Send + Sync>;
@@ -45,7 +45,7 @@ pub struct Uploader {
     pub(super) active: TaskTracker,
     introductions: Arc<MemberNames>,
     images: ServeImages,
-    report: ReportOwn,
+    report: BuildNodeReport,
     hold: ReportHold,
 }
 
@@ -57,7 +57,7 @@ impl Uploader {
         node: PeerRequests,
         introductions: Arc<MemberNames>,
         images: ServeImages,
-        report: ReportOwn,
+        report: BuildNodeReport,
         hold: ReportHold,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -203,7 +203,7 @@ impl Uploader {
         // The stream stays open until the peer finishes or falls silent. Its other frames are
         // ignored.
         while let Ok(frame) =
-            tokio::time::timeout(times::MEMORY, receiver.receive::<SessionFrame>()).await
+            tokio::time::timeout(times::FORGET_AFTER, receiver.receive::<SessionFrame>()).await
         {
             if frame?.is_none_or(|frame| frame == SessionFrame::Finished) {
                 break;

@@ -66,8 +66,8 @@ async fn disk_corruption_does_not_poison_a_blob() {
     flip(&path(dir.path(), &content, CacheArea::Partial), PIECE);
     content.write(&blob, 0).await;
     let mut state = blob.subscribe();
-    let lost = state.wait_for(|progress| progress.lost == 1);
-    tokio::time::timeout(TEST_TIMEOUT, lost)
+    let lost_pieces = state.wait_for(|progress| progress.lost_pieces == 1);
+    tokio::time::timeout(TEST_TIMEOUT, lost_pieces)
         .await
         .expect("it is found")
         .unwrap();

@@ -9,7 +9,7 @@ use super::*;
 /// Unlike a kill, copying takes time, so moves are blocked meanwhile. An interrupted move has its
 /// own test.
 fn snapshot(store: &Store, from: &Path) -> tempfile::TempDir {
-    let _disk = lock(&store.context.disk);
+    let _disk = lock(&store.context.disk_lock);
     fn copy(from: &Path, to: &Path) {
         use std::os::unix::fs::DirBuilderExt;
         for entry in std::fs::read_dir(from).unwrap() {
@@ -251,7 +251,7 @@ async fn corruption_in_a_published_blob_costs_one_piece() {
     assert_eq!(held(&store, &content), [0, 2, 3]);
     let progress = *blob.subscribe().borrow();
     assert_eq!(
-        (progress.status, progress.lost),
+        (progress.status, progress.lost_pieces),
         (BlobStatus::Incomplete, 1)
     );
     assert!(!path(dir.path(), &content, CacheArea::Blobs).exists());
@@ -274,12 +274,12 @@ fn lost_piece_is_rewritten_only_after_unpublishing() {
     let blob = runtime.block_on(content.store(&store));
     flip(&path(dir.path(), &content, CacheArea::Blobs), 1);
     // Block all moves.
-    let disk = lock(&store.context.disk);
+    let disk = lock(&store.context.disk_lock);
     let mut state = blob.subscribe();
     let reading = Arc::clone(&blob);
     runtime.spawn(async move { reading.read_piece(PieceIndex(0)).await });
     runtime
-        .block_on(state.wait_for(|progress| progress.lost == 1))
+        .block_on(state.wait_for(|progress| progress.lost_pieces == 1))
         .unwrap();
     let mut writing = Box::pin(content.write(&blob, 0));
     let short = Duration::from_millis(50);

@@ -53,7 +53,7 @@ async fn recent_pieces_are_served_from_memory() {
         next(&mut reader).await.unwrap().unwrap(),
         content.piece(4)[..3]
     );
-    assert_eq!(blob.subscribe().borrow().lost, 0);
+    assert_eq!(blob.subscribe().borrow().lost_pieces, 0);
     // The piece is not rewritten, and a complete blob leaves the memory cache.
     assert!(content.write(&blob, 0).await);
     outcome(&blob, BlobStatus::Complete).await;

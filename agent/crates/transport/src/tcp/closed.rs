@@ -18,7 +18,7 @@ use crate::quic::Timing;
 pub(super) const WATCHED_MAX: usize = 64;
 /// How long a closed port is reported. If this agent still needs the member after that, its next
 /// failed dial starts a new watch.
-const WATCH_MAX: Duration = Duration::from_secs(3600);
+const WATCH_TIME_MAX: Duration = Duration::from_secs(3600);
 
 /// Probes the TCP port of `peer`, and reports it in the metrics for as long as it is closed.
 /// Returns `true` if the port was closed and has opened since. `listen` is this agent's own
@@ -42,7 +42,7 @@ pub(super) async fn watch(
     }
     let mut was_closed = false;
     let mut is_open = false;
-    while since.elapsed() < WATCH_MAX {
+    while since.elapsed() < WATCH_TIME_MAX {
         let connected = timeout(
             timing.connect,
             super::socket::connect(listen, peer.addr, &timing),

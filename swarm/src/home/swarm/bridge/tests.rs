@@ -131,10 +131,10 @@ fn two_bridged_homes_lease_each_piece_once() {
     for _ in 0..40 {
         exchange([&mut first, &mut second], now);
         fetch(&mut first, 0..20, now);
-        now += times::MOMENT;
+        now += times::REPEAT_DELAY_MIN;
         exchange([&mut first, &mut second], now);
         fetch(&mut second, 100..120, now);
-        now += times::MOMENT;
+        now += times::REPEAT_DELAY_MIN;
     }
     assert_eq!((fetched.count(), twice), (256, 0));
 }

@@ -128,7 +128,7 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
     for search in &searches {
         let mut roster = search.view.gossip().unwrap().roster();
         let all = roster.wait_for(|roster| roster.members.len() + 1 == usize::from(MEMBERS));
-        timeout(times::MEMORY, all).await.unwrap().unwrap();
+        timeout(times::FORGET_AFTER, all).await.unwrap().unwrap();
     }
     let home = &searches[0];
     let findings: Vec<_> = home.find(task(), home.view.me).collect().await;

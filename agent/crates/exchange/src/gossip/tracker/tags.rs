@@ -22,13 +22,13 @@ const NOTIFIED_HOMES: usize = 2;
 #[async_trait]
 pub trait TagHomes: Send + Sync {
     /// Returns what a tag resolves to for clients whose `Accept` header hashes to `accepts`, and
-    /// the age of that result. `fresh` is the limit on that age. On `None`, the caller asks the
+    /// the age of that result. `max_age` is the limit on that age. On `None`, the caller asks the
     /// registry and then calls [`tell`](Self::tell).
     async fn ask(
         &self,
         tag: TagId,
         accepts: AcceptHash,
-        fresh: Duration,
+        max_age: Duration,
     ) -> Option<(ResolvedTag, Duration)>;
 
     /// Sends an update about a tag to its homes. Returns whether the first home has received it.
@@ -41,7 +41,7 @@ impl TagHomes for GossipTracker {
         &self,
         tag: TagId,
         accepts: AcceptHash,
-        fresh: Duration,
+        max_age: Duration,
     ) -> Option<(ResolvedTag, Duration)> {
         let home = self.home(&tag.task())?;
         let lookup = async {
@@ -49,7 +49,7 @@ impl TagHomes for GossipTracker {
                 let question = Call::AskTag {
                     tag,
                     accepts,
-                    fresh,
+                    fresh: max_age,
                 };
                 match self.call_with_timeout(home, question).await? {
                     // This node applies its own age limit, whatever the home considers fresh.
@@ -57,7 +57,7 @@ impl TagHomes for GossipTracker {
                         meaning: resolved,
                         age,
                     }) => {
-                        return (age < fresh).then_some((resolved, age));
+                        return (age < max_age).then_some((resolved, age));
                     }
                     Reply::Tag(TagAnswer::Wait { retry_after }) => {
                         sleep(retry_after.min(times::SILENCE)).await

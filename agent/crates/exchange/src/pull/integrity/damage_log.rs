@@ -115,8 +115,8 @@ impl DamageLog {
         };
         match offset {
             Some(offset) => offset <= record.resume_offset_max && now < record.until,
-            // This holds for `times::MEMORY` after the record was made.
-            None => now + REFUSAL_TTL < record.until + times::MEMORY,
+            // This holds for `times::FORGET_AFTER` after the record was made.
+            None => now + REFUSAL_TTL < record.until + times::FORGET_AFTER,
         }
     }
 }
@@ -138,7 +138,7 @@ mod tests {
         assert!(!log.refuses(task, Some(10), now));
         assert!(!log.refuses(other, Some(5), now));
         assert!(log.refuses(task, None, now));
-        assert!(!log.refuses(task, None, now + times::MEMORY));
+        assert!(!log.refuses(task, None, now + times::FORGET_AFTER));
         assert!(log.refuses(task, Some(5), now + REFUSAL_TTL / 2));
         assert!(!log.refuses(task, Some(5), now + REFUSAL_TTL));
     }

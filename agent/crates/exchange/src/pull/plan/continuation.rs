@@ -222,7 +222,7 @@ impl Interruption {
         }
         match self.progress {
             // This upstream is slow to respond, so it gets the same timeout as in a pull.
-            Progress::HeadersOnly => Some(times::WORK_MAX),
+            Progress::HeadersOnly => Some(times::LONGEST_WAIT),
             // The cache fails because the successor owns it after a hot restart.
             _ if self.has_successor => None,
             Progress::Delivering => Some(UPSTREAM_TIMEOUT),

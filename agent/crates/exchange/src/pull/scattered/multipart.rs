@@ -41,20 +41,20 @@ pub(super) async fn fetch(
     ranges: Vec<Range<u64>>,
     length: u64,
 ) -> Result<Result<impl Stream<Item = Chunk> + use<>, Declined>, UpstreamError> {
-    let Ok(probe) = context
+    let Ok(reply) = context
         .upstream
         .get_ranges_from_cached_target(request, &ranges)
         .await
     else {
         return Ok(Err(Declined::Unclear));
     };
-    let status = probe.response.status();
-    let headers = probe.response.headers();
+    let status = reply.response.status();
+    let headers = reply.response.headers();
     if matches!(
         status,
         StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
     ) {
-        return Err(probe.into_error().await);
+        return Err(reply.into_error().await);
     }
     let content_type = headers
         .get(CONTENT_TYPE)
@@ -65,14 +65,14 @@ pub(super) async fn fetch(
     });
     // Servers send these statuses for too many ranges, or for too long a header.
     let is_about_ranges = matches!(status.as_u16(), 400 | 413 | 416 | 431 | 501);
-    if !(is_about_ranges || probe.has_version(request)) {
+    if !(is_about_ranges || reply.has_version(request)) {
         return Ok(Err(Declined::Unclear));
     }
     if status != StatusCode::PARTIAL_CONTENT || !is_multipart || is_encoded(headers) {
         return Ok(Err(Declined::Ranges));
     }
     let received = context.metrics.registry_bytes.clone();
-    let body = probe.response.into_body().into_data_stream();
+    let body = reply.response.into_body().into_data_stream();
     let body = body.inspect_ok(move |chunk| {
         received.inc_by(chunk.len() as u64);
     });

@@ -80,10 +80,10 @@ impl UpstreamReads {
         recent.push_front((segment, None));
     }
 
-    /// Returns the read in progress for `name`.
-    pub(super) fn find(&self, name: &TaskId) -> Option<Arc<UpstreamRead>> {
+    /// Returns the read in progress for `task`.
+    pub(super) fn find(&self, task: &TaskId) -> Option<Arc<UpstreamRead>> {
         lock(&self.reading)
-            .get(name)?
+            .get(task)?
             .upgrade()
             .filter(|read| read.is_open())
     }

@@ -29,7 +29,7 @@ use crate::pull::run::READ_BYTES;
 /// upstreams.
 const UPSTREAM_READS_MAX: usize = 8;
 
-/// The byte that ends every segment.
+/// The byte that ends every segment, so that a file always ends with a short segment.
 const PADDING: u8 = 0;
 
 impl UpstreamReads {
@@ -40,10 +40,10 @@ impl UpstreamReads {
         mut claim: UpstreamClaim,
         offset: u64,
     ) -> Result<Arc<UpstreamRead>, PullError> {
-        let name = claim.file.name;
+        let task = claim.file.task;
         let mut reading = lock(&self.reading);
         reading.retain(|_, read| read.upgrade().is_some_and(|read| read.is_open()));
-        let current = reading.get(&name).and_then(Weak::upgrade);
+        let current = reading.get(&task).and_then(Weak::upgrade);
         if let Some(current) = current.filter(|read| read.will_store(offset)) {
             // That read holds the claim, so it must not be released.
             claim.is_held = false;
@@ -74,7 +74,7 @@ impl UpstreamReads {
             held,
             _job: AbortOnDropHandle::new(job),
         });
-        reading.insert(name, Arc::downgrade(&read));
+        reading.insert(task, Arc::downgrade(&read));
         Ok(read)
     }
 }
@@ -110,15 +110,15 @@ impl UpstreamClaim {
     /// Asks the home for the lease, and returns whether this node has it.
     async fn register(&self) -> bool {
         let tracker = &self.file.pulls.context.tracker;
-        let name = self.file.name;
-        let Some(home) = tracker.home(&name) else {
+        let task = self.file.task;
+        let Some(home) = tracker.home(&task) else {
             return true;
         };
         // The claim is the lease for the only piece of a one-byte blob.
         let Ok(geometry) = Geometry::new(1, PieceSizeRule::Auto.piece_size(1)) else {
             return true;
         };
-        let mut request = RegisterRequest::new(name, Some(geometry), None);
+        let mut request = RegisterRequest::new(task, Some(geometry), None);
         request.runs.push(batch::single(PieceIndex(0)));
         // The mark says that the upstream serves the blob only whole, in one response.
         Mark::Whole.put(&mut request.runs);
@@ -146,11 +146,11 @@ impl Drop for UpstreamClaim {
         }
         // The home sees one claim per node, and another client's read may still need it.
         let reads = self.file.pulls.reads.upstream_reads();
-        if !self.is_used && reads.find(&self.file.name).is_some() {
+        if !self.is_used && reads.find(&self.file.task).is_some() {
             return;
         }
         let pulls = self.file.pulls.clone();
-        let task = self.file.name;
+        let task = self.file.task;
         self.file.pulls.running.spawn_uncancelled(async move {
             let tracker = &pulls.context.tracker;
             if let Some(home) = tracker.home(&task) {
@@ -170,7 +170,12 @@ impl SegmentedFile {
         held: &HeldSegments,
         stored: &watch::Sender<Result<u64, PullError>>,
     ) -> Result<(), PullError> {
-        let mut body = self.pulls.context.upstream.fetch_all(&self.origin).await?;
+        let mut body = self
+            .pulls
+            .context
+            .upstream
+            .fetch_all(&self.upstream_request)
+            .await?;
         let mut offset = 0;
         let mut bytes = self.read_segment(&mut body, 0).await?;
         loop {

@@ -17,9 +17,9 @@ use crate::pull::origins::PullClient;
 /// Something that has happened to a pull.
 pub(crate) enum PullEvent {
     /// A client joins, with a URL and headers to fetch with. The pull confirms that.
-    Client(Box<PullClient>, oneshot::Sender<()>),
+    ClientJoined(Box<PullClient>, oneshot::Sender<()>),
     /// Readers have come, moved or gone.
-    Readers,
+    ReadersChanged,
     /// A session is open: a peer has answered this node's [`Offer`], the list of its pieces, with
     /// its own.
     Connected(
@@ -62,5 +62,5 @@ pub(crate) enum PullEvent {
     /// A write has failed.
     StoreFailed(Box<StoreError>),
     /// The blob's status has changed, or the agent is stopping.
-    Changed,
+    StatusChanged,
 }

@@ -26,12 +26,12 @@ impl PullIo {
         }
         node.pull(&self.id().task)?;
         let BlobProgress {
-            status: outcome,
-            lost,
+            status,
+            lost_pieces,
         } = *self.progress.borrow();
         // Pieces that were corrupt before this pull started are simply missing.
-        let lost = lost - *self.status.lost_before.get_or_insert(lost);
-        match outcome {
+        let lost_pieces = lost_pieces - *self.status.lost_before.get_or_insert(lost_pieces);
+        match status {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
             BlobStatus::Complete | BlobStatus::Streamed => return Some(Ok(())),
             BlobStatus::Gone => {
@@ -39,7 +39,7 @@ impl PullIo {
             }
             BlobStatus::Incomplete => {}
         }
-        if lost > 0 {
+        if lost_pieces > 0 {
             return Some(Err(PullError::store("a piece is corrupt on disk")));
         }
         // A busy loop may not have been told of a new reader yet, so the shared list is checked
@@ -55,7 +55,7 @@ impl PullIo {
             has_neighbours: !self.sessions.is_empty(),
         };
         let error = match node.poll_give_up(&self.id().task, facts, now)? {
-            GiveUpReason::Refused if !self.origins.is_empty() => PullError::Refused,
+            GiveUpReason::Refused if !self.clients.is_empty() => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)
             }

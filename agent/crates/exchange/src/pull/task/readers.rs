@@ -31,15 +31,15 @@ impl PullIo {
     }
 
     /// Passes the current readers and their positions to the downloader.
-    pub(super) fn sync_readers(&mut self, task: &mut Downloader, now: Instant) {
+    pub(super) fn sync_readers(&mut self, downloader: &mut Downloader, now: Instant) {
         let current = self.shared().read_positions();
         for id in self.readers.positions.keys() {
             if !current.contains_key(id) {
-                task.handle_reader_gone(*id, now);
+                downloader.handle_reader_gone(*id, now);
             }
         }
         let prefetching = self.shared().is_prefetched();
-        let piece_count = task.geometry().pieces();
+        let piece_count = downloader.geometry().pieces();
         let wanted = union(piece_count, current.values().map(|reader| &reader.wanted));
         if wanted.is_none() {
             self.readers.whole_until = Some(now + times::TIMEOUT);
@@ -47,12 +47,12 @@ impl PullIo {
         let had_readers = !self.readers.positions.is_empty();
         if prefetching || self.readers.whole_until.is_some_and(|until| now < until) {
             self.shared().blob.mark_wanted(None);
-            task.set_wanted_pieces(None, now);
-        } else if !current.is_empty() || (had_readers && task.is_partial_read()) {
+            downloader.set_wanted_pieces(None, now);
+        } else if !current.is_empty() || (had_readers && downloader.is_partial_read()) {
             // When the last reader of a range leaves, nothing is wanted any more. Its client will
             // request a different range next.
             self.shared().blob.mark_wanted(wanted.as_ref());
-            task.set_wanted_pieces(wanted, now);
+            downloader.set_wanted_pieces(wanted, now);
         }
         let positions = current
             .into_iter()
@@ -61,10 +61,10 @@ impl PullIo {
         let before = self.readers.replace_all(positions, prefetching, now);
         for (id, piece) in &self.readers.positions {
             if before.get(id) != Some(piece) {
-                task.handle_reader(*id, *piece, now);
+                downloader.handle_reader(*id, *piece, now);
             }
         }
-        task.handle_background(prefetching && self.readers.positions.is_empty(), now);
+        downloader.handle_background(prefetching && self.readers.positions.is_empty(), now);
     }
 }
 

@@ -8,7 +8,7 @@ use darter_common::metrics::FallbackReason;
 use darter_common::readable::error_chain;
 use darter_swarm::node::Node;
 use darter_swarm::retry::ErrorClass;
-use darter_swarm::task::origin::CREDITS_MAX;
+use darter_swarm::task::upstream_request::CREDITS_MAX;
 use darter_swarm::task::{Action, Fallback, RunId};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
@@ -45,7 +45,7 @@ impl PullIo {
                 if let Some(open) = self.runs.remove(&run) {
                     open.job.abort();
                     if open.is_silent(step.now) {
-                        self.origins.record_failure(&open.client, step.now);
+                        self.clients.record_failure(&open.client, step.now);
                     }
                 }
             }
@@ -68,22 +68,22 @@ impl PullIo {
     /// Starts the job that fetches a run, with the request of the first client in the queue.
     fn fetch(&mut self, run: RunId, pieces: PieceRange, step: NodeStep<'_>) {
         let NodeStep { node, now, .. } = step;
-        let Some(client) = self.origins.best().cloned() else {
+        let Some(client) = self.clients.best().cloned() else {
             // No client has supplied credentials, or all were rejected.
-            return node.with_downloader(&self.id().task, now, |task| {
-                task.handle_origin_failed(run, ErrorClass::Refused, now);
+            return node.with_downloader(&self.id().task, now, |downloader| {
+                downloader.handle_origin_failed(run, ErrorClass::Refused, now);
             });
         };
         let pull = node.pull(&self.id().task);
         let scattered = pull.and_then(|pull| pull.task.scattered_run(run));
-        let origin = client.request.clone();
+        let upstream_request = client.request.clone();
         let is_awaited = self.shared().is_awaited(pieces);
         let (credits, granted) = mpsc::channel(CREDITS_MAX as usize);
         let job = self.spawn(|pulls, handle| async move {
             let run = Run {
                 pulls,
                 handle,
-                origin,
+                upstream_request,
                 id: run,
             };
             if let Some(runs) = scattered {
@@ -122,15 +122,15 @@ impl PullIo {
 
     /// Adds a client. A new one need not wait for the backoff that another client has caused.
     pub(super) fn add_client(&mut self, client: PullClient, node: &mut Node, now: Instant) {
-        if self.origins.add(client, now) {
+        if self.clients.add(client, now) {
             self.reset_backoff(node, now);
         }
     }
 
     /// Forgets the upstream's failures, which were those of another client.
     fn reset_backoff(&self, node: &mut Node, now: Instant) {
-        node.with_downloader(&self.id().task, now, |task| {
-            task.handle_new_credentials(now)
+        node.with_downloader(&self.id().task, now, |downloader| {
+            downloader.handle_new_credentials(now)
         });
     }
 
@@ -139,7 +139,7 @@ impl PullIo {
         if let Some(open) = self.runs.get_mut(&run)
             && open.received_at.replace(now).is_none()
         {
-            self.origins
+            self.clients
                 .record_delay(now.saturating_duration_since(open.started_at));
         }
     }
@@ -162,9 +162,9 @@ impl PullIo {
         let pieces = open.pieces;
         if is_awaited && !open.is_retried && now >= open.started_at + RETRY_AFTER {
             open.is_retried = true;
-            self.origins.record_request(&silent, now);
+            self.clients.record_request(&silent, now);
         }
-        for client in self.origins.start_probes(&silent, open.started_at, now) {
+        for client in self.clients.start_probes(&silent, open.started_at, now) {
             let is_retry = client.is_same(&silent);
             self.spawn(move |pulls, handle| async move {
                 let upstream = &pulls.context.upstream;
@@ -197,11 +197,11 @@ impl PullIo {
         now: Instant,
     ) {
         match error.map(UpstreamError::error_class) {
-            None | Some(ErrorClass::WholeOnly) => self.origins.record_probe_response(client),
-            Some(ErrorClass::Refused) => return self.origins.record_refusal(client),
+            None | Some(ErrorClass::WholeOnly) => self.clients.record_probe_response(client),
+            Some(ErrorClass::Refused) => return self.clients.record_refusal(client),
             Some(error_class) => {
                 let until = now + error_class.pause().unwrap_or_default().max(times::GONE);
-                return self.origins.record_failure(client, until);
+                return self.clients.record_failure(client, until);
             }
         }
         let is_stuck =
@@ -212,9 +212,9 @@ impl PullIo {
         self.runs = others;
         for (run, open) in stuck {
             open.job.abort();
-            self.origins.record_failure(&open.client, now);
-            node.with_downloader(&self.id().task, now, |task| {
-                task.handle_origin_failed(run, ErrorClass::Down, now);
+            self.clients.record_failure(&open.client, now);
+            node.with_downloader(&self.id().task, now, |downloader| {
+                downloader.handle_origin_failed(run, ErrorClass::Down, now);
             });
         }
         self.reset_backoff(node, now);
@@ -244,32 +244,32 @@ impl PullIo {
         match error_class {
             _ if matches!(error, UpstreamError::Mismatch) => return self.status.fail(error.into()),
             _ if is_trial || is_uncached => {
-                return node.with_downloader(&task, now, |task| {
-                    task.handle_origin_failed(run, error_class, now)
+                return node.with_downloader(&task, now, |downloader| {
+                    downloader.handle_origin_failed(run, error_class, now)
                 });
             }
             ErrorClass::WholeOnly | ErrorClass::Unsuited => {
-                self.origins.remove(&client);
-                if self.origins.best().is_none() {
+                self.clients.remove(&client);
+                if self.clients.best().is_none() {
                     return self.status.fail(error.into());
                 }
             }
-            ErrorClass::Refused => self.origins.record_refusal(&client),
+            ErrorClass::Refused => self.clients.record_refusal(&client),
             _ => {
                 let pause = error_class.pause().unwrap_or_default();
-                self.origins.record_failure(&client, now + pause);
+                self.clients.record_failure(&client, now + pause);
             }
         }
-        if !self.origins.has_replaced(&client) {
-            self.origins.paused = client.tag;
-            return node.with_downloader(&task, now, |task| {
-                task.handle_origin_failed(run, error_class, now)
+        if !self.clients.has_replaced(&client) {
+            self.clients.paused = client.tag;
+            return node.with_downloader(&task, now, |downloader| {
+                downloader.handle_origin_failed(run, error_class, now)
             });
         }
-        node.with_downloader(&task, now, |task| {
-            task.handle_client_failed(run, error_class, now)
+        node.with_downloader(&task, now, |downloader| {
+            downloader.handle_client_failed(run, error_class, now)
         });
-        if self.origins.is_best_without_failure() {
+        if self.clients.is_best_without_failure() {
             self.reset_backoff(node, now);
         }
     }
@@ -279,8 +279,8 @@ impl PullIo {
     pub(crate) fn complete_call(&self, call: &mut Call) {
         match call {
             Call::PullPiece(request) => {
-                request.registry = Added(self.origins.best().map(|best| best.tag));
-                if request.can_fetch && self.origins.may_be_last(WallTime::now().into()) {
+                request.registry = Added(self.clients.best().map(|best| best.tag));
+                if request.can_fetch && self.clients.may_be_last(WallTime::now().into()) {
                     Mark::Last.put(&mut request.lacking);
                 }
             }
@@ -289,7 +289,7 @@ impl PullIo {
                     let waiting = self.runs.values().find(|open| open.received_at.is_none());
                     pause.registry = match waiting {
                         Some(open) if !request.release => open.client.tag,
-                        _ => self.origins.paused,
+                        _ => self.clients.paused,
                     };
                 }
             }
@@ -321,16 +321,16 @@ impl PullIo {
                 let Added(Some(pause)) = *paused else { return };
                 let left = pause.left.min(times::PAUSE_MAX);
                 let now = clock::now();
-                self.origins.pause(pause.registry, now + left);
-                let best = self.origins.best();
+                self.clients.pause(pause.registry, now + left);
+                let best = self.clients.best();
                 if best.is_some_and(|best| best.tag != pause.registry) {
                     // Retry as soon as possible. The next call names the other client.
                     *paused = Added::default();
                     *retry_after = Duration::ZERO;
                 } else if best.is_some() && left > times::GONE {
                     // An upstream that is only preparing its response causes shorter pauses.
-                    node.with_downloader(&self.id().task, now, |task| {
-                        task.handle_origin_paused(left, now)
+                    node.with_downloader(&self.id().task, now, |downloader| {
+                        downloader.handle_origin_paused(left, now)
                     });
                 }
             }

@@ -27,7 +27,7 @@ impl PullIo {
         }
         pulls.prefetch.release_unread();
         let is_probing = self.parts_probe.iter().any(|probe| !probe.is_finished());
-        if is_probing || shared.belongs_to_file || self.origins.is_empty() {
+        if is_probing || shared.belongs_to_file || self.clients.is_empty() {
             return;
         }
         let length = shared.blob.geometry().length();
@@ -36,11 +36,11 @@ impl PullIo {
         // A reader in parts needs room for its current part and the next.
         let has_room = pulls.context.store.bytes_in_use_max() >= Some(2 * sizes.part_bytes);
         let may_split = has_room && sizes.is_splittable(length) && self.parts_probe.is_none();
-        let origin = self.origins.long_lived_request(WallTime::now().into());
-        let origin = origin.filter(|_| may_split).cloned();
+        let upstream_request = self.clients.long_lived_request(WallTime::now().into());
+        let upstream_request = upstream_request.filter(|_| may_split).cloned();
         let has_holder = node.pull(&task).is_some_and(|pull| pull.holders() > 0);
         let shares_with_neighbours =
-            self.status.has_had_neighbours && !has_holder && origin.is_some();
+            self.status.has_had_neighbours && !has_holder && upstream_request.is_some();
         let is_only_reader = lock(&shared.readers).len() == 1 && !shares_with_neighbours;
         if is_only_reader
             && node.make_transient(task, || shared.blob.make_transient(), clock::now())
@@ -48,11 +48,14 @@ impl PullIo {
             self.sessions = Sessions::default();
             self.span
                 .in_scope(|| record_stream_only(pulls, task, &name));
-        } else if let Some(origin) = origin {
+        } else if let Some(upstream_request) = upstream_request {
             // Other members have the blob whole and not in parts, so the upstream must be up and
             // serve ranges.
             self.parts_probe = Some(self.spawn(move |pulls, shared| async move {
-                let probe = pulls.context.upstream.fetch_urgent(&origin, 0..1, length);
+                let probe = pulls
+                    .context
+                    .upstream
+                    .fetch_urgent(&upstream_request, 0..1, length);
                 let is_served = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
                 if is_served && shares_with_neighbours {
                     shared.blob.fill_gaps().await;

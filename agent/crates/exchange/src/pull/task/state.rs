@@ -36,7 +36,7 @@ impl PullReaders {
     }
 
     /// Restarts the idle timeout for a client that is about to register as a reader.
-    pub(super) fn expect(&mut self, now: Instant) {
+    pub(super) fn expect_reader(&mut self, now: Instant) {
         if self.idle_since.is_some() {
             self.idle_since = Some(now);
         }
