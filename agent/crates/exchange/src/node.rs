@@ -367,7 +367,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 }
                 NodeOutput::Registry(task, action) => {
                     if let Some((pull, step)) = self.pull(&task) {
-                        pull.use_registry(action, step);
+                        pull.execute_upstream_action(action, step);
                     }
                 }
                 NodeOutput::Serve { ticket, pieces, .. } => {

@@ -47,7 +47,7 @@ pub struct MemberReports {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
     /// When the last round of requests ended, and its replies. It is locked during a round.
-    last: Mutex<Option<(Instant, Replies)>>,
+    last_round: Mutex<Option<(Instant, Replies)>>,
     is_cut_off: AtomicBool,
     departures: std::sync::Mutex<Departures>,
 }
@@ -61,7 +61,7 @@ impl MemberReports {
             departures,
             transport,
             roster,
-            last: Mutex::default(),
+            last_round: Mutex::default(),
             is_cut_off: AtomicBool::new(false),
         }
     }
@@ -69,16 +69,16 @@ impl MemberReports {
     /// Asks all peers for their reports. For a member that is being replaced, it asks the
     /// successor. Callers that arrive during a round of requests share its result.
     pub async fn collect(&self) -> Replies {
-        let called = Instant::now();
-        let mut last = self.last.lock().await;
-        if let Some((_, replies)) = last.as_ref().filter(|(ended, _)| *ended > called) {
+        let called_at = Instant::now();
+        let mut last_round = self.last_round.lock().await;
+        if let Some((_, replies)) = last_round.as_ref().filter(|(ended, _)| *ended > called_at) {
             return replies.clone();
         }
         let slots = self.departures().by_address().into_values();
         let requests = slots.map(|(member, due)| self.ask_member_or_successor(member, due));
         let replies: Vec<_> = members::ask_many(requests).collect().await;
         let replies: Replies = replies.into_iter().flatten().collect();
-        *last = Some((Instant::now(), replies.clone()));
+        *last_round = Some((Instant::now(), replies.clone()));
         replies
     }
 
@@ -113,7 +113,7 @@ impl MemberReports {
         };
         let settle = async {
             while let Some((member, due)) = next_replaced() {
-                self.member_at(member, due, |_| true).await;
+                self.wait_for_member_at(member, due, |_| true).await;
             }
         };
         let _ = timeout(RESTART_MAX, settle).await;
@@ -123,13 +123,15 @@ impl MemberReports {
     /// Waits for the successor of a member that has failed a command. Returns `None` if the member
     /// is still running, or if no successor joins in time.
     pub async fn wait_for_successor(&self, member: Member) -> Option<Member> {
-        let called = Instant::now();
-        let has_left = self.leaves(member, called + REPLY_TIMEOUT).await;
+        let called_at = Instant::now();
+        let has_left = self.has_left_by(member, called_at + REPLY_TIMEOUT).await;
         if !has_left && self.ask(member).await != MemberResponse::NoResponse {
             return None;
         }
-        self.member_at(member, called + RESTART_MAX, |other| other.id != member.id)
-            .await
+        self.wait_for_member_at(member, called_at + RESTART_MAX, |other| {
+            other.id != member.id
+        })
+        .await
     }
 
     /// Returns whether gossip lists peers, but none of those probed has responded for a while.
@@ -189,26 +191,26 @@ impl MemberReports {
         due: Option<Instant>,
     ) -> Option<(Member, ReportReply)> {
         if due.is_none() {
-            let asked = Instant::now();
+            let asked_at = Instant::now();
             let reply = self.ask(member).await;
             // A member that sends no report may be restarting. Gossip gets until this deadline to
             // report that it has left.
             let deadline = match reply {
                 MemberResponse::Replied(_) => return Some((member, reply)),
-                MemberResponse::Unsupported => asked,
-                MemberResponse::NoResponse => asked + REPLY_TIMEOUT,
+                MemberResponse::Unsupported => asked_at,
+                MemberResponse::NoResponse => asked_at + REPLY_TIMEOUT,
             };
-            if !self.leaves(member, deadline).await {
+            if !self.has_left_by(member, deadline).await {
                 return Some((member, reply));
             }
         }
         let due = due.unwrap_or(Instant::now() + HOT_RESTART_MAX);
-        let successor = self.member_at(member, due, |_| true).await?;
+        let successor = self.wait_for_member_at(member, due, |_| true).await?;
         Some((successor, self.ask(successor).await))
     }
 
     /// Returns whether a member has left by `deadline`.
-    async fn leaves(&self, member: Member, deadline: Instant) -> bool {
+    async fn has_left_by(&self, member: Member, deadline: Instant) -> bool {
         let mut roster = self.roster.clone();
         let left = roster.wait_for(|roster| !roster.members.contains_key(&member.id));
         timeout_at(deadline, left).await.is_ok()
@@ -216,7 +218,7 @@ impl MemberReports {
 
     /// Waits until `deadline` for a member that has the gossip address of `former` and satisfies
     /// `fits`.
-    async fn member_at(
+    async fn wait_for_member_at(
         &self,
         former: Member,
         deadline: Instant,

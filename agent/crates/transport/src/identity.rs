@@ -53,7 +53,7 @@ pub enum CertificateRefusal {
     NotAMember,
     /// The bearer is a member, but not the one that was dialled. The address has been reassigned.
     #[error("{found} answered where {expected} was expected")]
-    WrongMember {
+    Another {
         /// The member that was dialled.
         expected: NodeId,
         /// The member that answered.

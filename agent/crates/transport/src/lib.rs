@@ -278,7 +278,7 @@ impl Transport {
             tcp::TcpOpenError::Refused(_) => TcpFallback::Refused,
             tcp::TcpOpenError::Broken => TcpFallback::Broken,
             tcp::TcpOpenError::Remembered => TcpFallback::Remembered,
-            tcp::TcpOpenError::Ending => return Err(NetError::Closed),
+            tcp::TcpOpenError::TransportClosing => return Err(NetError::Closed),
         };
         tracing::debug!(peer = %peer.addr, ?reason, "a stream falls back from TCP to QUIC");
         self.shared.metrics.record_tcp_fallback(reason);
@@ -299,8 +299,10 @@ impl Transport {
                 reply: Some(reply),
             })
             .await
-            .map_err(|_| tcp::TcpOpenError::Ending)?;
-        response.await.map_err(|_| tcp::TcpOpenError::Ending)?
+            .map_err(|_| tcp::TcpOpenError::TransportClosing)?;
+        response
+            .await
+            .map_err(|_| tcp::TcpOpenError::TransportClosing)?
     }
 
     /// Opens a stream over QUIC. Calls for one peer share one connection and one dial.

@@ -39,7 +39,7 @@ const DIALS_MAX: usize = 256;
 const WAITING_MAX: usize = 1024;
 /// Limit on the connections per peer: two if both sides dial at once, and two more while dead
 /// connections are still undetected. Further ones are closed.
-const LINKS_PER_PEER_MAX: usize = 4;
+const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// How many times per idle timeout the pool looks for idle connections to close. An idle connection
 /// is not reused during the last such interval of its timeout, because the peer may be closing it.
 const SWEEPS_PER_TIMEOUT: u32 = 12;
@@ -121,7 +121,7 @@ impl QuicPool {
         mut requests: mpsc::Receiver<QuicOpenRequest>,
         closing: CancellationToken,
     ) {
-        let mut sweep = tokio::time::interval(self.timing.unused / SWEEPS_PER_TIMEOUT);
+        let mut sweep = tokio::time::interval(self.timing.unused_timeout / SWEEPS_PER_TIMEOUT);
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -229,7 +229,7 @@ impl QuicPool {
                 self.admit(
                     peer,
                     connection,
-                    self.timing.unused + self.timing.unused / 4,
+                    self.timing.unused_timeout + self.timing.unused_timeout / 4,
                 );
                 // An incoming connection also serves the callers that wait for a dial to this peer.
                 if self.usable_link(peer).is_some() {
@@ -258,7 +258,7 @@ impl QuicPool {
                     .peer_identity(&tasks::peer_certificates(&connection))
                     == Ok(peer.id) =>
             {
-                self.admit(peer.id, connection, self.timing.unused);
+                self.admit(peer.id, connection, self.timing.unused_timeout);
                 NetError::Full
             }
             Ok(connection) => {
@@ -279,7 +279,7 @@ impl QuicPool {
     /// Adds a connection with `peer` to the pool, or closes it if the pool is full.
     fn admit(&mut self, peer: NodeId, connection: Connection, idle_timeout: Duration) {
         let link_count = self.peers.get(&peer).map_or(0, |entry| entry.links.len());
-        if link_count >= LINKS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
+        if link_count >= CONNECTIONS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
             connection.close(close::FULL, b"full");
             return;
         }
@@ -335,7 +335,9 @@ impl QuicPool {
                 .map_or(Duration::ZERO, |since| since.elapsed());
             // A connection that is about to reach its idle timeout is skipped, because the peer may
             // be closing it.
-            link.is_open() && unused < self.timing.unused - self.timing.unused / SWEEPS_PER_TIMEOUT
+            link.is_open()
+                && unused
+                    < self.timing.unused_timeout - self.timing.unused_timeout / SWEEPS_PER_TIMEOUT
         })
     }
 

@@ -32,7 +32,7 @@ pub(super) struct Timing {
     pub(super) keep_alive: Duration,
     /// How long a connection without streams is kept. It covers the pauses between two layers of
     /// one pull.
-    pub(super) unused: Duration,
+    pub(super) unused_timeout: Duration,
 }
 
 impl Timing {
@@ -41,7 +41,7 @@ impl Timing {
         connect: Duration::from_secs(3),
         idle: Duration::from_secs(5),
         keep_alive: Duration::from_millis(1500),
-        unused: Duration::from_secs(60),
+        unused_timeout: Duration::from_secs(60),
     };
 }
 

@@ -21,7 +21,7 @@ const TIMING: Timing = Timing {
     connect: Duration::from_secs(5),
     idle: Duration::from_secs(2),
     keep_alive: Duration::from_millis(200),
-    unused: Duration::from_secs(60),
+    unused_timeout: Duration::from_secs(60),
 };
 
 /// A transport and its state for assertions.
@@ -114,7 +114,7 @@ impl TransportNode {
                             | TcpOpenError::Remembered => NetError::Unreachable,
                             TcpOpenError::Full => NetError::Full,
                             TcpOpenError::Broken => NetError::Protocol,
-                            TcpOpenError::Ending => NetError::Closed,
+                            TcpOpenError::TransportClosing => NetError::Closed,
                         })
                 }
             }
@@ -484,7 +484,7 @@ async fn only_idle_connections_are_closed(way: TransportKind) {
     tokio::time::pause();
     bound_jumps_tightly();
     let timing = Timing {
-        unused: Duration::from_millis(240),
+        unused_timeout: Duration::from_millis(240),
         ..TIMING
     };
     let a = TransportNode::with(way, 1, timing);

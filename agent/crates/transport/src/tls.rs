@@ -147,7 +147,7 @@ impl MemberVerifier {
             &self.dialled,
         ) {
             (Ok(signer), Some((expected, _))) if *expected != signer.node() => {
-                CertificateRefusal::WrongMember {
+                CertificateRefusal::Another {
                     expected: *expected,
                     found: signer.node(),
                 }

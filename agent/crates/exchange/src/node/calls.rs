@@ -132,7 +132,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let wire = self.calls.wire.clone();
         let pull = task.and_then(|task| self.pulls.get(&task));
         if let Some(pull) = pull {
-            pull.complete_call(&mut call);
+            pull.add_client_to_call(&mut call);
         }
         // The token lets the pull wait for its calls in progress.
         let token = pull.map(|pull| pull.calls.token());

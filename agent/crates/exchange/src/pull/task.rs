@@ -157,7 +157,7 @@ impl PullIo {
     }
 
     fn account(&self) -> &ByteAccount {
-        &self.shared().download.account
+        &self.pull_handle().download.account
     }
 
     pub(crate) fn id(&self) -> PullId {
@@ -165,7 +165,7 @@ impl PullIo {
     }
 
     /// Returns the state that this pull shares with its readers and jobs.
-    fn shared(&self) -> &PullHandle {
+    fn pull_handle(&self) -> &PullHandle {
         &self.entry.handle
     }
 
@@ -297,7 +297,7 @@ impl PullIo {
         self.turns.drop_idle_streams();
         self.publish_unavailable_pieces(node);
         let may_be_last = self.clients.may_be_last(WallTime::now().into());
-        let download = &self.shared().download;
+        let download = &self.pull_handle().download;
         node.with_downloader(&self.id().task, clock::now(), |downloader| {
             downloader.set_next_request_may_be_last(may_be_last, clock::now());
             downloader.set_may_replace_slow(!download.limit.is_set());

@@ -42,7 +42,7 @@ pub(super) const CONNECTIONS_MAX: usize = 256;
 
 /// Connections per peer in each direction: two requests for each of several concurrent layers.
 /// Further streams use QUIC.
-const LINKS_PER_PEER_MAX: usize = 16;
+const CONNECTIONS_PER_PEER_MAX: usize = 16;
 
 /// Concurrent incoming handshakes. Further connections are closed.
 const HANDSHAKES_MAX: usize = 64;
@@ -102,7 +102,7 @@ pub(crate) enum TcpOpenError {
     /// A dial failed or a stream stalled recently, so no new attempt was made.
     Remembered,
     /// This transport is being closed.
-    Ending,
+    TransportClosing,
 }
 
 /// The state of one peer.
@@ -182,8 +182,9 @@ impl TcpPool {
     /// Serves `requests` until the transport closes or all senders are dropped. Then closes all
     /// connections.
     pub(crate) async fn run(mut self, mut requests: mpsc::Receiver<TcpOpenRequest>) {
-        let mut sweep =
-            tokio::time::interval(self.timing.unused / IDLE_TIMEOUT_DIVISOR / SWEEPS_PER_TIMEOUT);
+        let mut sweep = tokio::time::interval(
+            self.timing.unused_timeout / IDLE_TIMEOUT_DIVISOR / SWEEPS_PER_TIMEOUT,
+        );
         sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -254,7 +255,7 @@ impl TcpPool {
         let dial_count = self.dial_count(peer.id);
         let entry = self.peers.entry(peer.id).or_default();
         while let Some((since, mut conn)) = entry.idle.pop() {
-            if now.duration_since(since) < self.timing.unused / IDLE_TIMEOUT_DIVISOR
+            if now.duration_since(since) < self.timing.unused_timeout / IDLE_TIMEOUT_DIVISOR
                 && conn.is_usable()
             {
                 return self.check_out(peer.id, conn, reply);
@@ -286,7 +287,7 @@ impl TcpPool {
     /// Starts a dial, unless a limit on connections is reached.
     fn dial(&mut self, peer: Peer, now: Instant) -> Result<(), TcpOpenError> {
         let has_capacity =
-            self.outgoing_count(peer.id) < LINKS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
+            self.outgoing_count(peer.id) < CONNECTIONS_PER_PEER_MAX && self.dials.len() < DIALS_MAX;
         if !has_capacity || (self.is_full() && !self.close_oldest_idle()) {
             return Err(TcpOpenError::Full);
         }
@@ -430,13 +431,13 @@ impl TcpPool {
         };
         let mut conn = Conn::new(stream.into(), self.live_connections.tcp_read_counter(peer));
         let peer_count = self.serving.count(|other| *other == peer);
-        if peer_count >= LINKS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
+        if peer_count >= CONNECTIONS_PER_PEER_MAX || (self.is_full() && !self.close_oldest_idle()) {
             conn.send_control(ChunkKind::Full);
             return self.remove_if_empty(peer);
         }
         // The accepting side's idle timeout is a quarter longer. The dialling side should close
         // first, because it knows whether it is about to use the connection.
-        let idle_timeout = self.timing.unused / IDLE_TIMEOUT_DIVISOR * 5 / 4;
+        let idle_timeout = self.timing.unused_timeout / IDLE_TIMEOUT_DIVISOR * 5 / 4;
         let streams = self.streams.clone();
         let closing = self.closing.clone();
         self.serving.spawn(
@@ -493,7 +494,7 @@ impl TcpPool {
     }
 
     fn close_idle(&mut self) {
-        let idle_timeout = self.timing.unused / IDLE_TIMEOUT_DIVISOR;
+        let idle_timeout = self.timing.unused_timeout / IDLE_TIMEOUT_DIVISOR;
         for entry in self.peers.values_mut() {
             entry
                 .idle

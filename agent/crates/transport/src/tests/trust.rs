@@ -98,7 +98,7 @@ async fn unexpected_member_is_refused(way: TransportKind) {
     };
     assert_eq!(
         refusal,
-        CertificateRefusal::WrongMember {
+        CertificateRefusal::Another {
             expected,
             found: b.id
         }

@@ -45,13 +45,13 @@ impl PullIo {
         // A busy loop may not have been told of a new reader yet, so the shared list is checked
         // too.
         let is_idle = self.readers.idle_deadline().is_some_and(|end| now >= end);
-        if (is_idle || self.shared().blob.is_stream_only())
-            && self.shared().read_positions().is_empty()
+        if (is_idle || self.pull_handle().blob.is_stream_only())
+            && self.pull_handle().read_positions().is_empty()
         {
             return Some(Err(PullError::Abandoned));
         }
         let facts = PullFacts {
-            has_served: self.shared().has_served.load(Ordering::Acquire),
+            has_served: self.pull_handle().has_served.load(Ordering::Acquire),
             has_neighbours: !self.sessions.is_empty(),
         };
         let error = match node.poll_give_up(&self.id().task, facts, now)? {

@@ -21,24 +21,24 @@ impl PullIo {
     pub(super) fn publish_unavailable_pieces(&self, node: &Node) {
         if let Some(pull) = node.pull(&self.id().task) {
             let awaited = self.readers.positions.values().copied();
-            *lock(&self.shared().unavailable_pieces) = awaited
+            *lock(&self.pull_handle().unavailable_pieces) = awaited
                 .filter(|piece| pull.task.is_unobtainable(*piece))
                 .collect();
             if pull.task.is_rate_limited_alone(clock::now()) {
-                self.shared().rate_limited.notify_waiters();
+                self.pull_handle().rate_limited.notify_waiters();
             }
         }
     }
 
     /// Passes the current readers and their positions to the downloader.
     pub(super) fn sync_readers(&mut self, downloader: &mut Downloader, now: Instant) {
-        let current = self.shared().read_positions();
+        let current = self.pull_handle().read_positions();
         for id in self.readers.positions.keys() {
             if !current.contains_key(id) {
                 downloader.handle_reader_gone(*id, now);
             }
         }
-        let prefetching = self.shared().is_prefetched();
+        let prefetching = self.pull_handle().is_prefetched();
         let piece_count = downloader.geometry().pieces();
         let wanted = union(piece_count, current.values().map(|reader| &reader.wanted));
         if wanted.is_none() {
@@ -46,12 +46,12 @@ impl PullIo {
         }
         let had_readers = !self.readers.positions.is_empty();
         if prefetching || self.readers.whole_until.is_some_and(|until| now < until) {
-            self.shared().blob.mark_wanted(None);
+            self.pull_handle().blob.mark_wanted(None);
             downloader.set_wanted_pieces(None, now);
         } else if !current.is_empty() || (had_readers && downloader.is_partial_read()) {
             // When the last reader of a range leaves, nothing is wanted any more. Its client will
             // request a different range next.
-            self.shared().blob.mark_wanted(wanted.as_ref());
+            self.pull_handle().blob.mark_wanted(wanted.as_ref());
             downloader.set_wanted_pieces(wanted, now);
         }
         let positions = current

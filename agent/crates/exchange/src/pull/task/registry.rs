@@ -32,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(15);
 
 impl PullIo {
     /// Carries out an action that concerns the upstream.
-    pub(crate) fn use_registry(&mut self, action: Action, step: NodeStep<'_>) {
+    pub(crate) fn execute_upstream_action(&mut self, action: Action, step: NodeStep<'_>) {
         match action {
             Action::Fetch { run, pieces } => self.fetch(run, pieces, step),
             Action::ReadNextPiece { run } => {
@@ -77,7 +77,7 @@ impl PullIo {
         let pull = node.pull(&self.id().task);
         let scattered = pull.and_then(|pull| pull.task.scattered_run(run));
         let upstream_request = client.request.clone();
-        let is_awaited = self.shared().is_awaited(pieces);
+        let is_awaited = self.pull_handle().is_awaited(pieces);
         let (credits, granted) = mpsc::channel(CREDITS_MAX as usize);
         let job = self.spawn(|pulls, handle| async move {
             let run = Run {
@@ -239,7 +239,7 @@ impl PullIo {
         let is_trial = node.pull(&task).is_some_and(|pull| pull.task.is_trial(run));
         // This is most likely a pull-through cache that lacks the blob, and serves it only whole.
         let is_uncached = matches!(error_class, ErrorClass::WholeOnly)
-            && pieces.count < self.shared().blob.geometry().pieces()
+            && pieces.count < self.pull_handle().blob.geometry().pieces()
             && !is_excerpt(&task);
         match error_class {
             _ if matches!(error, UpstreamError::Mismatch) => return self.status.fail(error.into()),
@@ -276,7 +276,7 @@ impl PullIo {
 
     /// Adds what the node does not know to a call to the home: the tag ([`PullClient::tag`]) of the
     /// client whose request is used, and whether that request is about to expire.
-    pub(crate) fn complete_call(&self, call: &mut Call) {
+    pub(crate) fn add_client_to_call(&self, call: &mut Call) {
         match call {
             Call::PullPiece(request) => {
                 request.registry = Added(self.clients.best().map(|best| best.tag));

@@ -19,7 +19,7 @@ impl PullIo {
         // Parts and segments are not announced, because a large file has thousands.
         let gossip = self.context().gossip.as_ref();
         if let Some(gossip) = gossip
-            && !self.shared().belongs_to_file
+            && !self.pull_handle().belongs_to_file
         {
             gossip.announce(self.id().task, geometry, quarters);
         }
@@ -27,9 +27,9 @@ impl PullIo {
 
     /// Logs the pull's summary and adds it to the history.
     fn record_summary(&self, node: &Node, outcome: &Result<(), PullError>) {
-        let blob = &self.shared().blob;
+        let blob = &self.pull_handle().blob;
         let continues_in_parts = blob.is_stream_only() && !blob.is_transient();
-        if self.shared().belongs_to_file || continues_in_parts {
+        if self.pull_handle().belongs_to_file || continues_in_parts {
             // The reader of the segments or parts reports the outcome.
             return;
         }
@@ -44,12 +44,12 @@ impl PullIo {
 
     /// Returns a snapshot of the pull, with the `error` that ended it, if any.
     pub(super) fn snapshot(&self, node: &Node, error: Option<&PullError>) -> PullSnapshot {
-        let blob = &self.shared().blob;
-        let piece_log = &self.shared().piece_log;
+        let blob = &self.pull_handle().blob;
+        let piece_log = &self.pull_handle().piece_log;
         let names = self.status.repository_names.clone();
         let [what, qualified] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
-        let received = self.shared().download.account.received();
+        let received = self.pull_handle().download.account.received();
         let me = piece_log.holder(self.context().node.id(), &blob.held());
         let others = node
             .pull(blob.task())
@@ -76,7 +76,7 @@ impl PullIo {
         self.record_summary(step.node, outcome);
         let ending = match outcome {
             Ok(()) => {
-                distrust::record_verified(&self.entry.pulls, &self.shared().blob);
+                distrust::record_verified(&self.entry.pulls, &self.pull_handle().blob);
                 PullEnding::Whole
             }
             Err(_) => PullEnding::Incomplete,
@@ -85,11 +85,11 @@ impl PullIo {
             let pulls = self.entry.pulls.clone();
             let task = self.id().task;
             let resume_offset_max =
-                wrong_bytes::resume_offset_max(self.shared().blob.geometry(), pulls.sizes());
+                wrong_bytes::resume_offset_max(self.pull_handle().blob.geometry(), pulls.sizes());
             pulls
                 .integrity
                 .record_damage(task, resume_offset_max, step.now);
-            distrust::discard_poisoned(&pulls, &self.shared().blob);
+            distrust::discard_poisoned(&pulls, &self.pull_handle().blob);
             // A client whose connection broke earlier has no response that would report this.
             let report = async move {
                 wrong_bytes::found_wrong(&pulls, task, Evidence::sent_before(resume_offset_max))

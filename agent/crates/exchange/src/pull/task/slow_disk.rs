@@ -21,16 +21,16 @@ impl PullIo {
         self.status.has_had_neighbours |= !self.sessions.is_empty();
         let task = self.id().task;
         let pulls = &self.entry.pulls;
-        let shared = &self.entry.handle;
-        if !shared.blob.is_slowed_by_disk() {
+        let pull_handle = &self.entry.handle;
+        if !pull_handle.blob.is_slowed_by_disk() {
             return;
         }
         pulls.prefetch.release_unread();
         let is_probing = self.parts_probe.iter().any(|probe| !probe.is_finished());
-        if is_probing || shared.belongs_to_file || self.clients.is_empty() {
+        if is_probing || pull_handle.belongs_to_file || self.clients.is_empty() {
             return;
         }
-        let length = shared.blob.geometry().length();
+        let length = pull_handle.blob.geometry().length();
         let sizes = pulls.sizes();
         let name = self.snapshot(node, None).name;
         // A reader in parts needs room for its current part and the next.
@@ -41,9 +41,9 @@ impl PullIo {
         let has_holder = node.pull(&task).is_some_and(|pull| pull.holders() > 0);
         let shares_with_neighbours =
             self.status.has_had_neighbours && !has_holder && upstream_request.is_some();
-        let is_only_reader = lock(&shared.readers).len() == 1 && !shares_with_neighbours;
+        let is_only_reader = lock(&pull_handle.readers).len() == 1 && !shares_with_neighbours;
         if is_only_reader
-            && node.make_transient(task, || shared.blob.make_transient(), clock::now())
+            && node.make_transient(task, || pull_handle.blob.make_transient(), clock::now())
         {
             self.sessions = Sessions::default();
             self.span
@@ -51,16 +51,16 @@ impl PullIo {
         } else if let Some(upstream_request) = upstream_request {
             // Other members have the blob whole and not in parts, so the upstream must be up and
             // serve ranges.
-            self.parts_probe = Some(self.spawn(move |pulls, shared| async move {
+            self.parts_probe = Some(self.spawn(move |pulls, pull_handle| async move {
                 let probe = pulls
                     .context
                     .upstream
                     .fetch_urgent(&upstream_request, 0..1, length);
                 let is_served = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
                 if is_served && shares_with_neighbours {
-                    shared.blob.fill_gaps().await;
+                    pull_handle.blob.fill_gaps().await;
                 }
-                if is_served && shared.blob.truncate() {
+                if is_served && pull_handle.blob.truncate() {
                     record_stream_only(&pulls, task, &name);
                 }
                 None
