@@ -199,8 +199,8 @@ impl Uploads {
                 {
                     self.served_pieces.clear();
                 }
-                let share = self.served_pieces.entry(key).or_default();
-                *share = share.saturating_add(pieces.count);
+                let served = self.served_pieces.entry(key).or_default();
+                *served = served.saturating_add(pieces.count);
             }
             _ => return Vec::new(),
         }
@@ -390,7 +390,7 @@ impl Uploads {
             .requests
             .iter()
             .filter(|(_, request)| request.state == state && !self.is_held_back(request));
-        let last = |request: &UploadRequest| {
+        let queue_position = |request: &UploadRequest| {
             let all_served = self
                 .suggestions
                 .get(&request.task)
@@ -407,7 +407,7 @@ impl Uploads {
                 + penalty
         };
         candidates
-            .min_by_key(|(ticket, request)| (last(request), request.holds, **ticket))
+            .min_by_key(|(ticket, request)| (queue_position(request), request.holds, **ticket))
             .map(|(ticket, _)| *ticket)
     }
 }

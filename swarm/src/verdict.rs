@@ -128,7 +128,7 @@ impl UpstreamHealth {
         self.suspected_at
     }
 
-    /// Returns when the next probe is due. The pauses grow while no client asks.
+    /// Returns when the next probe is due. The intervals grow while no client asks.
     #[must_use]
     pub fn next_probe(&self) -> Option<Instant> {
         let suspected_at = self.suspected_at?;
@@ -367,8 +367,8 @@ impl Attempts {
             && has_waited(self.grace);
 
         // If the outage was established during this request, a single failure gets its retry first.
-        let is_pausing = self.streak.failures == 1 && now < self.streak.outage_at(self.timeout);
-        (down_at <= began || !is_pausing) && (still_fails || still_hangs)
+        let awaits_retry = self.streak.failures == 1 && now < self.streak.outage_at(self.timeout);
+        (down_at <= began || !awaits_retry) && (still_fails || still_hangs)
     }
 
     /// Extends the wait for an upstream that hangs, because the stale response may be out of date.

@@ -35,7 +35,7 @@ pub struct PullStart {
     /// The pieces that the node already holds.
     pub have: Bitmap,
     /// The pieces that clients read, or `None` for all.
-    pub parts: Option<Bitmap>,
+    pub wanted_pieces: Option<Bitmap>,
     /// Whether to use only the registry, because the blob has failed its digest check before.
     pub alone: bool,
     /// Whether the pull is [scattered](crate::scatter).
@@ -56,7 +56,7 @@ impl PullStart {
             task,
             geometry,
             have,
-            parts: None,
+            wanted_pieces: None,
             alone: false,
             is_scattered: false,
             upstream: RegistryTag::default(),
@@ -139,7 +139,7 @@ impl Node {
         );
         downloader.set_tuning(self.tuning);
         downloader.set_scattered(start.is_scattered);
-        downloader.set_wanted_pieces(start.parts, now);
+        downloader.set_wanted_pieces(start.wanted_pieces, now);
         self.pulls.push(ActivePull {
             pull: Pull::new(downloader, start.alone),
             in_flight: BTreeMap::new(),

@@ -1,10 +1,10 @@
 //! The downloader's link to its home: registration, requests for leases and holders, reports and
 //! failover.
 //!
-//! The current home is the highest-ranked one that responds. When it falls silent, the task moves
-//! to the next. Higher-ranked homes are retried periodically, and the first to respond becomes
-//! current again. Runs in progress are registered with the new home ([`RegisterRequest::runs`]), so
-//! they are not fetched twice.
+//! The current home is the highest-ranked one that responds. When it falls silent, the downloader
+//! moves to the next. Higher-ranked homes are retried periodically, and the first to respond
+//! becomes current again. Runs in progress are registered with the new home
+//! ([`RegisterRequest::runs`]), so they are not fetched twice.
 
 mod calls;
 
@@ -41,7 +41,7 @@ pub(super) struct HomeLink {
     registered: bool,
     /// Whether any home has ever answered a Register. Later homes are told so, because leases of
     /// that home may still be active.
-    moved: bool,
+    has_ever_registered: bool,
     /// The Register state of each home that was tried.
     register_states: BTreeMap<NodeId, RegisterState>,
     pub(super) pull_calls: PullPieceCalls,
@@ -81,7 +81,7 @@ impl HomeLink {
             order,
             current: 0,
             registered: false,
-            moved: false,
+            has_ever_registered: false,
             register_states: BTreeMap::new(),
             pull_calls: PullPieceCalls::new(now),
             reports: ReportPieceCalls::default(),
@@ -149,7 +149,7 @@ impl HomeLink {
             self.reports.due = true;
         }
         self.registered = true;
-        self.moved = true;
+        self.has_ever_registered = true;
         self.silent_since = None;
         self.pull_calls.next_at = now;
         true
@@ -425,7 +425,7 @@ impl Downloader {
                 task: self.id,
                 geometry: Some(self.geometry),
                 have: self.held_for_request(),
-                moved: self.link.moved || self.link.order.first() != Some(&home),
+                moved: self.link.has_ever_registered || self.link.order.first() != Some(&home),
                 runs: self.runs_to_register(),
             };
             if self.link.home() == Some(home) {
@@ -580,17 +580,17 @@ impl Downloader {
         }
         // Neighbours that offer some pieces will offer the rest later. More holders would only mean
         // more queues to wait in.
-        let supplied = unoffered.count() < wanted.count();
+        let is_supplied = unoffered.count() < wanted.count();
         // In a partial read, a reader is waiting for every wanted piece.
         let is_partial = self.is_partial_read();
         // A reader that waits for a piece which no peer offers overrides the node's limit on runs.
-        let needed = is_partial || self.reader_needs_unoffered(&unoffered, now);
-        self.link.pull_calls.throttled = !needed && !self.may_fetch_more();
+        let overrides_run_limit = is_partial || self.reader_needs_unoffered(&unoffered, now);
+        self.link.pull_calls.throttled = !overrides_run_limit && !self.may_fetch_more();
         // With no neighbours and no free run, the call is pointless until a reader has waited long
         // enough to override the limit.
         if self.link.pull_calls.throttled
             && self.neighbours.is_empty()
-            && let Some(needed_at) = self
+            && let Some(override_at) = self
                 .readers
                 .waiting
                 .values()
@@ -598,17 +598,17 @@ impl Downloader {
                 .min()
                 .filter(|at| *at > now)
         {
-            self.link.pull_calls.next_at = needed_at;
+            self.link.pull_calls.next_at = override_at;
             return;
         }
         // A node whose neighbours are slow to take its pieces leaves further leases to others.
         // Otherwise pieces would pile up behind its uplink.
         let can_fetch = self.upstream.can_start(now)
             && !self.link.pull_calls.throttled
-            && (needed || self.upstream.keeps_up(self.tuning.taken_within, now));
+            && (overrides_run_limit || self.upstream.keeps_up(self.tuning.taken_within, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
         // the home time, and it may have thousands of members.
-        if urgent.is_none() && (unoffered.is_empty() || supplied && !can_fetch) {
+        if urgent.is_none() && (unoffered.is_empty() || is_supplied && !can_fetch) {
             self.link.pull_calls.next_at = now + times::PULSE;
             return;
         }
@@ -617,7 +617,7 @@ impl Downloader {
         } else {
             urgent
         };
-        let mut lacking = if supplied && !is_partial {
+        let mut lacking = if is_supplied && !is_partial {
             Vec::new()
         } else {
             PieceRange::gather(unoffered.iter())

@@ -72,8 +72,8 @@ impl TurnStream {
 pub struct OfferedTurn {
     /// Identifies the turn in the piece request.
     pub ticket: TurnTicket,
-    /// The piece that the peer prefers to send.
-    pub preferred: Option<PieceIndex>,
+    /// The piece that the peer suggests.
+    pub suggested: Option<PieceIndex>,
     /// The stream on which to request the next turn.
     pub turn_stream: TurnStream,
 }
@@ -113,11 +113,11 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
         match stream.receive::<TurnReply>().await? {
             Some(TurnReply::Turn {
                 ticket,
-                preferred: Added(preferred),
+                preferred: Added(suggested),
             }) => {
                 return Ok(OfferedTurn {
                     ticket: TurnTicket(ticket),
-                    preferred,
+                    suggested,
                     turn_stream: TurnStream(stream),
                 });
             }

@@ -133,7 +133,7 @@ pub(super) struct PullClients {
     /// The number of consecutive responses, up to the last, that were slow to begin.
     slow_responses: u32,
     /// The tag of the last client that was asked to back off.
-    pub(super) paused: RegistryTag,
+    pub(super) last_paused_tag: RegistryTag,
 }
 
 impl PullClients {

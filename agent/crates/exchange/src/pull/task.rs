@@ -117,7 +117,7 @@ impl PullIo {
             task: *blob.task(),
             geometry,
             have: blob.held(),
-            parts: super::piece_ranges::union(
+            wanted_pieces: super::piece_ranges::union(
                 geometry.pieces(),
                 [&entry.handle.needed_for(ranges)],
             ),
@@ -127,7 +127,7 @@ impl PullIo {
             credentials: client.map(PullClient::account_tag).unwrap_or_default(),
             seed: rand::random(),
         };
-        blob.mark_wanted(start.parts.as_ref());
+        blob.mark_wanted(start.wanted_pieces.as_ref());
         let repository_names = client.map(|client| origins::short_and_full_name(&client.request));
         let status = PullStatus::new(repository_names, now);
         if avoids_peers {
@@ -239,7 +239,7 @@ impl PullIo {
             PullEvent::Turn(peer, turn) => {
                 self.turns.requests.remove(&peer);
                 self.turns.keep_stream(peer, turn.turn_stream, now);
-                node.handle_turn(peer, task, turn.ticket, turn.preferred, now);
+                node.handle_turn(peer, task, turn.ticket, turn.suggested, now);
             }
             PullEvent::NoTurn(peer, refusal) => {
                 self.turns.requests.remove(&peer);

@@ -106,7 +106,7 @@ impl TurnServer<'_> {
     /// `None` if the peer stops waiting.
     async fn wait_for_turn(&mut self, turn: QueuedTurn) -> Result<Option<TurnReply>, NetError> {
         let TurnTicket(ticket) = turn.ticket;
-        let mut cleared = std::pin::pin!(wait_for_offer(self.uploader, turn));
+        let mut offered = std::pin::pin!(wait_for_offer(self.uploader, turn));
         // The transport's count of what it has sent to the peer, and when that last grew.
         let mut last_traffic = None;
         loop {
@@ -114,7 +114,7 @@ impl TurnServer<'_> {
                 biased;
                 // A waiting peer sends nothing, so any input means that it has left.
                 _ = self.receiver.receive::<TurnFrame>() => return Ok(None),
-                suggested = &mut cleared => {
+                suggested = &mut offered => {
                     let offer = |preferred| TurnReply::Turn { ticket, preferred: Added(preferred) };
                     return Ok(Some(suggested.map_or(TurnReply::Busy, offer)));
                 }
@@ -142,11 +142,11 @@ impl TurnServer<'_> {
 async fn wait_for_offer(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<PieceIndex>> {
     let suggested = turn.offered.await.ok()?;
     let limit = &uploader.pulls.context.limits.upload;
-    let mut cleared = std::pin::pin!(limit.wait_for_capacity());
+    let mut capacity = std::pin::pin!(limit.wait_for_capacity());
     let mut is_waiting = limit.is_set();
     // The node is told about the delay every `times::PULSE`, and once more when it ends.
     while is_waiting {
-        is_waiting = timeout(times::PULSE, &mut cleared).await.is_err();
+        is_waiting = timeout(times::PULSE, &mut capacity).await.is_err();
         uploader
             .node
             .tell(PeerRequest::TurnDelayed(turn.ticket))

@@ -261,7 +261,7 @@ impl PullIo {
             }
         }
         if !self.clients.has_replaced(&client) {
-            self.clients.paused = client.tag;
+            self.clients.last_paused_tag = client.tag;
             return node.with_downloader(&task, now, |downloader| {
                 downloader.handle_origin_failed(run, error_class, now)
             });
@@ -289,7 +289,7 @@ impl PullIo {
                     let waiting = self.runs.values().find(|open| open.received_at.is_none());
                     pause.registry = match waiting {
                         Some(open) if !request.release => open.client.tag,
-                        _ => self.clients.paused,
+                        _ => self.clients.last_paused_tag,
                     };
                 }
             }
