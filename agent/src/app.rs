@@ -11,11 +11,11 @@
 //! | `back_channel` | connects retired agents to the current one |
 //! | `fd_passing` | sends file descriptors over a Unix socket |
 //! | `standby` | takes over again if a successor in another container fails |
-//! | `credential_watch`, `hold_watch` | notice changed secrets; changed entries of `hold` |
+//! | `credential_watch`, `hold_watch` | notice changed secrets; notice changed entries of `hold` |
 //! | `pass_through` | the fallback configuration, for when the operator's is unusable |
 //! | `housekeeping` | maintains the cache |
 //! | `seed` | downloads blobs for other members |
-//! | [`epoch`] | distinguishes the runs of a node |
+//! | [`epoch`] | numbers the agent's starts, so that peers can tell them apart |
 //! | `known_members` | saves the members' addresses, so that a restarted node can rejoin |
 //! | `blob_reports` | reports local blobs to their homes |
 //! | [`telemetry`] | sets up logging |

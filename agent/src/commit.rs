@@ -1,10 +1,10 @@
 //! The commit that the program is built from, read at compile time.
 
 /// The length of an abbreviated commit ID.
-const DIGITS: usize = 12;
+const ABBREVIATED_LENGTH: usize = 12;
 
 /// Only these digits end up in the binary, not the whole file.
-static COMMIT: [u8; DIGITS] = last_commit(include_bytes!(env!("COMMITS_FILE")));
+static COMMIT: [u8; ABBREVIATED_LENGTH] = last_commit(include_bytes!(env!("COMMITS_FILE")));
 
 /// Returns the abbreviated commit ID, if known.
 pub(crate) fn checked_out() -> Option<&'static str> {
@@ -16,7 +16,7 @@ pub(crate) fn checked_out() -> Option<&'static str> {
 
 /// Extracts the commit from the last line of a reflog, which has the form `BEFORE AFTER ...`. The
 /// result is padded with spaces if the commit is short or missing.
-const fn last_commit(lines: &[u8]) -> [u8; DIGITS] {
+const fn last_commit(lines: &[u8]) -> [u8; ABBREVIATED_LENGTH] {
     // Find the start of the last line, and then the space before `AFTER`.
     let mut position = lines.len().saturating_sub(1);
     while position > 0 && lines[position - 1] != b'\n' {
@@ -25,9 +25,9 @@ const fn last_commit(lines: &[u8]) -> [u8; DIGITS] {
     while position < lines.len() && lines[position] != b' ' {
         position += 1;
     }
-    let mut digits = [b' '; DIGITS];
+    let mut digits = [b' '; ABBREVIATED_LENGTH];
     let mut count = 0;
-    while count < DIGITS
+    while count < ABBREVIATED_LENGTH
         && position + 1 + count < lines.len()
         && lines[position + 1 + count].is_ascii_hexdigit()
     {

@@ -111,7 +111,7 @@ struct PreheatRecord {
 /// The preheats of this node.
 pub struct Preheats {
     context: PreheatContext,
-    tasks: Mutex<LruCache<String, PreheatRecord>>,
+    records: Mutex<LruCache<String, PreheatRecord>>,
     /// The IDs of preheats that were cancelled while they ran.
     cancelled: Mutex<LruCache<String, ()>>,
     /// A secret for the IDs; see [`preheat_id`].
@@ -130,7 +130,7 @@ impl Preheats {
     ) -> Arc<Self> {
         Arc::new(Self {
             context,
-            tasks: Mutex::new(LruCache::new(HISTORY_MAX)),
+            records: Mutex::new(LruCache::new(HISTORY_MAX)),
             cancelled: Mutex::new(LruCache::new(HISTORY_MAX)),
             salt: rand::random(),
             jobs,
@@ -164,9 +164,9 @@ impl Preheats {
         let job = PreheatJob::new(&request, &self.context).map_err(PreheatError::Invalid)?;
         let content = content_id(&request, job.unpack.is_some());
         let id = preheat_id(&content, &request, &self.salt);
-        let mut tasks = lock(&self.tasks);
-        if let Some(task) = tasks.get(&id) {
-            match &task.ended {
+        let mut records = lock(&self.records);
+        if let Some(record) = records.get(&id) {
+            match &record.ended {
                 None => return Ok(PreheatOutcome::Started(id)),
                 // A request to keep is always repeated, because the image may have been released
                 // since.
@@ -178,18 +178,20 @@ impl Preheats {
                 Some(_) => {}
             }
         }
-        let running = tasks.iter().filter(|(_, task)| task.ended.is_none());
-        let running =
-            running.map(|(_, task)| (&*task.content, !lock(&task.progress.unpack).is_empty()));
+        let running = records.iter().filter(|(_, record)| record.ended.is_none());
+        let running = running
+            .map(|(_, record)| (&*record.content, !lock(&record.progress.unpack).is_empty()));
         if !has_room(running.collect(), &content) {
             return Err(PreheatError::Busy);
         }
         let progress = Arc::<PreheatProgress>::default();
         let stop = self.stopping.child_token();
-        let mut siblings = tasks.iter().filter(|(_, task)| task.content == content);
-        let queues = siblings.find_map(|(_, task)| task.queues.upgrade());
+        let mut siblings = records
+            .iter()
+            .filter(|(_, record)| record.content == content);
+        let queues = siblings.find_map(|(_, record)| record.queues.upgrade());
         let queues = queues.unwrap_or_default();
-        let task = PreheatRecord {
+        let record = PreheatRecord {
             content,
             queues: Arc::downgrade(&queues),
             started: SystemTime::now(),
@@ -197,9 +199,9 @@ impl Preheats {
             progress: progress.clone(),
             stop: stop.clone(),
         };
-        tasks.put(id.clone(), task);
+        records.put(id.clone(), record);
         lock(&self.cancelled).pop(&id);
-        drop(tasks);
+        drop(records);
         let this = self.clone();
         let name = id.clone();
         self.jobs.spawn(async move {
@@ -223,11 +225,11 @@ impl Preheats {
                 Err(error) => tracing::warn!(preheat = name, error, "a preheat failed"),
             }
             // The preheat may have been cancelled and started again under the same ID.
-            if let Some(task) = lock(&this.tasks)
+            if let Some(record) = lock(&this.records)
                 .peek_mut(&name)
-                .filter(|task| Arc::ptr_eq(&task.progress, &progress))
+                .filter(|record| Arc::ptr_eq(&record.progress, &progress))
             {
-                task.ended = Some((SystemTime::now(), ended));
+                record.ended = Some((SystemTime::now(), ended));
             }
         });
         Ok(PreheatOutcome::Started(id))
@@ -236,13 +238,13 @@ impl Preheats {
     /// Returns a preheat's status, or `None` if it is unknown.
     #[must_use]
     pub fn status_of(&self, id: &str) -> Option<PreheatStatus> {
-        let mut tasks = lock(&self.tasks);
+        let mut records = lock(&self.records);
         let PreheatRecord {
             started,
             ended,
             progress,
             ..
-        } = tasks.get(id)?;
+        } = records.get(id)?;
         let time = |at: SystemTime| humantime::format_rfc3339_seconds(at).to_string();
         let (status, error) = match ended {
             None => (PreheatPhase::Running, ""),
@@ -255,7 +257,7 @@ impl Preheats {
             finish_time: ended.as_ref().map(|(at, _)| time(*at)),
             status,
             error_msg: error.to_owned(),
-            bytes: progress.wanted.load(Ordering::Relaxed),
+            bytes: progress.total.load(Ordering::Relaxed),
             done: progress.done.load(Ordering::Relaxed),
             nodes: progress.nodes.load(Ordering::Relaxed),
             nodes_done: progress.nodes_done.load(Ordering::Relaxed),
@@ -266,7 +268,7 @@ impl Preheats {
     /// Returns the full ID of the preheat with this prefix.
     #[must_use]
     pub fn find(&self, prefix: &str) -> Option<String> {
-        lock(&self.tasks)
+        lock(&self.records)
             .iter()
             .map(|(id, _)| id)
             .find(|id| id.starts_with(prefix))
@@ -276,13 +278,13 @@ impl Preheats {
     /// Cancels and forgets a preheat, and returns whether it existed. Downloaded data stays in the
     /// cache.
     pub fn forget(&self, id: &str) -> bool {
-        let mut tasks = lock(&self.tasks);
-        let task = tasks.pop(id);
-        if let Some(task) = task.as_ref().filter(|task| task.ended.is_none()) {
+        let mut records = lock(&self.records);
+        let record = records.pop(id);
+        if let Some(record) = record.as_ref().filter(|record| record.ended.is_none()) {
             lock(&self.cancelled).put(id.to_owned(), ());
-            task.stop.cancel();
+            record.stop.cancel();
         }
-        task.is_some()
+        record.is_some()
     }
 
     /// Returns whether [`Self::forget`] has ended this preheat.

@@ -27,7 +27,7 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
     }
     if dfget::is_invoked(std::env::args_os().next().as_ref()) {
         return match Dfget::parse_args(std::env::args_os()) {
-            Ok(call) => run(call.run()),
+            Ok(invocation) => run(invocation.run()),
             Err(code) => code,
         };
     }

@@ -160,14 +160,13 @@ impl Discovery {
         let (updates_tx, updates) = mpsc::channel(UPDATES_QUEUED_MAX);
         let mut tasks = JoinSet::new();
         let waiting: BTreeSet<SourceId> = (0..sources.len()).map(SourceId).collect();
-        // Every source that is expected to find members is listed in `silent`, the sources without
-        // a result, until it returns an address.
-        let (silent, optional_sources) = waiting
+        // A source that is expected to find members counts as empty until it returns an address.
+        let (empty_sources, optional_sources) = waiting
             .iter()
             .copied()
             .partition(|&SourceId(position)| sources[position].expects_members());
         let (results_tx, results) = watch::channel(SourceResults {
-            silent,
+            empty_sources,
             ..SourceResults::default()
         });
         let handle = Seeds {
@@ -279,24 +278,24 @@ impl SeedCollector {
             self.waiting.remove(&update.source);
         }
         let mut seeds = update.seeds;
-        let silent = seeds.is_empty() && !self.optional_sources.contains(&update.source);
+        let is_empty = seeds.is_empty() && !self.optional_sources.contains(&update.source);
         let own = take_own_addresses(&mut seeds, &self.wildcard_ports);
         let union = self.index.apply(update.source, seeds);
         let found = self
             .index
             .found(|source| !self.optional_sources.contains(source));
         let changed = self.results.send_if_modified(|results| {
-            let silent_changed = if silent {
-                results.silent.insert(update.source)
+            let empty_changed = if is_empty {
+                results.empty_sources.insert(update.source)
             } else {
-                results.silent.remove(&update.source)
+                results.empty_sources.remove(&update.source)
             };
             let own_before = results.own.len();
             results.own.extend(own);
             let own_changed = results.own.len() != own_before;
             let found_changed = results.found != found;
             results.found = found;
-            found_changed || silent_changed || own_changed
+            found_changed || empty_changed || own_changed
         });
         self.results.send_modify(|results| {
             results.answered_at.insert(update.source, Instant::now());

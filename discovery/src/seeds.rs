@@ -26,7 +26,7 @@ pub(crate) struct SourceResults {
     /// The addresses, excluding those remembered from a previous run.
     pub(crate) found: BTreeSet<SocketAddr>,
     /// The sources that have returned no address, not even this node's.
-    pub(crate) silent: BTreeSet<SourceId>,
+    pub(crate) empty_sources: BTreeSet<SourceId>,
     /// This node's own addresses among the results.
     pub(crate) own: BTreeSet<SocketAddr>,
     /// The time of each source's last result.
@@ -98,8 +98,8 @@ impl Seeds {
         let Some(results) = &self.results else {
             return Vec::new();
         };
-        let silent = results.borrow().silent.clone();
-        silent
+        let empty_sources = results.borrow().empty_sources.clone();
+        empty_sources
             .into_iter()
             .filter_map(|SourceId(position)| self.sources.get(position))
             .map(SeedSource::describe)

@@ -27,7 +27,8 @@ impl<T: Serialize> Serialize for Added<T> {
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Added<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // The frame ends here. Undecodable bytes are left over, and the frame reader rejects them.
+        // An error normally means that the frame has ended, so the field is absent. If its bytes
+        // are merely invalid, they are left over, and the frame reader rejects them.
         Ok(Self(T::deserialize(deserializer).ok()))
     }
 }

@@ -349,9 +349,9 @@ impl<T: Tracker> Suite<'_, T> {
             runs: vec![run],
             ..RegisterRequest::new(task, Some(geometry()?), None)
         };
-        let adopted = self.adopt(0, request.clone()).await?;
-        let [lease] = adopted.as_slice() else {
-            return Err(format!("expected one lease for one run, got {adopted:?}"));
+        let leases = self.register_with_runs(0, request.clone()).await?;
+        let [lease] = leases.as_slice() else {
+            return Err(format!("expected one lease for one run, got {leases:?}"));
         };
         ensure(
             lease.pieces.first == run.first && lease.pieces.end() <= run.end(),
@@ -362,7 +362,7 @@ impl<T: Tracker> Suite<'_, T> {
             "it can be renewed",
         )?;
         ensure(
-            self.adopt(1, request).await?.is_empty(),
+            self.register_with_runs(1, request).await?.is_empty(),
             "no other member adopts the run",
         )?;
         if let PullPieceResponse::Lease(other) = self.pull(1, task, true).await? {
@@ -377,7 +377,11 @@ impl<T: Tracker> Suite<'_, T> {
 
     /// Registers a member that is fetching runs already, and returns the leases that the home
     /// grants for them.
-    async fn adopt(&self, member: usize, request: RegisterRequest) -> Result<Vec<Lease>, String> {
+    async fn register_with_runs(
+        &self,
+        member: usize,
+        request: RegisterRequest,
+    ) -> Result<Vec<Lease>, String> {
         let response = self
             .tracker(member)
             .register(self.subjects.home, request)

@@ -10,7 +10,8 @@ use crate::peer::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PieceIndex(pub u32);
 
-/// A run of consecutive pieces. In a message, an empty run encodes a flag, a [`Mark`](crate::Mark).
+/// A run of consecutive pieces. In a message, an empty run names no pieces, and instead encodes a
+/// [`Mark`](crate::Mark).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PieceRange {
     /// The first piece.
@@ -143,7 +144,7 @@ impl fmt::Debug for PieceDigest {
 pub struct Signer {
     /// Ed25519 public key.
     pub public_key: [u8; 32],
-    /// The boot epoch in which the key was generated.
+    /// The signer's epoch when it generated the key. An epoch grows with each start of an agent.
     pub epoch: u64,
     /// MAC over key, cluster and epoch, keyed with the cluster secret.
     pub tag: [u8; 16],

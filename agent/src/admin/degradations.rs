@@ -1,4 +1,4 @@
-//! Records changes that have failed, such as a reload. After such a failure, the agent runs in a
+//! Records failed starts, reloads and hot restarts. After such a failure, the agent runs in a
 //! degraded state, and not as its operator has asked.
 
 use std::collections::BTreeMap;
@@ -94,7 +94,7 @@ impl Degradations {
 
     /// Returns whether an agent in another container has recently failed to replace this one.
     #[must_use]
-    pub fn has_failed_container(&self) -> bool {
+    pub fn has_failed_container_successor(&self) -> bool {
         let is_current = |record: &DegradationRecord| {
             record
                 .expires_at
@@ -105,7 +105,7 @@ impl Degradations {
 
     /// Clears the failure of an agent in another container, because that container is gone for
     /// good.
-    pub fn forget_failed_container(&self) {
+    pub fn forget_failed_container_successor(&self) {
         lock(&self.0).retain(|_, record| record.expires_at.is_none());
     }
 

@@ -39,13 +39,13 @@ const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
 const HOSTS_MAX: usize = 3;
 
 /// The names of the checks that are listed only while they fail.
-const IMAGES: &str = "images";
-const HOLD: &str = "hold";
-const RUNTIME: &str = "runtime";
-const CREDENTIAL_PROVIDER: &str = "credential_provider";
+const IMAGES_CHECK: &str = "images";
+const HOLD_CHECK: &str = "hold";
+const RUNTIME_CHECK: &str = "runtime";
+const CREDENTIAL_PROVIDER_CHECK: &str = "credential_provider";
 
 /// The check that is listed only while a certificate expires soon.
-const CERTIFICATES: &str = "certificates";
+const CERTIFICATES_CHECK: &str = "certificates";
 
 /// The longest message that is sent to another member.
 const REPORTED_CHARS_MAX: usize = 2000;
@@ -55,7 +55,7 @@ const REPORTED_CHARS_MAX: usize = 2000;
 pub(super) struct NodeHealth {
     /// Whether `/readyz` succeeds.
     pub(super) ready: bool,
-    /// The changes that have failed, each as the name of its check and a message.
+    /// The failed starts, reloads and hot restarts, each as the name of its check and a message.
     pub(super) degradations: Vec<(&'static str, String)>,
     /// The proxy's address.
     pub(super) proxy: SocketAddr,
@@ -79,7 +79,8 @@ pub(super) struct NodeHealth {
     pub(super) has_requests: bool,
     /// Whether the container runtime has recently got layers without this agent.
     pub(super) is_bypassed: bool,
-    /// The registry that has last sent a client a challenge, unless it has accepted a client since.
+    /// The registry that has last asked a client for credentials, unless it has accepted a client
+    /// since.
     pub(super) challenger: Option<String>,
     /// The faults in the container runtime's configuration.
     pub(super) runtime: Option<String>,
@@ -260,7 +261,7 @@ impl NodeHealth {
         lines.extend(
             self.certificates
                 .clone()
-                .map(|result| (CERTIFICATES, result)),
+                .map(|result| (CERTIFICATES_CHECK, result)),
         );
         lines.extend([
             ("cache", self.cache()),
@@ -269,10 +270,10 @@ impl NodeHealth {
             ("tunnels", self.tunnels()),
         ]);
         for (name, problem) in [
-            (RUNTIME, &self.runtime),
-            (IMAGES, &self.images),
-            (HOLD, &self.hold),
-            (CREDENTIAL_PROVIDER, &self.credential_provider),
+            (RUNTIME_CHECK, &self.runtime),
+            (IMAGES_CHECK, &self.images),
+            (HOLD_CHECK, &self.hold),
+            (CREDENTIAL_PROVIDER_CHECK, &self.credential_provider),
         ] {
             lines.extend(problem.clone().map(|problem| (name, Err(problem))));
         }
@@ -294,7 +295,7 @@ impl NodeHealth {
             // Line breaks are escaped, so that a client cannot forge a line. Only the remedy of
             // `runtime` has several lines, and none of its text comes from a client.
             let message = match name {
-                RUNTIME => Vec::from_iter(text.lines().map(sanitized)).join("\n"),
+                RUNTIME_CHECK => Vec::from_iter(text.lines().map(sanitized)).join("\n"),
                 _ => sanitized(&text).into_owned(),
             };
             HealthCheck {
@@ -322,7 +323,13 @@ impl NodeHealth {
     /// Sets the gauge of each check.
     pub(super) fn update(&self, metrics: &Metrics) {
         // A check that is not listed any more must have its gauge reset.
-        let unlisted = [RUNTIME, IMAGES, HOLD, CREDENTIAL_PROVIDER, CERTIFICATES];
+        let unlisted = [
+            RUNTIME_CHECK,
+            IMAGES_CHECK,
+            HOLD_CHECK,
+            CREDENTIAL_PROVIDER_CHECK,
+            CERTIFICATES_CHECK,
+        ];
         let mut failing = BTreeMap::from(unlisted.map(|name| (name, false)));
         failing.extend(Degradation::ALL.map(|kind| (kind.check_name(), false)));
         failing.extend(

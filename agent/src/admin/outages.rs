@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 /// One node's view of its upstreams.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct OutagesView {
+    /// The upstreams that are down.
     pub(crate) sources_down: Vec<DownView>,
     /// Most recent first.
     #[serde(rename = "stand_ins")]

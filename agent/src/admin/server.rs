@@ -46,25 +46,25 @@ const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time in which a stopping agent answers the clients that it has accepted.
-const LAST_ANSWERS_TIMEOUT: Duration = Duration::from_millis(300);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The path prefix for one task by name or digest.
-const TASK: &str = "/api/v1/tasks/";
+const TASK_PREFIX: &str = "/api/v1/tasks/";
 
 /// The path prefix for forgetting a tag by image name.
-const TAGS: &str = "/api/v1/tags/";
+const TAG_PREFIX: &str = "/api/v1/tags/";
 
 /// The path prefix for releasing a kept image by name.
-const KEPT: &str = "/api/v1/kept/";
+const KEPT_IMAGE_PREFIX: &str = "/api/v1/kept/";
 
 impl AdminState {
     /// Serves on `listener` until `stopping`. It also runs the background checks whose results the
     /// admin port reports.
     pub async fn run(self: Arc<Self>, listener: TcpListener, stopping: CancellationToken) {
         let begin = |stream, address| self.clone().connection(stream, address);
-        let watch_reach = async {
+        let monitor_peers = async {
             if let Some(reports) = &self.reports {
                 tokio::join!(
                     reports.monitor_reachability(&self.tracker),
@@ -76,12 +76,12 @@ impl AdminState {
         let (mut connections, ..) = tokio::join!(
             clients::serve(&listener, CONNECTION_LIMITS, &stopping, never_paused, begin),
             stopping.run_until_cancelled(self.runtime_problems.follow(self.store.path())),
-            stopping.run_until_cancelled(watch_reach),
+            stopping.run_until_cancelled(monitor_peers),
             stopping.run_until_cancelled(self.images.watch_offline_availability(&*self.proxy)),
         );
         drop(listener);
         let answered = async { while connections.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(LAST_ANSWERS_TIMEOUT, answered).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, answered).await;
         connections.shutdown().await;
     }
 
@@ -184,7 +184,8 @@ impl AdminState {
         }
     }
 
-    /// Returns the bytes that this node has received from each place, for `/api/v1/sources`.
+    /// Returns the bytes that this node has received from upstreams and from each peer, for
+    /// `/api/v1/sources`.
     fn traffic_totals(&self) -> serde_json::Value {
         let traffic = self.traffic();
         let totals = TrafficTotals {
@@ -329,18 +330,21 @@ impl AdminState {
         }
     }
 
-    /// The table of routes. A path that can be read refuses all other methods.
+    /// Dispatches a request by its path. Apart from three `DELETE` routes, only `GET` and `HEAD`
+    /// are allowed.
     async fn route(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
         let method = request.method();
         let path = request.uri().path();
-        let (route, item) = [TASK, TAGS, KEPT]
+        let (route, item) = [TASK_PREFIX, TAG_PREFIX, KEPT_IMAGE_PREFIX]
             .into_iter()
             .find_map(|prefix| Some((prefix, path.strip_prefix(prefix)?)))
             .unwrap_or((path, ""));
         let response = match route {
-            TASK if method == Method::DELETE => return self.remove_task(item, request).await,
-            TAGS if method == Method::DELETE => return self.forget_tag(item).await,
-            KEPT if method == Method::DELETE => return self.release(item).await,
+            TASK_PREFIX if method == Method::DELETE => {
+                return self.remove_task(item, request).await;
+            }
+            TAG_PREFIX if method == Method::DELETE => return self.forget_tag(item).await,
+            KEPT_IMAGE_PREFIX if method == Method::DELETE => return self.release(item).await,
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
             "/api/v1/hold" => json(&self.hold_entries(request.uri().query()).await),
             "/api/v1/cluster" => json(&self.nodes().await),
@@ -383,7 +387,7 @@ impl AdminState {
                     "ask for ?digest=sha256:...\n",
                 ),
             },
-            TASK => match tasks::find_by_name(item, &self.store, &self.pulls) {
+            TASK_PREFIX => match tasks::find_by_name(item, &self.store, &self.pulls) {
                 Some(task) => json(&task),
                 None => reply(StatusCode::NOT_FOUND, TEXT, "no such task on this node\n"),
             },
@@ -392,7 +396,7 @@ impl AdminState {
         if matches!(*method, Method::GET | Method::HEAD) {
             return response;
         }
-        let methods = if route == TASK {
+        let methods = if route == TASK_PREFIX {
             "GET, HEAD, DELETE"
         } else {
             "GET, HEAD"

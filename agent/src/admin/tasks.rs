@@ -37,8 +37,8 @@ pub(crate) struct TaskView {
     /// The time since the last of these bytes arrived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) received_ms_ago: Option<u64>,
-    /// For cluster queries: the other members known to hold or pull the task, with their minimum
-    /// percentage.
+    /// For cluster queries: the other members known to hold or pull the task, each with the
+    /// percentage that it has, rounded down to a quarter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) members: Option<BTreeMap<SocketAddr, u8>>,
 }
@@ -96,7 +96,7 @@ pub(super) async fn remove_everywhere(
         return remove(name, pulls).await;
     };
     // One digest may belong to several tasks; see `is_scoped_copy_of`. A member of an earlier
-    // release removes only the exact task that it is told, so all of them are listed.
+    // release removes only the exact task that the command names, so all of them are listed.
     let known = gossip.progress_by_task().into_keys();
     let known = known.filter(|known| is_scoped_copy_of(known, &task));
     let tasks = known.chain(pulls.tasks_named(task)).collect();

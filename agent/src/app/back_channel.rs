@@ -1,4 +1,5 @@
-//! The channel from every retired agent to the current agent, which has the cache.
+//! The channel from every retired agent to the current agent, which has the cache. A *retired*
+//! agent has been replaced in a hot restart, and only finishes its clients' transfers.
 //!
 //! The channel is an unnamed socket pair, which each agent passes to its successor. A retired agent
 //! keeps only the sending end. To open a connection, it creates another socket pair and sends one
@@ -21,7 +22,8 @@ use tokio::time::sleep;
 
 use super::fd_passing;
 
-/// A connection on which the current agent serves the rest of a retired agent's read.
+/// A connection on which the current agent serves the rest of a blob that a retired agent is
+/// sending to a client.
 const READ: u8 = b'r';
 
 /// A connection that carries one fact, which the retired agent has learnt after the hot restart.

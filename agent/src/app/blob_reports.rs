@@ -3,7 +3,8 @@
 //! holders (`EventBody::Recover`).
 //!
 //! Homes of earlier releases do not search for holders, and learn of blobs only this way. The
-//! reports also refresh this node's announcements. Running pulls report to their homes themselves.
+//! reports also refresh what this node announces in gossip. Running pulls report to their homes
+//! themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,11 +24,11 @@ use tokio::sync::{broadcast, watch};
 use tokio::time::Instant;
 
 /// The number of blobs to report.
-const REREGISTER_MAX: usize = 1000;
+const REPORTED_BLOBS_MAX: usize = 1000;
 
 /// The pause between two reports, each of which registers a blob with its home, so that a restart
 /// does not overload the homes.
-const REREGISTER_PAUSE: Duration = Duration::from_millis(5);
+const REPORT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The maximum random delay, per member, before replying to a home's broadcast. The reply is
 /// skipped once enough holders are known, so only a few of a thousand members reply.
@@ -40,7 +41,7 @@ const REPLY_JITTER_MAX: Duration = Duration::from_secs(5);
 const QUERIES_MAX: usize = 64;
 
 /// The list of members counts as settled once it has not changed for this long.
-const MEMBERS_QUIET: Duration = Duration::from_secs(1);
+const MEMBERS_SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// The longest wait for the list of members to settle.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
@@ -126,7 +127,7 @@ impl BlobReporter {
     /// Reports the local blobs for which `is_selected` is true. It receives the home, and whether
     /// the blob is a large file that is stored whole.
     async fn report_blobs(&self, is_selected: impl Fn(NodeId, bool) -> bool) {
-        for (task, geometry) in self.store.recent_tasks(REREGISTER_MAX) {
+        for (task, geometry) in self.store.recent_tasks(REPORTED_BLOBS_MAX) {
             let Some(home) = self.tracker.home(&task) else {
                 continue;
             };
@@ -135,7 +136,7 @@ impl BlobReporter {
             // A running pull has already registered and keeps its home.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
                 self.pulls.announce_stored(home, task, true).await;
-                tokio::time::sleep(REREGISTER_PAUSE).await;
+                tokio::time::sleep(REPORT_INTERVAL).await;
             }
         }
     }
@@ -213,7 +214,7 @@ pub(super) async fn wait_for_members(mut roster: watch::Receiver<Arc<Roster>>) {
         // An error means that gossip has ended.
         let _ = roster.wait_for(|roster| !roster.members.is_empty()).await;
         // A join arrives in several datagrams.
-        while let Ok(Ok(())) = tokio::time::timeout(MEMBERS_QUIET, roster.changed()).await {}
+        while let Ok(Ok(())) = tokio::time::timeout(MEMBERS_SETTLE_TIME, roster.changed()).await {}
     };
     let _ = tokio::time::timeout(SETTLE_MAX, settled).await;
 }

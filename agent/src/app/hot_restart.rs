@@ -9,6 +9,8 @@
 //! | opens the cache and joins: `Started` | |
 //! | | tells the service manager: `Retired` |
 //! | `Listening`, with its addresses | |
+//! The *inheritance* is what the successor takes over: the listening sockets, the key for clients'
+//! tokens, and the back channel, over which replaced agents reach the current one.
 //!
 //! The successor may send `Failed` instead of any of its messages. It accepts no client before the
 //! end, so until then it can die without harm. Each message is JSON, preceded by its length as a
@@ -188,7 +190,7 @@ impl HotRestart {
     /// Receives the inheritance, in the order in which it is sent.
     pub(super) async fn receive_inheritance(&mut self) -> anyhow::Result<Inheritance> {
         let Message::Inheritance {
-            listeners: purposes,
+            listeners: listener_infos,
             key,
             member_ports,
             cache_dir,
@@ -202,7 +204,7 @@ impl HotRestart {
                 .map(|(_, file)| file)
         };
         let mut listeners = Vec::new();
-        for listen in purposes {
+        for listen in listener_infos {
             listeners.push((listen, Arc::new(next().await?.into())));
         }
         Ok(Inheritance {

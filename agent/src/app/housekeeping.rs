@@ -55,8 +55,8 @@ pub(super) async fn run(
                     }
                     reports.spawn(report_eviction(tracker.clone(), task));
                 }
-                // These evictions go unreported. A peer that is sent here in vain then tells the
-                // home.
+                // These evictions go unreported. If a home sends a peer here for such a blob, that
+                // peer reports the error to the home.
                 Err(RecvError::Lagged(missed)) => evicted += missed,
                 Err(RecvError::Closed) => return,
             },

@@ -9,7 +9,7 @@
 //! | gossip and the node's loop, which end last | `RunningAgent` |
 //!
 //! Locks guard look-ups, and are not held across an `await`. The exceptions are tokio's own locks,
-//! which serialise such work as starts of pulls and syncs.
+//! which serialise work such as starting a pull.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -53,7 +53,8 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) const UPLOAD_DRAIN: Duration = Duration::from_secs(2);
 
 /// The limit for the whole shutdown, if `drain` is at its minimum. That key of the configuration
-/// says how long a stopping agent waits for its clients. Service units and documents rely on it.
+/// says how long a stopping agent waits for its clients. The systemd units and the manual rely on
+/// this limit.
 pub(super) const STOP_MAX: Duration = Duration::from_secs(10);
 
 /// A reserve for the steps without a timeout: ending loops and closing files.
@@ -107,8 +108,9 @@ pub(super) struct Setup {
     pub(super) pod: PodEnvironment,
     /// The hash of the mounted file that the entries of `hold` come from.
     pub(super) hold_hash: Option<blake3::Hash>,
-    /// Whether those entries are used without their credentials. This is set if the file is meant
-    /// for the next pod, whose variables may name another hub.
+    /// Whether those entries are used without their credentials. This is set if Kubernetes has
+    /// already updated the file for the next agent pod. That pod's environment may name another
+    /// model hub, and this agent's hub must not get the credentials for it.
     pub(super) withholds_credentials: bool,
 }
 
@@ -380,7 +382,8 @@ impl RunningAgent {
             backend.pulls.running.announce_stop(stop_at.into_std());
             sleep_until(stop_at).await;
             self.proxy.save_outages();
-            // From here on, new facts and the rest of each running read go to the successor.
+            // From here on, this agent sends new facts to the successor, and reads the rest of each
+            // running response from it.
             let sender = self.inheritance.back_channel.sender.clone();
             tokio::spawn(
                 sender

@@ -13,13 +13,13 @@ use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
-/// The most concurrent pulls. More would take turns from members with waiting clients.
+/// The most concurrent pulls. More would take upload capacity from members with waiting clients.
 const PULLS_MAX: usize = 4;
 
 /// The most queued blobs. Further ones are skipped, unless a member pulls them again later.
 const WAITING_MAX: usize = 1024;
 
-/// Fetches the blobs that members report to this node's home as `completed`.
+/// Fetches the blobs whose home this node is, once a member has reported them as `completed`.
 pub(super) async fn run(
     mut completed: broadcast::Receiver<(TaskId, Geometry)>,
     pulls: Arc<Pulls>,

@@ -184,8 +184,9 @@ async fn start_backend(
         metrics: metrics.clone(),
         traces: start_traces(config, &node, upstream, &tasks),
     });
-    // Layers that other nodes store may be dropped here. But a seed exists to store blobs, and an
-    // image is shared by name only if one node has all of it.
+    // A node may drop the layers that other nodes store. A seed does not, because it exists to
+    // store blobs. Nor does a node with shared or kept repositories, because such an image is only
+    // available if one node has all of it.
     if config.node.role == Role::Node && !config.repositories.shares_or_keeps() {
         pulls.drop_redundant_layers();
     }
@@ -236,7 +237,7 @@ fn create_keys(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey
     Ok((Arc::new(keys), Arc::new(node)))
 }
 
-/// Returns the roles of [`Config::client_listeners`].
+/// Returns what each of [`Config::client_listeners`] serves.
 fn listener_roles(setup: &Setup) -> anyhow::Result<Vec<ListenerKind>> {
     let mut roles = vec![ListenerKind::Proxy];
     for mirror in &setup.config.registry_mirror.listeners {

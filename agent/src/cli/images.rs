@@ -19,9 +19,9 @@ const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter 
      whether the container runtime uses the agent, and `darter tasks` lists all layers.";
 
 /// The legend for [`Audience::Login`].
-const LOGIN: &str = "a new node starts it only with a pull secret that has pulled it. If each node \
-     gets a password of its own instead, set credential_provider (credentialProvider in the \
-     chart), or when_registry_down to allow";
+const NEEDS_PULL_SECRET: &str = "a new node starts it only with a pull secret that has pulled it. \
+     If each node gets a password of its own instead, set credential_provider (credentialProvider \
+     in the chart), or when_registry_down to allow";
 
 /// The legend for [`Audience::Node`].
 const NODE: &str = "a new node with credential_provider starts it, because the nodes' role may \
@@ -137,7 +137,7 @@ fn legend(images: &[ListedImage]) -> Vec<String> {
     for ListedImage { outage, nodes, .. } in images {
         notes.extend(outage.gap.map(json_name).zip(outage.says.as_deref()));
         let explanation = match outage.by_digest {
-            Audience::Login => Some(LOGIN),
+            Audience::Login => Some(NEEDS_PULL_SECRET),
             Audience::Node => Some(NODE),
             Audience::Nobody | Audience::Unknown | Audience::Anybody => None,
         };

@@ -30,8 +30,8 @@ use crate::preheat::{
 /// The interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often a preheat may be lost in a restart of the agent, before the command fails.
-const LOSSES_MAX: usize = 32;
+/// How many restarts of the agent may interrupt a preheat before the command fails.
+const RESTARTS_MAX: usize = 32;
 
 /// How long the command waits for a stopped agent's successor.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -145,9 +145,9 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     if has_status(StatusCode::UNAUTHORIZED) {
         bail!(explain_refusal(&args.what, has_credentials));
     }
-    // Some registries answer a request without a login with 403.
+    // Some registries answer a request without credentials with 403.
     if has_status(StatusCode::FORBIDDEN) && !has_credentials {
-        let remedy = login_remedy(&args.what);
+        let remedy = credentials_remedy(&args.what);
         bail!("{error}. The image may be private. {remedy}");
     }
     bail!(error)
@@ -230,14 +230,14 @@ async fn run_to_completion(
         Err(error) if error.is::<PreheatError>() => start_at_successor(agent, request).await?,
         started => started?,
     };
-    for _ in 0..LOSSES_MAX {
+    for _ in 0..RESTARTS_MAX {
         if let Some(status) = show_progress(agent, &id).await? {
             return Ok(status);
         }
         print_error("the agent was stopped or replaced; asking again");
         id = start_at_successor(agent, request).await?;
     }
-    bail!("the agent has lost this preheat {LOSSES_MAX} times")
+    bail!("the agent has lost this preheat {RESTARTS_MAX} times")
 }
 
 /// Retries starting a preheat until a new agent accepts it. It waits for as long as the old agent
@@ -346,7 +346,7 @@ fn progress(status: &PreheatStatus) -> String {
 
 /// Explains a registry's 401. Many registries also send that for a missing repository.
 fn explain_refusal(image: &str, has_credentials: bool) -> String {
-    let remedy = login_remedy(image);
+    let remedy = credentials_remedy(image);
     let image = shown_name(image);
     let reason = if has_credentials {
         "refused the login for"
@@ -356,8 +356,8 @@ fn explain_refusal(image: &str, has_credentials: bool) -> String {
     format!("the registry {reason} {image}, or has no such repository (401). {remedy}")
 }
 
-/// Names the two ways in which a preheat gets a login.
-fn login_remedy(image: &str) -> String {
+/// Names the two ways in which a preheat gets credentials.
+fn credentials_remedy(image: &str) -> String {
     let image = shown_name(image);
     format!(
         "To give a login, pipe the password into: darter preheat {image} --username USER \
@@ -416,7 +416,7 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secrets: &[&str]) -> anyhow::Res
 }
 
 /// Hides the secrets in a command's argument. An image's name has no secrets, but without a tag or
-/// a digest it cannot be told from a URL without a scheme.
+/// a digest it cannot be distinguished from a URL without a scheme.
 fn shown_name(text: &str) -> String {
     match text.parse::<ImageReference>() {
         Ok(image) if image.tag.is_some() || image.digest.is_some() => text.to_owned(),

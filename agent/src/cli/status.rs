@@ -393,13 +393,13 @@ pub(super) fn pull_line(pull: &EndedPull) -> String {
     let percent = percent(pull.from_peers, pull.from_peers + pull.from_source);
     let peers = pull.peers;
     let noun = if pull.peers == 1 { "peer" } else { "peers" };
-    let origin = match (pull.from_peers, pull.from_source) {
+    let summary = match (pull.from_peers, pull.from_source) {
         (0, 0) => "this pull fetched nothing".to_owned(),
         (_, 0) => format!("{percent} % from {peers} {noun}"),
         _ => format!("{percent} % from {peers} {noun}; the registry was used"),
     };
     let mut line = format!(
-        "{} {} {} {} in {:.1} s: {origin}",
+        "{} {} {} {} in {:.1} s: {summary}",
         sanitized(&pull.ended),
         short_name(pull_name(pull)),
         abbreviate(&sanitized(&pull.task)),

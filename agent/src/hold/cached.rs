@@ -54,11 +54,11 @@ pub(super) async fn fetch(
         downloads.extend(preheats.images.manifests(&name, &*preheats.proxy).await);
     }
     let downloads = BTreeSet::from_iter(downloads);
-    // Other entries may have taken the room meanwhile.
+    // Other entries may have pinned more of the cache meanwhile.
     let bytes = downloads.iter().map(|(_, length)| length).sum();
     let room = store.pinnable_bytes(name);
     if bytes > room {
-        return Err(FetchError::Room { bytes, room }.into());
+        return Err(FetchError::TooLarge { bytes, room }.into());
     }
     let downloads = Vec::from_iter(downloads);
     pin(context, name, &downloads);

@@ -55,7 +55,7 @@ impl HoldError {
     }
 
     /// Returns whether the upstream has answered 401 or 403.
-    pub(super) fn is_denial(&self) -> bool {
+    pub(super) fn is_access_denied(&self) -> bool {
         let denials = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN];
         matches!(self, Self::Fetch(FetchError::Status { status, .. }) if denials.contains(status))
     }

@@ -39,19 +39,19 @@ use super::record::{HeldFile, HoldRecord, RECORD};
 const AGENT_DIRECTORY: &str = ".darter";
 const HASH_EXTENSION: &str = "blake3";
 /// A random ID that the kernel chooses at each boot.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The extended attribute that holds a file's SELinux label.
-const SELINUX: &str = "security.selinux";
+const SELINUX_ATTRIBUTE: &str = "security.selinux";
 /// The SELinux label of files that all containers may read.
 const CONTAINER_LABEL: &[u8] = b"system_u:object_r:container_file_t:s0";
 
 /// The modes of files and directories. Pods read the public ones, so those are set whatever the
 /// umask. Only the agent reads the private ones.
-const PUBLIC_DIRECTORY: u32 = 0o755;
-const PUBLIC_FILE: u32 = 0o444;
-const PRIVATE_DIRECTORY: u32 = 0o700;
-const PRIVATE_FILE: u32 = 0o600;
+const PUBLIC_DIRECTORY_MODE: u32 = 0o755;
+const PUBLIC_FILE_MODE: u32 = 0o444;
+const PRIVATE_DIRECTORY_MODE: u32 = 0o700;
+const PRIVATE_FILE_MODE: u32 = 0o600;
 
 /// The reason that a folder cannot be written.
 #[derive(Debug, thiserror::Error)]
@@ -147,7 +147,7 @@ impl FolderDisk {
 
     /// Saves what an entry has fetched.
     pub(super) fn save(&self, name: &str, record: &HoldRecord) -> io::Result<()> {
-        make_directory(&self.entry(name), PUBLIC_DIRECTORY)?;
+        make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
         RECORD.write(&self.entry(name), &serde_json::to_vec(record)?)
     }
 
@@ -158,9 +158,9 @@ impl FolderDisk {
         // This fails early if something else has the folder's name.
         self.current(name)?;
         let staged = self.entry(name).join("staged");
-        make_directory(&self.entry(name), PUBLIC_DIRECTORY)?;
-        make_directory(&staged, PRIVATE_DIRECTORY)?;
-        make_directory(&self.files(), PRIVATE_DIRECTORY)?;
+        make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
+        make_directory(&staged, PRIVATE_DIRECTORY_MODE)?;
+        make_directory(&self.files(), PRIVATE_DIRECTORY_MODE)?;
         let lengths = list(&staged)?
             .into_iter()
             .filter_map(|path| path.metadata().ok());
@@ -222,7 +222,7 @@ impl FolderDisk {
         } else {
             unless_missing(fs::remove_file(&hash))?;
             let mut options = File::options();
-            options.write(true).create(true).mode(PRIVATE_FILE);
+            options.write(true).create(true).mode(PRIVATE_FILE_MODE);
             Some(options.open(&stored)?)
         };
         unless_missing(fs::remove_file(&staged))?;
@@ -314,7 +314,7 @@ impl FolderDisk {
         } else {
             remove_tree(&next)?;
             self.assemble(name, files, &next)?;
-            make_directory(&self.entry(name).join("revisions"), PUBLIC_DIRECTORY)?;
+            make_directory(&self.entry(name).join("revisions"), PUBLIC_DIRECTORY_MODE)?;
             fs::rename(&next, self.root.join(&revision))?;
             File::open(self.entry(name).join("revisions"))?.sync_all()?;
         }
@@ -334,9 +334,9 @@ impl FolderDisk {
         for file in files {
             let staged = self.staged(name, &file.path);
             let path = tree.join(&file.path);
-            make_directory(path.parent().unwrap_or(tree), PUBLIC_DIRECTORY)?;
+            make_directory(path.parent().unwrap_or(tree), PUBLIC_DIRECTORY_MODE)?;
             label_for_containers(&staged);
-            fs::set_permissions(&staged, Permissions::from_mode(PUBLIC_FILE))?;
+            fs::set_permissions(&staged, Permissions::from_mode(PUBLIC_FILE_MODE))?;
             if !path.is_file() {
                 fs::hard_link(&staged, &path)?;
             }
@@ -389,7 +389,7 @@ impl FolderDisk {
         keep_old: Option<Duration>,
     ) -> Result<(), DiskError> {
         let current = self.current(name)?.map(|revision| self.root.join(revision));
-        let boot = fs::read(BOOT_ID).unwrap_or_default();
+        let boot = fs::read(BOOT_ID_FILE).unwrap_or_default();
         let retired = self.entry(name).join("retired");
         for revision in list(&self.entry(name).join("revisions"))? {
             if current.as_ref() == Some(&revision) {
@@ -398,7 +398,7 @@ impl FolderDisk {
             let marker = retired.join(revision.file_name().unwrap_or_default());
             let replaced_in = fs::read(&marker).unwrap_or_default();
             if !marker.exists() {
-                make_directory(&retired, PRIVATE_DIRECTORY)?;
+                make_directory(&retired, PRIVATE_DIRECTORY_MODE)?;
                 fs::write(&marker, &boot)?;
             }
             let has_restarted =
@@ -443,7 +443,7 @@ impl FolderDisk {
             .map(|namespace| self.volume(entry, namespace));
         for link in links {
             if !link.is_symlink() {
-                make_directory(&self.volumes(), PUBLIC_DIRECTORY)?;
+                make_directory(&self.volumes(), PUBLIC_DIRECTORY_MODE)?;
                 symlink(Path::new("../..").join(&entry.name), link)?;
             }
         }
@@ -510,13 +510,18 @@ fn allocate(file: &File, length: u64) -> io::Result<()> {
 /// Labels a file so that containers can read it under SELinux. The kubelet does not relabel a
 /// read-only volume. Without SELinux, a failure does no harm.
 fn label_for_containers(path: &Path) {
-    let _ = rustix::fs::setxattr(path, SELINUX, CONTAINER_LABEL, XattrFlags::empty());
+    let _ = rustix::fs::setxattr(
+        path,
+        SELINUX_ATTRIBUTE,
+        CONTAINER_LABEL,
+        XattrFlags::empty(),
+    );
 }
 
 /// Creates a directory with `mode`, and its missing parents as public ones.
 fn make_directory(path: &Path, mode: u32) -> io::Result<()> {
     if let Some(parent) = path.parent().filter(|parent| !parent.exists()) {
-        make_directory(parent, PUBLIC_DIRECTORY)?;
+        make_directory(parent, PUBLIC_DIRECTORY_MODE)?;
     }
     match fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),

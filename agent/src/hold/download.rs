@@ -79,7 +79,7 @@ impl Download<'_> {
         }
         if listed.size.is_none() {
             self.progress
-                .wanted
+                .total
                 .fetch_add(length.unwrap_or(0), Ordering::Relaxed);
         }
         // The task is only used if it has a known length, and matches the digest that the hub
@@ -233,7 +233,7 @@ impl FileWriter {
 /// or by a task.
 fn known_key(url: &Uri, sha256: Option<&str>, task: Option<TaskId>) -> Option<String> {
     let name = match sha256 {
-        // A hub vouches for a digest only within its repository.
+        // A digest that a hub lists is trusted only within that repository.
         Some(sha256) => {
             let repository = url.path().split("/resolve/").next().unwrap_or_default();
             let hub = url.authority().map_or("", |authority| authority.as_str());

@@ -1,4 +1,4 @@
-//! Maintains one entry of `hold`: fetches it while its label selector matches (selects) this node,
+//! Maintains one entry of `hold`: fetches it while its label selector selects this node,
 //! and removes it when it does not.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::download::Download;
 use super::labels::LABELS_TTL;
 use super::list::remove;
 use super::record::HoldRecord;
-use super::status::{EntryState, REFUSED_RETRY_MIN, entry_id, subject_id};
+use super::status::{EntryState, REFUSED_RETRY_MIN, content_id, entry_id};
 use super::{cached, folder};
 use crate::preheat::PREHEAT_TIMEOUT;
 use crate::preheat::client::PreheatProgress;
@@ -27,9 +27,9 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 /// How often a node checks that it still has an entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What helps a private image whose entry has no login.
-const IMAGE_LOGIN_REMEDY: &str = " (it needs login_file, or a credential_provider with access; in \
-    the chart, secret or credentialProvider)";
+/// The advice for a private image whose entry has no credentials.
+const IMAGE_CREDENTIALS_REMEDY: &str = " (it needs login_file, or a credential_provider with \
+    access; in the chart, secret or credentialProvider)";
 
 /// One entry of `hold`, with what this node has of it.
 pub(super) struct HeldEntry {
@@ -71,7 +71,7 @@ impl HeldEntry {
         };
         // If the entry does not select this node, its files are removed at this time. `None` means
         // that they are gone.
-        let mut removal = Some(Instant::now() + context.status.labels.grace());
+        let mut remove_at = Some(Instant::now() + context.status.labels.grace());
         loop {
             match is_selected().await {
                 Ok(true) => {
@@ -80,15 +80,15 @@ impl HeldEntry {
                         () = deselected() => {}
                     }
                     self.state.progress = None;
-                    removal = Some(Instant::now() + context.status.labels.grace());
+                    remove_at = Some(Instant::now() + context.status.labels.grace());
                     continue;
                 }
                 Ok(false) => {
                     context.status.set(&entry.name, None);
-                    if removal.is_some_and(|at| at <= Instant::now()) {
+                    if remove_at.is_some_and(|at| at <= Instant::now()) {
                         let is_removed = remove(&context, &entry.name).await;
                         if is_removed {
-                            removal = None;
+                            remove_at = None;
                         }
                         self.record = HoldRecord::default();
                         self.state = EntryState::default();
@@ -160,7 +160,7 @@ impl HeldEntry {
         self.update_state(|state| state.progress = Some(progress.clone()));
         let mut record = HoldRecord {
             entry: entry_id(&self.entry),
-            subject: subject_id(&self.entry),
+            subject: content_id(&self.entry),
             ..HoldRecord::default()
         };
         let got_stale_response = Arc::<AtomicBool>::default();
@@ -170,9 +170,10 @@ impl HeldEntry {
         // Whether the upstream has shown a revision that differs from the one on this node.
         let is_new = match &record.commit {
             Some(_) => record.commit != self.record.commit,
-            // Without a task, a download does not show that the file has changed.
+            // A file without a task is never served from the cache, so its download does not
+            // show that it has changed.
             None => {
-                progress.wanted.load(Ordering::Relaxed) > 0
+                progress.total.load(Ordering::Relaxed) > 0
                     && self.record.files.iter().all(|file| file.task.is_some())
             }
         };
@@ -208,8 +209,8 @@ impl HeldEntry {
             return error.to_string();
         }
         let is_image = matches!(self.entry.parsed_source(), Ok(HoldSource::Image(_)));
-        let remedy = if is_image && self.entry.login_file.is_none() && error.is_denial() {
-            IMAGE_LOGIN_REMEDY
+        let remedy = if is_image && self.entry.login_file.is_none() && error.is_access_denied() {
+            IMAGE_CREDENTIALS_REMEDY
         } else {
             ""
         };
@@ -264,7 +265,9 @@ impl HeldEntry {
                 }
                 revision.files
             }
-            (HoldSource::File(_), _) if self.state.is_ready && self.record.has_no_version() => {
+            (HoldSource::File(_), _)
+                if self.state.is_ready && self.record.has_large_unversioned_file() =>
+            {
                 // Only a new download could show a change, and the file is too long to repeat that
                 // at each refresh.
                 record.clone_from(&self.record);
@@ -335,7 +338,7 @@ impl HeldEntry {
         Ok(())
     }
 
-    /// Removes the folder's replaced revisions that are due.
+    /// Removes the folder's replaced revisions whose time `keep_old` has passed.
     async fn remove_old(&self) {
         let name = self.entry.name.clone();
         let keep_old = self.entry.keep_old;

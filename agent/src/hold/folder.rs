@@ -53,7 +53,7 @@ pub(super) async fn fetch(
         bytes = bytes.saturating_add(file.size.unwrap_or(0));
         lacking = lacking.saturating_add(file.size.filter(|_| !is_known).unwrap_or(0));
     }
-    download.progress.wanted.store(bytes, Ordering::Relaxed);
+    download.progress.total.store(bytes, Ordering::Relaxed);
     let mut paths = BTreeSet::new();
     // The paths come from the hub, so none may leave the folder or appear twice.
     let is_plain =

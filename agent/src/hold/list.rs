@@ -7,7 +7,7 @@ use darter_config::hold::HoldEntry;
 
 use super::cached;
 use super::context::HoldContext;
-use super::status::subject_id;
+use super::status::content_id;
 
 /// Prepares the disk for the entries that are about to start. Blocking.
 pub(super) fn prepare(context: &HoldContext, starting: &[HoldEntry]) {
@@ -26,7 +26,7 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
     context.disk.retain_volumes(&context.status.entries())?;
     for entry in starting {
         let record = context.disk.record(&entry.name);
-        if record.is_none_or(|record| record.subject != subject_id(entry)) {
+        if record.is_none_or(|record| record.subject != content_id(entry)) {
             context.disk.unpublish(&entry.name)?;
         }
     }
@@ -46,10 +46,10 @@ fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()
         .iter()
         .filter(|name| entries.iter().all(|entry| entry.name != **name))
     {
-        let subject = disk.record(name).map(|record| record.subject);
+        let content = disk.record(name).map(|record| record.subject);
         if let Some(index) = new
             .iter()
-            .position(|entry| Some(subject_id(entry)) == subject)
+            .position(|entry| Some(content_id(entry)) == content)
         {
             disk.rename_entry(name, &new.remove(index).name)?;
         }

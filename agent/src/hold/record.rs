@@ -13,7 +13,7 @@ pub(super) const RECORD: SavedFile = SavedFile {
 
 /// A file whose upstream does not identify its version is downloaded again at each refresh, but
 /// only up to this size.
-const REPEATED_BYTES_MAX: u64 = 64 << 10;
+const REDOWNLOAD_BYTES_MAX: u64 = 64 << 10;
 
 /// The last complete revision of an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,9 +21,10 @@ pub(super) struct HoldRecord {
     /// The hash of the entry's name, source and options when it was fetched; see
     /// `status::entry_id`.
     pub(super) entry: [u8; 32],
-    /// The hash of the entry's source without a model's revision; see `status::subject_id`.
+    /// Identifies what the entry holds, whatever the entry's name or a model's revision; see
+    /// `status::content_id`.
     pub(super) subject: [u8; 32],
-    /// A model's commit, or the digits of an image's digest.
+    /// A model's commit, or the hexadecimal part of an image's digest.
     pub(super) commit: Option<String>,
     /// The downloads that stay in the cache, with their lengths.
     pub(super) cached: Vec<(TaskId, u64)>,
@@ -32,11 +33,12 @@ pub(super) struct HoldRecord {
 }
 
 impl HoldRecord {
-    /// Returns whether the entry has a long file whose change only another download would show.
-    pub(super) fn has_no_version(&self) -> bool {
+    /// Returns whether the entry has a file that is too large to download again at each refresh,
+    /// and whose upstream does not identify its version.
+    pub(super) fn has_large_unversioned_file(&self) -> bool {
         self.files
             .iter()
-            .any(|file| !file.has_version && file.length > REPEATED_BYTES_MAX)
+            .any(|file| !file.has_version && file.length > REDOWNLOAD_BYTES_MAX)
     }
 }
 

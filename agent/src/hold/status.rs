@@ -70,17 +70,17 @@ pub(super) struct EntryState {
     pub(super) is_behind: bool,
     /// Whether the last attempt got a stale response, because the upstream was down.
     pub(super) got_stale_response: bool,
-    /// Starts the next attempt early.
+    /// A notification starts the next attempt early.
     pub(super) wake: Arc<Notify>,
 }
 
 impl EntryState {
-    /// Returns the bytes that the running attempt has, and those that it needs.
+    /// Returns the bytes that the running attempt has downloaded, and the total to download.
     fn bytes(&self) -> (u64, u64) {
         self.progress.as_ref().map_or((0, 0), |progress| {
             (
                 progress.done.load(Ordering::Relaxed),
-                progress.wanted.load(Ordering::Relaxed),
+                progress.total.load(Ordering::Relaxed),
             )
         })
     }
@@ -245,12 +245,12 @@ impl HoldStatus {
 
 /// Identifies the content that an entry holds. The entry's name and a model's revision do not
 /// count, so the ID survives a rename or an update.
-pub(super) fn subject_id(entry: &HoldEntry) -> [u8; 32] {
-    let subject = match entry.parsed_source() {
+pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
+    let content = match entry.parsed_source() {
         Ok(HoldSource::Model(model)) => model.without_revision(),
         _ => entry.source.clone(),
     };
-    blake3::derive_key("darter: the subject of an entry", subject.as_bytes())
+    blake3::derive_key("darter: the subject of an entry", content.as_bytes())
 }
 
 /// Identifies an entry by its name and by what it makes a node hold.

@@ -43,7 +43,7 @@ const HEAD_UNSUPPORTED: [StatusCode; 3] = [
 #[derive(Debug, Default)]
 pub(crate) struct PreheatProgress {
     /// The bytes to download, as far as they are known.
-    pub(crate) wanted: AtomicU64,
+    pub(crate) total: AtomicU64,
     /// The bytes received.
     pub(crate) done: AtomicU64,
     /// The number of target nodes.
@@ -93,10 +93,10 @@ pub(crate) enum FetchError {
     Missed { path: String, reason: String },
     /// The cache has evicted some of the content to make room for the rest.
     #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
-    Space { cached: u64, all: u64 },
-    /// The cache may not keep all of the content.
+    Evicted { cached: u64, all: u64 },
+    /// The content is larger than the part of the cache that may be pinned for it.
     #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
-    Room { bytes: u64, room: u64 },
+    TooLarge { bytes: u64, room: u64 },
     /// The content is cached here, but not on all target nodes.
     #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
     Nodes {
@@ -130,7 +130,7 @@ pub(crate) struct PreheatClient {
     pub(crate) room: u64,
     /// The tasks that are known to be cached. They are authorized, but not read.
     pub(crate) cached: BTreeSet<TaskId>,
-    /// Whether its downloads are meant for the cache.
+    /// Whether this node is meant to keep the downloads in its cache.
     pub(super) keeps_copy: bool,
 }
 
@@ -197,7 +197,7 @@ impl PreheatClient {
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         let known = contents.iter().filter_map(|(_, length)| *length);
-        self.add_wanted(known.fold(0, u64::saturating_add), progress)?;
+        self.add_to_total(known.fold(0, u64::saturating_add), progress)?;
         let download = |(url, length)| async move { self.download(&url, length, progress).await };
         let tasks = stream::iter(contents)
             .map(download)
@@ -211,12 +211,12 @@ impl PreheatClient {
     }
 
     /// Adds `bytes` to the total to download, and fails if that exceeds `room`.
-    fn add_wanted(&self, bytes: u64, progress: &PreheatProgress) -> Result<(), FetchError> {
-        let before = progress.wanted.fetch_add(bytes, Ordering::Relaxed);
+    fn add_to_total(&self, bytes: u64, progress: &PreheatProgress) -> Result<(), FetchError> {
+        let before = progress.total.fetch_add(bytes, Ordering::Relaxed);
         let bytes = before.saturating_add(bytes);
         let room = self.room;
         if bytes > room {
-            return Err(FetchError::Room { bytes, room });
+            return Err(FetchError::TooLarge { bytes, room });
         }
         Ok(())
     }
@@ -265,7 +265,7 @@ impl PreheatClient {
             ServedFrom::Other => return Err(missed(MissReason::Unusual.to_string())),
         };
         if let (None, Some(size)) = (length, size) {
-            self.add_wanted(size, progress)?;
+            self.add_to_total(size, progress)?;
         }
         if let Some((task, size)) = task.filter(|task| self.cached.contains(task)).zip(size) {
             progress.done.fetch_add(size, Ordering::Relaxed);

@@ -112,17 +112,17 @@ pub struct PreheatContext {
     pub commander: Option<Commander>,
     /// This node's name.
     pub name: String,
-    /// Knows the names of other members; `None` without peers.
+    /// The names of the other members; `None` without peers.
     pub names: Option<Arc<MemberNames>>,
     /// Finds the successors of other members; `None` without peers.
     pub reports: Option<Arc<MemberReports>>,
-    /// Cancelled once this agent has met the other members.
+    /// Is cancelled once this agent has joined the cluster. Preheats wait for that.
     pub ready: CancellationToken,
     /// Keeps and unpacks images.
     pub images: Arc<Images>,
-    /// Knows what the cache has.
+    /// Looks up which downloads the cache has.
     pub pulls: Arc<Pulls>,
-    /// Knows how much the cache keeps.
+    /// The cache, whose size limits a preheat.
     pub store: Arc<Store>,
 }
 
@@ -151,7 +151,7 @@ impl PreheatSource {
     }
 }
 
-/// Makes the preheats of one content send their commands to other nodes one after the other.
+/// Serialises the commands that preheats of the same content send to other nodes.
 /// Otherwise many preheats with different credentials would use up a member's streams, and fill its
 /// queue for unpacking. No preheat waits for its upstream while it holds one of these locks.
 #[derive(Default)]
@@ -331,7 +331,7 @@ impl PreheatJob {
         }
         let cached = cached.min(context.store.max_bytes());
         if cached < all {
-            return Err(FetchError::Space { cached, all });
+            return Err(FetchError::Evicted { cached, all });
         }
         progress.nodes_done.store(1, Ordering::Relaxed);
         if let Some((name, copies)) = &self.keep {
@@ -339,7 +339,7 @@ impl PreheatJob {
         }
         let (members, fetched) = match &self.others {
             Some((commander, nodes)) => {
-                let _turn = queues.fetch.lock().await;
+                let _queue_guard = queues.fetch.lock().await;
                 self.fetch_on_others(context, commander, nodes, &tasks, progress)
                     .await
             }

@@ -54,11 +54,11 @@ pub(super) async fn keep(
     name: &ImageName,
     copies: u8,
 ) -> Result<(), KeepError> {
-    let Some(known) = reports else {
+    let Some(member_reports) = reports else {
         return images.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
-        let before = known.wait_for_successors().await;
+        let before = member_reports.wait_for_successors().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());
         };
@@ -70,7 +70,7 @@ pub(super) async fn keep(
                 .filter(|member| silent.contains(&member.peer));
             successors(reports, silent.copied().collect()).await;
         }
-        let after = known.wait_for_successors().await;
+        let after = member_reports.wait_for_successors().await;
         let has_newcomer = after
             .members
             .keys()

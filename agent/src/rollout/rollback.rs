@@ -16,12 +16,12 @@ const INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
     loop {
         sleep(INTERVAL).await;
-        if admin.degradations.has_failed_container()
+        if admin.degradations.has_failed_container_successor()
             && let Ok(pods) = pods_of_node(&admin.name).await
             && let [only] = pods.as_slice()
             && only.name == own_name
         {
-            admin.degradations.forget_failed_container();
+            admin.degradations.forget_failed_container_successor();
         }
     }
 }

@@ -105,9 +105,9 @@ impl ResolvedTarget {
 pub(super) struct DnsClient {
     resolver: Option<TokioResolver>,
     /// The addresses of each target in the last round. They replace those of a failed query.
-    known: BTreeMap<Name, BTreeSet<IpAddr>>,
+    last_addresses: BTreeMap<Name, BTreeSet<IpAddr>>,
     /// The name whose SRV records were used last, and how many of its queries have failed since.
-    service: Option<(String, u32)>,
+    last_srv: Option<(String, u32)>,
 }
 
 impl DnsClient {
@@ -158,7 +158,7 @@ impl DnsClient {
             };
             match found {
                 LookupResult::Records(lookup) => {
-                    self.service = Some((name, 0));
+                    self.last_srv = Some((name, 0));
                     return Ok(self.resolve_targets(&resolver, &lookup, ttl).await);
                 }
                 LookupResult::Nothing(negative_ttl) => {
@@ -200,7 +200,7 @@ impl DnsClient {
 
     /// Counts a failed SRV query for `name`, and returns whether its last records stay in use.
     fn keeps_srv_records(&mut self, name: &str) -> bool {
-        match &mut self.service {
+        match &mut self.last_srv {
             Some((used, failures)) if used == name => {
                 *failures = failures.saturating_add(1);
                 *failures <= SRV_FAILURES_MAX
@@ -268,7 +268,7 @@ impl DnsClient {
                 round.complete = false;
                 // Earlier addresses fill in only for an address family that has none in this round.
                 let answered = BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
-                let earlier = self.known.get(&target.name).into_iter().flatten();
+                let earlier = self.last_addresses.get(&target.name).into_iter().flatten();
                 target
                     .addresses
                     .extend(earlier.filter(|ip| !answered.contains(&ip.is_ipv4())));
@@ -285,7 +285,7 @@ impl DnsClient {
         if round.ttl == Duration::MAX {
             round.ttl = TTL_DEFAULT;
         }
-        self.known = known;
+        self.last_addresses = known;
         round
     }
 }

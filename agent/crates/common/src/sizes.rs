@@ -23,23 +23,23 @@ pub struct Sizes {
     /// A range that extends to the end of a blob and is longer than this counts as a resumed
     /// download. A shorter one may be a read of a table of contents, which is also at the end.
     pub tail_bytes_max: u64,
-    /// The longest range that is read from an excerpt, where several ranges share one request.
+    /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
+    /// pieces, which fetches several ranges with one request.
     pub excerpt_bytes_max: u64,
     /// The number of bytes at the end of a download that are withheld until the whole is verified.
     /// They cover the footers of zip and Parquet files, so a reader of those is not mistaken for a
-    /// client with wrong bytes.
+    /// client that resumes a corrupt download.
     pub withheld_bytes: u64,
     /// The smallest blob that goes through the write buffer. Smaller ones cost the disk little, so
     /// they are written at once, and every node keeps them.
     pub buffered_bytes_min: u64,
-    /// The number of grants and refusals of registries that are cached. (These are not the verdicts
-    /// about outages.) Beyond it, the least recently used is evicted, and its registry is asked
-    /// again.
+    /// The number of registries' access decisions (grants and refusals) that are cached. Beyond it,
+    /// the least recently used is evicted, and its registry is asked again.
     pub verdicts_max: NonZeroUsize,
     /// The number of grants for a hub's files that are cached, with the same eviction.
     pub hub_grants_max: NonZeroUsize,
     /// The memory for facts. Beyond it, an eighth of them is evicted. Until that has happened, new
-    /// subjects are accepted up to twice this limit.
+    /// facts are accepted up to twice this limit.
     pub facts_bytes_max: usize,
     /// The number of grants that are stored as facts for each repository, so that a flood in one
     /// repository displaces none of another. Grants for single images are not counted, and are

@@ -1,5 +1,5 @@
-//! The CAs that a container runtime trusts for its registries. The agent *adopts* (imports) them:
-//! it trusts each for the same registry.
+//! The CAs that a container runtime trusts for its registries. The agent imports them: it trusts
+//! each for the same registry. Messages call an imported CA *adopted*.
 //!
 //! The agent may be unable to read the runtime's files. So `darter node configure` writes a list of
 //! them, with their contents, next to the configuration file. When it runs in a pod, it writes that
@@ -37,49 +37,49 @@ pub struct ListedCa {
     /// Whether `file` is also a valid path for the agent. If so, the agent prefers the file's
     /// current contents to `pem`, provided that it can read them.
     pub is_followed: bool,
-    /// The file's certificates at the time of adoption.
+    /// The file's certificates at the time of the import.
     pub pem: String,
 }
 
-/// The adopted CAs.
+/// The imported CAs.
 #[derive(Clone, Debug, Default)]
-pub struct AdoptedCas {
+pub struct ImportedCas {
     /// The files whose change needs a reload: the lists, and the CA files with
     /// [`ListedCa::is_followed`].
     pub(super) files: Vec<PathBuf>,
     /// The CAs of all lists.
-    pub(super) cas: Vec<AdoptedCa>,
+    pub(super) cas: Vec<ImportedCa>,
 }
 
 /// The certificates of one CA file, and the server that they are trusted for.
 #[derive(Clone, Debug)]
-pub(super) struct AdoptedCa {
+pub(super) struct ImportedCa {
     pub(super) server: HostPort,
     pub(super) file: PathBuf,
     pub(super) certificates: Vec<CertificateDer<'static>>,
 }
 
-impl AdoptedCas {
+impl ImportedCas {
     /// Reads the list next to the configuration file and the one in the cache directory. An
     /// unusable list is only a warning, since it affects few registries.
     pub(super) fn load(config_file: &Path, cache: &Path, warnings: &mut Vec<String>) -> Self {
-        let mut adopted = Self::default();
+        let mut imported = Self::default();
         for path in [config_file.with_file_name(FILE_NAME), cache.join(FILE_NAME)] {
             match read(&path) {
                 Ok(list) => {
                     for listed in list {
-                        adopted.add(listed);
+                        imported.add(listed);
                     }
                 }
                 Err(why) => warnings.push(format!("the runtime's CAs are not adopted: {why}")),
             }
             // A missing list is watched too, because it may be written later.
-            adopted.files.push(path);
+            imported.files.push(path);
         }
-        adopted
+        imported
     }
 
-    /// Adopts one entry of a list. An entry whose server does not parse is skipped.
+    /// Imports one entry of a list. An entry whose server does not parse is skipped.
     fn add(&mut self, listed: ListedCa) {
         let Ok(server) = listed.server.parse() else {
             return;
@@ -90,7 +90,7 @@ impl AdoptedCas {
             certificates = files::read_authorities(&listed.file).unwrap_or(certificates);
             self.files.push(listed.file.clone());
         }
-        self.cas.push(AdoptedCa {
+        self.cas.push(ImportedCa {
             server,
             file: listed.file,
             certificates,

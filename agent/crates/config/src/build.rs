@@ -14,7 +14,7 @@ use darter_common::labels::Labels;
 use darter_common::sizes::Sizes;
 use darter_store::{self as store, DiskSpace};
 
-use super::adopted::AdoptedCas;
+use super::adopted::ImportedCas;
 use super::check::{self, ListenAddresses};
 use super::files;
 use super::read::{TreeReader, join, parsed};
@@ -188,7 +188,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         rules,
         hijack,
         registries,
-        adopted: AdoptedCas::default(),
+        adopted: ImportedCas::default(),
         repositories,
         hold,
         credential_provider,
@@ -204,7 +204,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         log_file,
         traces,
         warnings,
-        origin: super::ConfigSource::default(),
+        document: super::ConfigDocument::default(),
     })
 }
 

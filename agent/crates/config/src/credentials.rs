@@ -74,7 +74,7 @@ impl Config {
                 periods.extend(Validity::of_bundle(&setting, &ca.file, &ca.certificates));
             }
         }
-        // A server may have several adopted files. The one that expires last is kept.
+        // A server may have several imported files. The one that expires last is kept.
         periods.sort_by_key(|period| (period.setting.clone(), Reverse(period.expires_at())));
         periods.dedup_by_key(|period| period.setting.clone());
         periods

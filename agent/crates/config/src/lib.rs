@@ -85,7 +85,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// A complete, validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The agent's identity.
+    /// The node's name, cluster, address and role.
     pub node: NodeConfig,
     /// The file with the secrets; `None` for a proxy-only agent.
     pub secret_file: Option<PathBuf>,
@@ -119,14 +119,14 @@ pub struct Config {
     pub hijack: HijackConfig,
     /// The settings of individual registries.
     pub registries: BTreeMap<HostPort, RegistryConfig>,
-    /// The CAs that the container runtime trusts for its registries.
-    pub adopted: adopted::AdoptedCas,
+    /// The CAs that the container runtime trusts for its registries. The agent trusts them too.
+    pub adopted: adopted::ImportedCas,
     /// The settings of individual repositories: whether their images are served without a registry,
     /// kept on several nodes, or unpacked in advance.
     pub repositories: Repositories,
     /// The images, models and files that nodes hold.
     pub hold: Vec<hold::HoldEntry>,
-    /// The source of the node identity, if the agent has one.
+    /// The kubelet's credential providers, from which the agent gets registry passwords of its own.
     pub credential_provider: Option<CredentialProviderPaths>,
     /// The access policy while a registry is down.
     pub when_registry_down: WhenRegistryDown,
@@ -154,12 +154,13 @@ pub struct Config {
     /// Warnings about valid but probably unintended settings, to be logged once.
     pub warnings: Vec<String>,
     /// The file's name and parsed tree, which have the position of every value.
-    origin: ConfigSource,
+    document: ConfigDocument,
 }
 
-/// The source of a configuration, for reporting problems that only appear at run time.
+/// The YAML document that a configuration was read from. It gives a position to problems that only
+/// appear at run time.
 #[derive(Clone, Debug, Default)]
-struct ConfigSource {
+struct ConfigDocument {
     file: String,
     root: tree::YamlNode,
 }
@@ -189,18 +190,18 @@ impl Config {
         Self::parse(&path.display().to_string(), &read_text(path)?, env).map(Self::with_node_state)
     }
 
-    /// Adds what depends on this node's state: the adopted CAs, and the warnings about certificates
-    /// that expire.
+    /// Adds what depends on this node's state: the imported CAs, and the warnings about
+    /// certificates that expire.
     fn with_node_state(mut self) -> Self {
-        let file = Path::new(&self.origin.file);
-        self.adopted = adopted::AdoptedCas::load(file, &self.cache.dir, &mut self.warnings);
+        let file = Path::new(&self.document.file);
+        self.adopted = adopted::ImportedCas::load(file, &self.cache.dir, &mut self.warnings);
         for period in self.certificate_validities() {
             self.warnings.extend(period.warning(validity::now()));
         }
         self
     }
 
-    /// Like `load`, for a text that is named `file` in messages. It adopts no CAs and checks no
+    /// Like `load`, for a text that is named `file` in messages. It imports no CAs and checks no
     /// dates.
     ///
     /// # Errors
@@ -219,11 +220,11 @@ impl Config {
     /// # Errors
     /// As [`Self::load`].
     pub fn reload_files(&self) -> Result<Self, Problems> {
-        let mut reader = read::TreeReader::new(&self.origin.root);
+        let mut reader = read::TreeReader::new(&self.document.root);
         let config =
             build::build_config(&mut reader).ok_or_else(|| self.problems(reader.problems))?;
-        let origin = self.origin.clone();
-        Ok(Self { origin, ..config }.with_node_state())
+        let document = self.document.clone();
+        Ok(Self { document, ..config }.with_node_state())
     }
 
     /// Checks a file for another machine, skipping that machine's files and addresses.
@@ -275,12 +276,12 @@ impl Config {
     /// Returns whether a key was set explicitly, in the file or the environment.
     #[must_use]
     pub fn is_set_explicitly(&self, key: &str) -> bool {
-        self.origin.root.at(key).is_some()
+        self.document.root.at(key).is_some()
     }
 
     /// Returns the position at which a key was set.
     fn location(&self, key: &str) -> ConfigLocation {
-        self.origin
+        self.document
             .root
             .at(key)
             .map(|node| node.location.clone())
@@ -296,7 +297,7 @@ impl Config {
     /// Attributes problems to this configuration's file.
     #[must_use]
     pub fn problems(&self, problems: Vec<Problem>) -> Problems {
-        Problems::new(self.origin.file.as_str(), problems)
+        Problems::new(self.document.file.as_str(), problems)
     }
 
     /// Returns the addresses that serve clients.
@@ -402,7 +403,7 @@ fn read(
                 .to_owned(),
         );
     }
-    config.origin = ConfigSource {
+    config.document = ConfigDocument {
         file: file.to_owned(),
         root,
     };

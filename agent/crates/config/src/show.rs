@@ -38,21 +38,21 @@ impl Config {
                 "{indent}{name}: {}",
                 self.effective_value(key.path, key.default, is_offline)
             );
-            let origin = match self.location(key.path) {
+            let set_in = match self.location(key.path) {
                 ConfigLocation::File { line, column } => {
-                    format!("{}:{line}:{column}", self.origin.file)
+                    format!("{}:{line}:{column}", self.document.file)
                 }
                 ConfigLocation::Environment(variable) => variable,
                 ConfigLocation::Whole => "default".to_owned(),
             };
-            let _ = writeln!(out, "{line:<COMMENT_COLUMN$} # {origin}");
+            let _ = writeln!(out, "{line:<COMMENT_COLUMN$} # {set_in}");
         }
         out
     }
 
     /// Renders a value as YAML. A null that the agent resolves is shown as the resolved value.
     fn effective_value(&self, path: &str, default: &str, is_offline: bool) -> String {
-        let node = self.origin.root.at(path);
+        let node = self.document.root.at(path);
         let given = node.is_some();
         let text = match node {
             Some(node) => to_flow_style(&node.value),

@@ -133,7 +133,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                 }
                 // The operator's rule already lists the agent.
                 Some(rule) if rule.hosts_in_order().contains(&address) => {}
-                // An entry of ours would override the operator's rule, so the registry is left to
+                // A generated entry would override the operator's rule, so the registry is left to
                 // the operator.
                 Some(rule) => {
                     let via_advice = via_advice(setup, mirror, rule.hosts_in_order().first());
@@ -157,10 +157,10 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     plan.files.extend(signatures::plan(root, &used)?);
     // An existing drop-in is rewritten even without entries, so that those of an earlier run
     // disappear.
-    let written = root
+    let has_drop_in = root
         .read(Path::new(DROP_IN))?
         .is_some_and(|text| text.starts_with(HEADER));
-    if !entries.is_empty() || written {
+    if !entries.is_empty() || has_drop_in {
         plan.files.insert(
             0,
             DesiredFile::exclusive(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),

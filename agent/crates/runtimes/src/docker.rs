@@ -28,7 +28,7 @@ pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
 pub(super) const CERTS: &str = "/etc/docker/certs.d";
 
 /// systemd's unit directories, lowest precedence first.
-const UNITS: [&str; 4] = [
+const UNIT_DIRECTORIES: [&str; 4] = [
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
     "/run/systemd/system",
@@ -498,7 +498,7 @@ fn unit_environment(root: &FsRoot) -> anyhow::Result<BTreeMap<String, (PathBuf, 
 /// Returns all files that can configure docker's unit. Later files take precedence.
 fn unit_files(root: &FsRoot) -> anyhow::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for units in UNITS {
+    for units in UNIT_DIRECTORIES {
         files.push(Path::new(units).join("docker.service"));
         files.extend(root.list(&Path::new(units).join("docker.service.d"), "conf")?);
     }

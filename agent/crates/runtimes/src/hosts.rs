@@ -22,7 +22,7 @@ pub(super) const HOSTS_FILE: &str = "hosts.toml";
 /// so containerd's settings must not refer to it.
 pub(super) const CERT_FILE: &str = "darter.crt";
 
-/// The directory for registries without their own.
+/// The directory that applies to all registries without one of their own.
 pub(super) const DEFAULT_FOLDER: &str = "_default";
 
 /// A registry's effective settings and the directory in which to change them.

@@ -133,8 +133,10 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
 
     // The CAs are saved before the probe, because the agent needs them to reach the registries.
     let mut notes = Vec::new();
-    let cas = plan.tls.to_adopt(&setup.root, args.runtime, &setup.config);
-    let earlier_cas = tls::adopt(&cas_file, args.runtime, cas, &mut notes);
+    let cas = plan
+        .tls
+        .cas_to_import(&setup.root, args.runtime, &setup.config);
+    let earlier_cas = tls::import_cas(&cas_file, args.runtime, cas, &mut notes);
     let changes_runtime = plan.files.iter().any(|file| file.changed);
     let changes_anything = earlier_cas.is_some() || changes_runtime;
     let may_lack_certificate = !certificate_warnings.is_empty() && !args.force;

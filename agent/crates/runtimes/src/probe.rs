@@ -30,8 +30,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time allowed for an agent to notice the CAs that `tls` has imported from the runtime, and to
 /// load them with a hot restart.
-const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
-const ADOPTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const CA_IMPORT_TIMEOUT: Duration = Duration::from_secs(15);
+const CA_IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks that the agent is ready, that every registry responds through it, and that the `--probe`
 /// manifest is available. Returns the configured hosts that turn out not to be registries, each
@@ -66,10 +66,10 @@ pub(super) async fn run(
             let is_answered = status
                 .as_ref()
                 .is_ok_and(|status| !status.is_server_error());
-            if is_answered || !has_new_cas || started.elapsed() > ADOPTION_TIMEOUT {
+            if is_answered || !has_new_cas || started.elapsed() > CA_IMPORT_TIMEOUT {
                 break status?;
             }
-            sleep(ADOPTION_POLL_INTERVAL).await;
+            sleep(CA_IMPORT_POLL_INTERVAL).await;
         };
         match status {
             // A 401 shows that the registry is reachable.
@@ -106,7 +106,8 @@ pub(super) async fn run(
     let Some(image) = &setup.args.probe else {
         return Ok(non_registries);
     };
-    // If all registries are covered, the image may be on one that is not named.
+    // If the agent mirrors all registries, the image may be on one that its configuration does not
+    // list.
     let unnamed = if setup.covers_all {
         image.split('/').next()
     } else {
@@ -252,8 +253,8 @@ fn tls_config(
     // Until it is reloaded, the agent tunnels a new registry, which shows its own certificate.
     let registries = config.registries.values();
     roots.add_parsable_certificates(registries.flat_map(|registry| registry.authorities.clone()));
-    let adopted = config.adopted.by_server().into_iter();
-    roots.add_parsable_certificates(adopted.flat_map(|(_, cas)| cas));
+    let imported = config.adopted.by_server().into_iter();
+    roots.add_parsable_certificates(imported.flat_map(|(_, cas)| cas));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =
         rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

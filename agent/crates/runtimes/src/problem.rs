@@ -43,10 +43,10 @@ impl Problem {
         }
     }
 
-    /// Converts an error into a problem. `images` names the registries whose pulls bypass the agent
-    /// because of it.
-    pub(super) fn from_error(error: &anyhow::Error, images: &str) -> Self {
-        let bypass = format!("images of {images} bypass this node's agent");
+    /// Converts an error into a problem. `registries` names the registries whose pulls bypass the
+    /// agent because of it.
+    pub(super) fn from_error(error: &anyhow::Error, registries: &str) -> Self {
+        let bypass = format!("images of {registries} bypass this node's agent");
         if let Some(problem) = error.downcast_ref::<Self>() {
             return Self {
                 cause: format!("{bypass}: {}", problem.cause),

@@ -29,7 +29,7 @@ use super::setup::{RuntimePlan, RuntimeSetup};
 use super::upstream;
 use super::upstream::agent_host;
 
-/// The entry for registries without their own.
+/// The key in `registries.yaml` that applies to all registries without an entry of their own.
 const WILDCARD: &str = "*";
 
 /// The default ports at which k3s and RKE2 serve their embedded mirror.

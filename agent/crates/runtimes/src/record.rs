@@ -17,7 +17,7 @@ use super::desired::DesiredFile;
 use super::root::FsRoot;
 
 /// The directory for records. It is outside the cache, which is disposable.
-const RECORDS: &str = "/etc/darter/node";
+const RECORDS_DIRECTORY: &str = "/etc/darter/node";
 
 /// Incremented with every change of the format.
 const VERSION: u64 = 1;
@@ -224,7 +224,8 @@ impl ChangeRecord {
 
     fn save(&mut self, root: &FsRoot, runtime: RuntimeKind) -> anyhow::Result<()> {
         self.version = VERSION;
-        self.folders.extend(root.create_dirs(Path::new(RECORDS))?);
+        self.folders
+            .extend(root.create_dirs(Path::new(RECORDS_DIRECTORY))?);
         root.write(
             &record_path(runtime),
             &serde_json::to_string_pretty(self)?,
@@ -333,7 +334,7 @@ fn restore(
 
 /// Returns the path of a runtime's record.
 fn record_path(runtime: RuntimeKind) -> PathBuf {
-    Path::new(RECORDS).join(format!("{}.json", name(&runtime)))
+    Path::new(RECORDS_DIRECTORY).join(format!("{}.json", name(&runtime)))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Finds a runtime's certificates for registries, and saves its CAs in a file, so that the agent
-//! trusts them too. These are the imported CAs, which the code also calls adopted.
+//! trusts them too. These are the imported CAs, which messages and the configuration crate call
+//! adopted.
 //!
 //! A client certificate is only reported. The agent would present it for every user of the node, so
 //! configuring it is the operator's decision.
@@ -99,7 +100,7 @@ impl RuntimeTls {
 
     /// Returns the CAs that the agent does not trust yet. The agent's own CA and its proxy's
     /// certificate are left out, because they vouch for no registry.
-    pub(super) fn to_adopt(
+    pub(super) fn cas_to_import(
         &self,
         root: &FsRoot,
         runtime: RuntimeKind,
@@ -187,17 +188,17 @@ pub(super) fn save(
 
 /// Like [`save`], but adds the outcome to `notes`. A failure is not fatal, because it only affects
 /// the registries that need these CAs.
-pub(super) fn adopt(
+pub(super) fn import_cas(
     path: &Path,
     runtime: RuntimeKind,
     cas: Vec<ListedCa>,
     notes: &mut Vec<String>,
 ) -> Option<Vec<ListedCa>> {
     let note = |ca: &ListedCa| format!("adopted {} for {}", ca.file.display(), ca.server);
-    let adopted: BTreeSet<_> = cas.iter().map(note).collect();
+    let imported: BTreeSet<_> = cas.iter().map(note).collect();
     let saved = save(path, runtime, cas);
     match &saved {
-        Ok(_) => notes.extend(adopted),
+        Ok(_) => notes.extend(imported),
         Err(error) => notes.push(format!("{error:#}")),
     }
     saved.ok()?

@@ -21,7 +21,7 @@ use super::{containerd, crio, plan, report_lines, running, tls};
 
 /// An empty file in the cache directory, written when the runtime needs a restart. If the runtime
 /// started before the file was written, it still has its old settings.
-const RESTART_MARK: &str = "runtime-restart";
+const RESTART_MARKER: &str = "runtime-restart";
 
 /// Restores the original files, and returns a report.
 pub(crate) fn undo(args: &NodeConfigureArgs) -> String {
@@ -67,14 +67,14 @@ pub(crate) async fn configure(
     {
         problems.push(outdated.clone());
     }
-    let mark = cache.join(RESTART_MARK);
+    let marker = cache.join(RESTART_MARKER);
     if problems.iter().any(|problem| problem.needs_restart) {
-        // Without the mark, only the reminder to restart is lost.
-        let _ = atomic_file::write(&mark, "", atomic_file::PUBLIC_MODE, true);
-    } else if started_before(&root.locate(Path::new(socket)), &mark) {
+        // Without the marker, only the reminder to restart is lost.
+        let _ = atomic_file::write(&marker, "", atomic_file::PUBLIC_MODE, true);
+    } else if started_before(&root.locate(Path::new(socket)), &marker) {
         problems.push(outdated);
     } else {
-        let _ = fs::remove_file(mark);
+        let _ = fs::remove_file(marker);
     }
     let problems: Vec<_> = problems
         .into_iter()
@@ -87,10 +87,10 @@ pub(crate) async fn configure(
     [report, lines].concat().join("\n")
 }
 
-/// Returns whether the runtime at `socket` started before `mark` was written.
-fn started_before(socket: &Path, mark: &Path) -> bool {
-    let marked = fs::symlink_metadata(mark)
-        .and_then(|mark| mark.modified())
+/// Returns whether the runtime at `socket` started before `marker` was written.
+fn started_before(socket: &Path, marker: &Path) -> bool {
+    let marked = fs::symlink_metadata(marker)
+        .and_then(|marker| marker.modified())
         .ok();
     running::start_time(socket)
         .zip(marked)
@@ -128,9 +128,11 @@ async fn write(
         plan.tls
             .client_certificate_warnings(&setup.config, &setup.registries),
     );
-    let cas = plan.tls.to_adopt(&setup.root, args.runtime, &setup.config);
+    let cas = plan
+        .tls
+        .cas_to_import(&setup.root, args.runtime, &setup.config);
     let cas_file = setup.config.cache.dir.join(adopted::FILE_NAME);
-    tls::adopt(&cas_file, args.runtime, cas, &mut lines);
+    tls::import_cas(&cas_file, args.runtime, cas, &mut lines);
 
     lines.extend(undo_unwanted(&root, args.runtime, &plan.files));
     let mut record = ChangeRecord::load(&root, args.runtime)?;

@@ -31,7 +31,7 @@ mod report;
 mod table;
 
 use authority::CertificateAuthority;
-use cluster::{AgentProcess, AgentSources, LocalCluster, Subnet, UpstreamRegistry};
+use cluster::{AgentProcess, AgentTraffic, LocalCluster, Subnet, UpstreamRegistry};
 use image::DemoImage;
 use progress::{DemoProgress, DisplayMode};
 use registry::{DemoRegistry, RegistryStats};
@@ -214,15 +214,15 @@ async fn measure_pulls(
         ),
     );
     let cold = pull_through_all(agents, address, image, display_mode).await?;
-    let (sources, after_cold) = settled_counters(agents, registry).await?;
+    let (traffic, after_cold) = settled_counters(agents, registry).await?;
     print_status(display_mode, "pulling again");
     let warm = pull_through_all(agents, address, image, display_mode).await?;
     let (_, after_warm) = settled_counters(agents, registry).await?;
-    let reports = agents.iter().zip(sources).zip(cold.into_iter().zip(warm));
-    let reports = reports.map(|((agent, source), (cold, warm))| AgentReport {
+    let reports = agents.iter().zip(traffic).zip(cold.into_iter().zip(warm));
+    let reports = reports.map(|((agent, received), (cold, warm))| AgentReport {
         name: agent.name().to_owned(),
-        registry_bytes: source.registry_bytes,
-        peer_bytes: rekey_by_name(agents, source.peers),
+        registry_bytes: received.registry_bytes,
+        peer_bytes: rekey_by_name(agents, received.peers),
         cold,
         warm,
     });
@@ -276,22 +276,22 @@ async fn pull_through_all(
 async fn settled_counters(
     agents: &[AgentProcess],
     registry: &DemoRegistry,
-) -> anyhow::Result<(Vec<AgentSources>, RegistryStats)> {
+) -> anyhow::Result<(Vec<AgentTraffic>, RegistryStats)> {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        let mut sources = Vec::with_capacity(agents.len());
+        let mut traffic = Vec::with_capacity(agents.len());
         for agent in agents {
             // Compare the metric with the registry's count, because that is what operators see.
             let registry_bytes = agent.metric("darter_registry_received_bytes_total").await?;
-            sources.push(AgentSources {
+            traffic.push(AgentTraffic {
                 registry_bytes,
-                ..agent.sources().await?
+                ..agent.traffic().await?
             });
         }
         let sent = registry.stats();
-        let read: u64 = sources.iter().map(|source| source.registry_bytes).sum();
+        let read: u64 = traffic.iter().map(|received| received.registry_bytes).sum();
         if read == sent.blob_bytes() || Instant::now() >= deadline {
-            return Ok((sources, sent));
+            return Ok((traffic, sent));
         }
         tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }

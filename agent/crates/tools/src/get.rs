@@ -10,9 +10,6 @@
 //! - `progress` shows the download, with the figures that `poll` gets from the agent.
 //! - `index` downloads a directory, and `model` a model.
 //! - [`dfget`] offers the same to Dragonfly v1's scripts.
-//!
-//! A *call* is one run of the command, which may download many files.
-//!
 //! This module does not join the swarm. It uses the agent as a proxy and falls back to the
 //! upstream.
 
@@ -65,7 +62,7 @@ const EXIT_STOPPED: u8 = 130;
 /// name, so that scripts find it.
 const DEFAULT_HOME: &str = ".small-dragonfly";
 
-/// The reason that a call ended early.
+/// The reason that an invocation ended early.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Interruption {
     /// `--timeout` expired.
@@ -76,7 +73,7 @@ pub(crate) enum Interruption {
     Stopped,
 }
 
-/// The state shared by all files of one call.
+/// The state shared by all files of one invocation.
 pub(crate) struct GetContext<'a> {
     options: &'a GetOptions,
     /// The headers of every request.
@@ -91,7 +88,7 @@ pub(crate) struct GetContext<'a> {
 }
 
 impl<'a> GetContext<'a> {
-    /// Prepares a call. `caller` follows the program's name in `User-Agent`.
+    /// Prepares an invocation. `caller` follows the program's name in `User-Agent`.
     pub(crate) fn new(
         source: &SourceUrl,
         options: &'a GetOptions,
@@ -143,7 +140,7 @@ impl<'a> GetContext<'a> {
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
                 let cause = request::AttemptError::Broken(format!("invalid URL: {error}"));
-                TransferError::Source {
+                TransferError::Upstream {
                     bypass: BypassReason::Asked,
                     cause,
                 }
@@ -170,7 +167,7 @@ fn needs_direct_connection(options: &GetOptions) -> bool {
     options.insecure || !options.cacerts.is_empty()
 }
 
-/// Returns the state directory, which concurrent calls share.
+/// Returns the state directory, which concurrent invocations share.
 fn home(options: &GetOptions) -> anyhow::Result<PathBuf> {
     let default = || {
         std::env::home_dir()
@@ -211,7 +208,7 @@ async fn run_interruptibly<T>(
     }
 }
 
-/// Returns the warnings to print before a call that bypasses the agent.
+/// Returns the warnings to print before an invocation that bypasses the agent.
 fn warnings(options: &GetOptions) -> Vec<&'static str> {
     let mut lines = Vec::new();
     if options.insecure {
@@ -243,31 +240,31 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             Ok(source) => source,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
-        let call = match GetContext::new(&source, options, "") {
-            Ok(call) => call,
+        let context = match GetContext::new(&source, options, "") {
+            Ok(context) => context,
             Err(error) => return terminal::fail(&format!("{error:#}")),
         };
         let display_mode = DisplayMode::choose(*quiet);
         match &source.model {
             Some((hub, model)) if model.file().is_none() || *recursive => {
-                model::run(call, hub, model, display_mode).await
+                model::run(context, hub, model, display_mode).await
             }
-            _ if *recursive => index::run(call, &source.url, display_mode).await,
-            _ => run_single(call, &source.url, display_mode).await,
+            _ if *recursive => index::run(context, &source.url, display_mode).await,
+            _ => run_single(context, &source.url, display_mode).await,
         }
     })
 }
 
 /// Downloads one file, and prints the result.
-async fn run_single(mut call: GetContext<'_>, url: &Url, display_mode: DisplayMode) -> ExitCode {
-    let target = match output_path(call.options.output.as_deref(), url) {
+async fn run_single(mut context: GetContext<'_>, url: &Url, display_mode: DisplayMode) -> ExitCode {
+    let target = match output_path(context.options.output.as_deref(), url) {
         Ok(target) => target,
         Err(error) => return terminal::fail(&format!("{error:#}")),
     };
-    let timeout = call.options.timeout;
+    let timeout = context.options.timeout;
     let meter = TransferMeter::default();
     match run_interruptibly(
-        fetch_with_progress(&mut call, url, &target, display_mode, &meter),
+        fetch_with_progress(&mut context, url, &target, display_mode, &meter),
         timeout,
     )
     .await
@@ -302,7 +299,7 @@ fn output_path(output: Option<&Path>, url: &Url) -> anyhow::Result<OutputPath> {
 
 /// Downloads one file with a progress display, and returns its result line.
 async fn fetch_with_progress(
-    call: &mut GetContext<'_>,
+    context: &mut GetContext<'_>,
     url: &Url,
     target: &OutputPath,
     display_mode: DisplayMode,
@@ -316,7 +313,7 @@ async fn fetch_with_progress(
         }
     };
     let fetched = progress
-        .draw_during(call.fetch(url, target, meter, &on_event))
+        .draw_during(context.fetch(url, target, meter, &on_event))
         .await?;
     Ok(result_line(target, fetched, started, meter))
 }

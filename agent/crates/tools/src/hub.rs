@@ -22,19 +22,19 @@ use tokio::time::timeout;
 use url::Url;
 
 /// The variable that selects a hub.
-const ENDPOINT: &str = "HF_ENDPOINT";
+const ENDPOINT_VARIABLE: &str = "HF_ENDPOINT";
 
 /// The variable with the access token.
 pub const TOKEN: &str = "HF_TOKEN";
 
 /// The variable that forbids sending [`TOKEN`].
-const NO_TOKEN: &str = "HF_HUB_DISABLE_IMPLICIT_TOKEN";
+const DISABLE_TOKEN_VARIABLE: &str = "HF_HUB_DISABLE_IMPLICIT_TOKEN";
 
 /// The path of the hub on an agent.
 const AGENT_PATH: &str = "/hf";
 
 /// The timeout for an agent to name its hub. The agent contacts no other host for that.
-const NAME_TIMEOUT: Duration = Duration::from_secs(5);
+const HUB_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The user's hub and its token.
 pub struct UserHub {
@@ -55,13 +55,15 @@ impl UserHub {
     }
 
     fn read(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
-        let endpoint = variable(ENDPOINT).map(|text| {
+        let endpoint = variable(ENDPOINT_VARIABLE).map(|text| {
             Url::parse(&text)
                 .ok()
                 .filter(|url| matches!(url.scheme(), "http" | "https"))
-                .ok_or_else(|| format!("{ENDPOINT} is set, but not to an http or https URL"))
+                .ok_or_else(|| {
+                    format!("{ENDPOINT_VARIABLE} is set, but not to an http or https URL")
+                })
         });
-        let is_forbidden = variable(NO_TOKEN)
+        let is_forbidden = variable(DISABLE_TOKEN_VARIABLE)
             .is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase()));
         let token = variable(TOKEN).filter(|token| !token.trim().is_empty() && !is_forbidden);
         Ok(Self {
@@ -117,8 +119,8 @@ impl UserHub {
             return Ok(None);
         }
         Err(format!(
-            "{ENDPOINT} does not lead to {}, so nothing was sent. An agent preheats only from its \
-             endpoints.hf",
+            "{ENDPOINT_VARIABLE} does not lead to {}, so nothing was sent. An agent preheats \
+             only from its endpoints.hf",
             describe(hub)
         ))
     }
@@ -126,8 +128,8 @@ impl UserHub {
 
 fn token_withheld_warning(hub: Option<&str>) -> String {
     format!(
-        "{TOKEN} is not sent to {}: without {ENDPOINT}, it is for the public hub. To send it, set \
-         {ENDPOINT} to the agent's {AGENT_PATH}",
+        "{TOKEN} is not sent to {}: without {ENDPOINT_VARIABLE}, it is for the public hub. To \
+         send it, set {ENDPOINT_VARIABLE} to the agent's {AGENT_PATH}",
         describe(hub)
     )
 }
@@ -147,7 +149,8 @@ fn is_same_hub(one: &str, other: &str) -> bool {
     canonical(one).is_some_and(|one| Some(one) == canonical(other))
 }
 
-/// Returns whether `hub` is the endpoint of the agent at `agent`, or of one on this machine.
+/// Returns whether `hub` is the `/hf` endpoint of the agent at `agent`, or of an agent on this
+/// machine.
 pub(crate) fn is_agent(hub: &Url, agent: Option<&str>) -> bool {
     let address = address(hub);
     has_agent_path(hub) && (agent == Some(&address) || is_loopback(&address))
@@ -182,7 +185,7 @@ async fn hub_of_agent(address: &str) -> Option<String> {
         let response = send(stream, request.ok()?).await.ok()?;
         Some(response.headers().get(HUB_NAME)?.to_str().ok()?.to_owned())
     };
-    timeout(NAME_TIMEOUT, asking).await.ok()?
+    timeout(HUB_QUERY_TIMEOUT, asking).await.ok()?
 }
 
 #[cfg(test)]
@@ -201,17 +204,17 @@ mod tests {
     fn the_public_hub_never_replaces_one_that_was_named() {
         assert_eq!(read(&[]).unwrap().url(), model::MODEL_HUB);
         for named in ["http://127.0.0.1:65001/hf", "http://localhost:8000/"] {
-            assert_eq!(read(&[(ENDPOINT, named)]).unwrap().url(), named);
+            assert_eq!(read(&[(ENDPOINT_VARIABLE, named)]).unwrap().url(), named);
         }
         for wrong in ["", "hub.example.org", "hub.example.org:8000", "ftp://hub"] {
-            assert!(read(&[(ENDPOINT, wrong)]).is_err(), "{wrong}");
+            assert!(read(&[(ENDPOINT_VARIABLE, wrong)]).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn the_token_can_be_forbidden() {
         for (forbidden, sent) in [("0", Some("Bearer t")), ("1", None), ("True", None)] {
-            let user = read(&[(TOKEN, "t\n"), (NO_TOKEN, forbidden)]).unwrap();
+            let user = read(&[(TOKEN, "t\n"), (DISABLE_TOKEN_VARIABLE, forbidden)]).unwrap();
             assert_eq!(user.authorization.as_deref(), sent);
         }
     }

@@ -126,7 +126,7 @@ impl fmt::Display for MissReason {
     }
 }
 
-/// The subject of a request.
+/// What a request asks for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestedItem {
     /// The host, such as `registry.example.org` or `10.0.0.1:5000`.
@@ -192,7 +192,7 @@ pub struct MissLog {
     bytes: Arc<AtomicU64>,
     /// Whether any client has sent a request.
     has_requests: AtomicBool,
-    /// The registry that has last challenged a client, until it accepts one.
+    /// The registry that has last asked a client for credentials, until it accepts a client.
     challenger: Mutex<Option<String>>,
     counts: Family<MissLabel, Counter>,
     /// The registries that have rejected a client of their mirror.

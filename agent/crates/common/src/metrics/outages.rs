@@ -21,7 +21,8 @@ use crate::lock::lock;
 /// The number of outages to record. Clients choose the upstreams, so beyond this the least recently
 /// reported one is evicted.
 const UPSTREAMS_MAX: usize = 32;
-/// The number of [`StaleRecord`]s. Clients choose the names, so the same eviction applies.
+/// The number of [`StaleRecord`]s. Clients choose the names, so beyond this the least recently used
+/// record is evicted.
 const STALE_RECORDS_MAX: usize = 1024;
 
 /// Longer names and causes are truncated, so that the list of upstreams fits into one frame between
@@ -34,7 +35,7 @@ const AGE_BUCKET_SECONDS: [f64; 5] = [60.0, 3600.0, 86_400.0, 604_800.0, 2_592_0
 /// An upstream that is down. Members send this type to each other, so its fields never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DownUpstream {
-    /// The upstream's authority. For a token service, its path follows.
+    /// The upstream's host and port. For a token service, its path follows.
     pub source: String,
     /// The start of the outage.
     pub since: WallTime,
@@ -59,7 +60,7 @@ struct StaleLabel {
 /// The stale responses for one name and reason.
 #[derive(Clone, Debug)]
 pub struct StaleRecord {
-    /// The upstream's authority.
+    /// The upstream's host and port.
     pub host: String,
     /// The image or file with its host; empty for a challenge or a token.
     pub name: String,

@@ -15,12 +15,12 @@ pub struct TcpUnreachable(Mutex<BTreeSet<SocketAddr>>);
 
 impl TcpUnreachable {
     /// Records whether the latest connection attempt to a member succeeded.
-    pub fn record_attempt(&self, peer: SocketAddr, is_open: bool) {
-        let mut closed = lock(&self.0);
-        if is_open {
-            closed.remove(&peer);
-        } else if closed.len() < ADDRESSES_MAX {
-            closed.insert(peer);
+    pub fn record_attempt(&self, peer: SocketAddr, has_connected: bool) {
+        let mut unreachable = lock(&self.0);
+        if has_connected {
+            unreachable.remove(&peer);
+        } else if unreachable.len() < ADDRESSES_MAX {
+            unreachable.insert(peer);
         }
     }
 

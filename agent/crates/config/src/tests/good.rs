@@ -11,7 +11,7 @@ use super::*;
 
 /// Formats a configuration without its upstream positions.
 fn shown(mut config: Config) -> String {
-    config.origin = ConfigSource::default();
+    config.document = ConfigDocument::default();
     format!("{config:#?}")
 }
 

@@ -9,7 +9,7 @@ use crate::desired::DesiredFile;
 use crate::setup::{RuntimePlan, RuntimeSetup};
 
 /// The places where the agent's systemd unit may be installed.
-const UNITS: [&str; 3] = [
+const AGENT_UNIT_FILES: [&str; 3] = [
     "/etc/systemd/system/darter.service",
     "/lib/systemd/system/darter.service",
     "/usr/lib/systemd/system/darter.service",
@@ -41,7 +41,7 @@ pub(super) fn plan(
         "{DROP_IN} already gives the agent containerd's blobs: run `darter node configure \
          --runtime containerd --undo` first"
     );
-    let mut units: Vec<PathBuf> = UNITS.iter().map(PathBuf::from).collect();
+    let mut units: Vec<PathBuf> = AGENT_UNIT_FILES.iter().map(PathBuf::from).collect();
     // A masked unit is a link to a device.
     units.retain(|unit| root.locate(unit).is_file());
     if units.is_empty() || setup.args.no_runtime_blobs || setup.config.cache.runtime_blobs.is_some()

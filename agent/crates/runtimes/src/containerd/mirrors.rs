@@ -1,6 +1,6 @@
 //! Handles a configuration with the table `registry.mirrors`, as on GKE. The table can name the
-//! agent too, but excludes `hosts.toml`. containerd rejects a configuration that has both the table
-//! and `config_path`, for example in 1.7.30:
+//! agent too, but it stops containerd from reading `hosts.toml`. containerd rejects a configuration
+//! that has both the table and `config_path`, for example in 1.7.30:
 //! <https://github.com/containerd/containerd/blob/v1.7.30/pkg/cri/config/config.go#L510>
 
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use crate::names::registry_name;
 use crate::problem::Problem;
 use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES};
 
-/// The entry for registries without their own.
+/// The key of the entry that applies to all registries without one of their own.
 const WILDCARD: &str = "*";
 
 /// Checks that `registry.mirrors` names the agent first for each registry. The returned lookup has

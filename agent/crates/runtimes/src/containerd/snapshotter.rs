@@ -10,7 +10,7 @@ use crate::setup::RuntimePlan;
 
 /// These snapshotters load the layers of specially prepared images lazily, and leave all other
 /// images to containerd.
-const LAZY: [&str; 5] = ["soci", "stargz", "nydus", "gcfs", "overlaybd"];
+const LAZY_SNAPSHOTTERS: [&str; 5] = ["soci", "stargz", "nydus", "gcfs", "overlaybd"];
 
 const SOCI_CONFIG: &str = "/etc/soci-snapshotter-grpc/config.toml";
 
@@ -18,7 +18,7 @@ const SOCI_CONFIG: &str = "/etc/soci-snapshotter-grpc/config.toml";
 pub(super) fn check(root: &FsRoot, settings: &ContainerdSettings, plan: &mut RuntimePlan) {
     let Some((file, name)) = settings
         .snapshotter()
-        .filter(|(_, name)| LAZY.contains(name))
+        .filter(|(_, name)| LAZY_SNAPSHOTTERS.contains(name))
     else {
         return;
     };

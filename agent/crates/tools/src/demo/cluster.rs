@@ -22,7 +22,7 @@ mod agent;
 mod config;
 
 pub use address::{Addresses, Subnet};
-pub use agent::{AgentProcess, AgentSources, isolated_command};
+pub use agent::{AgentProcess, AgentTraffic, isolated_command};
 use config::AgentConfig;
 pub use config::disable_public_defaults;
 
@@ -134,7 +134,7 @@ impl LocalCluster {
             )?;
             let rendered = AgentConfig {
                 name: &name,
-                home: &agent_dir,
+                directory: &agent_dir,
                 secret_file: &secret_file,
                 own,
                 all: &addresses,

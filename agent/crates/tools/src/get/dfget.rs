@@ -42,7 +42,7 @@ const DEFAULT_MIN_RATE: u64 = 64 << 10;
 /// The ports that v1 allows for its peer server. With 0, it picks one.
 const PORTS: std::ops::RangeInclusive<i64> = 15_000..=65_000;
 
-/// Added to the reason code if falling back to the source was not allowed.
+/// Added to the reason code if falling back to the upstream was not allowed.
 const FALLBACK_FORBIDDEN: u32 = 1000;
 
 /// Download a file through the local agent or from its source. Compatible with Dragonfly v1's
@@ -231,7 +231,7 @@ fn reason_code(bypass: Option<BypassReason>) -> u32 {
     }
 }
 
-/// A failed call.
+/// A failed invocation.
 #[derive(Debug)]
 struct DfgetError {
     code: DfgetCode,
@@ -248,7 +248,7 @@ impl From<&TransferError> for DfgetError {
             TransferError::Output(OutputError::Room { .. }) => 4 + FALLBACK_FORBIDDEN,
             TransferError::Output(OutputError::Wrong(_)) => 2,
             TransferError::Output(_) => 6,
-            TransferError::Source { bypass, .. } => reason_code(Some(*bypass)),
+            TransferError::Upstream { bypass, .. } => reason_code(Some(*bypass)),
             TransferError::Forbidden { bypass, .. } => {
                 reason_code(Some(*bypass)) + FALLBACK_FORBIDDEN
             }
@@ -390,9 +390,9 @@ impl Dfget {
         };
         let source = source.resolve(&self.options.agent).await;
         let source = &source.map_err(setup_error)?;
-        let mut call = GetContext::new(source, &self.options, &caller).map_err(setup_error)?;
+        let mut context = GetContext::new(source, &self.options, &caller).map_err(setup_error)?;
         if self.pattern == Pattern::Source {
-            call.bypass_agent();
+            context.bypass_agent();
         }
         let display_mode = if self.showbar {
             DisplayMode::choose(false)
@@ -431,7 +431,7 @@ impl Dfget {
                 TransferEvent::Restarted | TransferEvent::Resumed(_) => {}
             }
         };
-        let fetch = progress.draw_during(call.fetch(&source.url, target, meter, &on_event));
+        let fetch = progress.draw_during(context.fetch(&source.url, target, meter, &on_event));
         match run_interruptibly(fetch, self.options.timeout).await {
             Ok(Ok(fetched)) => Ok((fetched.bytes, reason_code(fetched.bypass))),
             Ok(Err(failure)) => Err(DfgetError::from(&failure)),
@@ -456,8 +456,8 @@ fn print_line(line: fmt::Arguments<'_>) {
     let _ = terminal::print(&line.to_string());
 }
 
-/// Returns v1's identifier for a call, which it prints as `sign:`. It consists of the process ID
-/// and the time.
+/// Returns v1's identifier for an invocation, which it prints as `sign:`. It consists of the
+/// process ID and the time.
 fn call_id() -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -27,7 +27,7 @@ use super::request::explain;
 use super::{EXIT_STOPPED, GetContext, Interruption, fetch_with_progress, name, run_interruptibly};
 use crate::demo::progress::DisplayMode;
 
-/// The most files and directories per call (one run of the command). Exceeding it fails the call.
+/// The most files and directories per invocation. Exceeding it fails the command.
 const LINKS_MAX: usize = 100_000;
 
 /// The deepest allowed nesting. An index that links to itself under another name would never end.
@@ -64,7 +64,7 @@ pub(super) struct FileCounts {
 
 /// Runs `darter get --recursive`, and returns its exit code.
 pub(super) async fn run(
-    mut call: GetContext<'_>,
+    mut context: GetContext<'_>,
     url: &Url,
     display_mode: DisplayMode,
 ) -> ExitCode {
@@ -74,23 +74,23 @@ pub(super) async fn run(
     if !root.path().ends_with('/') {
         root.set_path(&format!("{}/", root.path()));
     }
-    let folder = call
+    let folder = context
         .options
         .output
         .clone()
         .or_else(|| name::from_url(&root).map(PathBuf::from));
     let folder = folder.unwrap_or_else(|| PathBuf::from("."));
-    let timeout = call.options.timeout;
+    let timeout = context.options.timeout;
     let mut counts = FileCounts::default();
     let outcome = run_interruptibly(
-        download_tree(&mut call, root, &folder, display_mode, &mut counts),
+        download_tree(&mut context, root, &folder, display_mode, &mut counts),
         timeout,
     )
     .await;
     print_summary(&folder, outcome, &counts, display_mode)
 }
 
-/// Prints the summary of a multi-file call.
+/// Prints the summary of a multi-file invocation.
 pub(super) fn print_summary(
     folder: &Path,
     outcome: Result<anyhow::Result<()>, Interruption>,
@@ -117,13 +117,13 @@ pub(super) fn print_summary(
             terminal::print_error(&format!("stopped; run the same command to resume\n{line}"));
             ExitCode::from(EXIT_STOPPED)
         }
-        Err(late) => terminal::fail(&format!("{late}\n{line}")),
+        Err(timed_out) => terminal::fail(&format!("{timed_out}\n{line}")),
     }
 }
 
 /// Downloads the files below `root` into `folder`, breadth first.
 async fn download_tree(
-    call: &mut GetContext<'_>,
+    context: &mut GetContext<'_>,
     root: Url,
     folder: &Path,
     display_mode: DisplayMode,
@@ -132,7 +132,7 @@ async fn download_tree(
     let mut seen = BTreeSet::from([root.clone()]);
     let mut folders = VecDeque::from([(root, PathBuf::new(), 0)]);
     while let Some((url, relative_dir, depth)) = folders.pop_front() {
-        for link in links(&url, &relative_dir, &fetch_index(call, &url).await?) {
+        for link in links(&url, &relative_dir, &fetch_index(context, &url).await?) {
             if !seen.insert(link.url.clone()) {
                 continue;
             }
@@ -146,7 +146,7 @@ async fn download_tree(
                 folders.push_back((link.url, link.path, depth + 1));
             } else {
                 download_if_changed(
-                    call,
+                    context,
                     &link.url,
                     &folder.join(&link.path),
                     display_mode,
@@ -162,18 +162,18 @@ async fn download_tree(
 /// Downloads one file unless it is present. A failure does not stop the others, except for rejected
 /// credentials: further requests could lock the account.
 async fn download_if_changed(
-    call: &mut GetContext<'_>,
+    context: &mut GetContext<'_>,
     url: &Url,
     path: &Path,
     display_mode: DisplayMode,
     counts: &mut FileCounts,
 ) -> anyhow::Result<()> {
     // A failed HEAD only means that the file cannot be skipped.
-    let probe = request(call, &Method::HEAD, url).await.ok();
-    let refused = probe
+    let followed = request(context, &Method::HEAD, url).await.ok();
+    let refused = followed
         .as_ref()
-        .is_some_and(|probe| probe.response.status() == StatusCode::UNAUTHORIZED);
-    if refused && call.headers.contains_key(AUTHORIZATION) {
+        .is_some_and(|followed| followed.response.status() == StatusCode::UNAUTHORIZED);
+    if refused && context.headers.contains_key(AUTHORIZATION) {
         counts.failed += 1;
         bail!(
             "{} answered {}: the user, password or token is wrong, so no more requests are sent",
@@ -181,16 +181,16 @@ async fn download_if_changed(
             StatusCode::UNAUTHORIZED
         );
     }
-    let remote = probe.and_then(|probe| remote_version(&probe));
+    let remote = followed.and_then(|followed| remote_version(&followed));
     if remote.is_some_and(|remote| Some(remote) == local_version(path)) {
         counts.skipped += 1;
         return Ok(());
     }
-    // The file gets the upstream's date, so that the next call can skip it.
-    if download_and_count(call, url, path, display_mode, counts).await
+    // The file gets the upstream's date, so that the next invocation can skip it.
+    if download_and_count(context, url, path, display_mode, counts).await
         && let Some((_, modified)) = remote
     {
-        // If this fails, the next call just fetches the file again.
+        // If this fails, the next invocation just fetches the file again.
         let _ = File::options()
             .write(true)
             .open(path)
@@ -201,18 +201,22 @@ async fn download_if_changed(
 
 /// Downloads one of many files, and prints and counts the outcome. Returns whether it succeeded.
 pub(super) async fn download_and_count(
-    call: &mut GetContext<'_>,
+    context: &mut GetContext<'_>,
     url: &Url,
     path: &Path,
     display_mode: DisplayMode,
     counts: &mut FileCounts,
 ) -> bool {
     let result = match OutputPath::new(path) {
-        Ok(target) => {
-            fetch_with_progress(call, url, &target, display_mode, &TransferMeter::default())
-                .await
-                .map_err(|error| error_chain(&error))
-        }
+        Ok(target) => fetch_with_progress(
+            context,
+            url,
+            &target,
+            display_mode,
+            &TransferMeter::default(),
+        )
+        .await
+        .map_err(|error| error_chain(&error)),
         Err(error) => Err(error_chain(&error)),
     };
     match &result {
@@ -231,10 +235,15 @@ pub(super) async fn download_and_count(
 }
 
 /// Returns a file's length and date at the upstream.
-fn remote_version(probe: &FollowedResponse) -> Option<(u64, SystemTime)> {
-    let modified = probe.response.headers().get(LAST_MODIFIED)?.to_str().ok()?;
+fn remote_version(followed: &FollowedResponse) -> Option<(u64, SystemTime)> {
+    let modified = followed
+        .response
+        .headers()
+        .get(LAST_MODIFIED)?
+        .to_str()
+        .ok()?;
     Some((
-        probe.blob_length()?,
+        followed.blob_length()?,
         httpdate::parse_http_date(modified).ok()?,
     ))
 }
@@ -253,7 +262,7 @@ fn local_version(path: &Path) -> Option<(u64, SystemTime)> {
 
 /// Sends a request directly to the upstream.
 async fn request(
-    call: &GetContext<'_>,
+    context: &GetContext<'_>,
     method: &Method,
     url: &Url,
 ) -> Result<FollowedResponse, UpstreamError> {
@@ -261,16 +270,16 @@ async fn request(
         .as_str()
         .parse()
         .map_err(|_| UpstreamError::Broken("its index has an invalid URL"))?;
-    let headers: HeaderMap = call.headers.clone();
-    call.upstream.get(method, &uri, headers).await
+    let headers: HeaderMap = context.headers.clone();
+    context.upstream.get(method, &uri, headers).await
 }
 
 /// Fetches an index, always from the upstream, because the agent cannot share it.
-async fn fetch_index(call: &GetContext<'_>, url: &Url) -> anyhow::Result<String> {
-    let probe = request(call, &Method::GET, url)
+async fn fetch_index(context: &GetContext<'_>, url: &Url) -> anyhow::Result<String> {
+    let followed = request(context, &Method::GET, url)
         .await
         .map_err(|error| anyhow!(explain(&error)))?;
-    let (head, body) = probe.response.into_parts();
+    let (head, body) = followed.response.into_parts();
     let url = redact(url);
     if !head.status.is_success() {
         bail!("{url} answered {}", head.status);

@@ -1,8 +1,8 @@
-//! Download rate limits, for one call (a run of the command) and for all calls that share a state
+//! Download rate limits, for one invocation and for all invocations that share a state
 //! directory (`--home`).
 //!
-//! A call limits its rate by delaying its reads. Unread data stays in the kernel's buffers, which
-//! slows the sender down.
+//! An invocation limits its rate by delaying its reads. Unread data stays in the kernel's buffers,
+//! which slows the sender down.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -14,28 +14,28 @@ use std::time::Duration;
 use darter_common::rate::RateLimit;
 use tokio::time::Instant;
 
-/// How often the running calls that share a state directory are counted.
+/// How often the running invocations that share a state directory are counted.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of slots per state directory. A slot is a file that one running call locks, so that
-/// the others can count it. A call that finds none free still counts itself.
+/// The number of slots per state directory. A slot is a file that one running invocation locks, so
+/// that the others can count it. An invocation that finds none free still counts itself.
 const SLOTS: usize = 64;
 
 /// The subdirectory with one lock file per slot.
 const FOLDER: &str = "limits";
 
-/// The rate limits of a call.
+/// The rate limits of an invocation.
 pub(super) struct GetLimits {
     /// The current rate, which `limit` follows.
     rate: Arc<AtomicU64>,
     limit: RateLimit,
-    /// The limit of this call alone, in bytes per second, or 0 for none.
+    /// The limit of this invocation alone, in bytes per second, or 0 for none.
     local: u64,
     share: Option<RateShare>,
 }
 
 impl GetLimits {
-    /// Limits a call to `local` bytes per second (0 for no limit) and to its `share`.
+    /// Limits an invocation to `local` bytes per second (0 for no limit) and to its `share`.
     pub(super) fn new(local: u64, share: Option<RateShare>) -> Self {
         let rate = Arc::new(AtomicU64::new(local));
         Self {
@@ -60,22 +60,22 @@ impl GetLimits {
     }
 }
 
-/// One call's share of a total rate. Each call holds a file lock, which the system releases however
-/// the call ends.
+/// One invocation's share of a total rate. Each invocation holds a file lock, which the system
+/// releases however the invocation ends.
 pub(super) struct RateShare {
     folder: PathBuf,
-    /// The slot that this call has locked, unless all were taken.
+    /// The slot that this invocation has locked, unless all were taken.
     own: Option<(usize, File)>,
-    /// The bytes per second of all calls together.
+    /// The bytes per second of all invocations together.
     total: u64,
-    /// This call's part of `total`.
+    /// This invocation's part of `total`.
     rate: u64,
     counted_at: Instant,
 }
 
 impl RateShare {
-    /// Takes a slot among the calls with the state directory `home`, which share `total` bytes per
-    /// second.
+    /// Takes a slot among the invocations with the state directory `home`, which share `total`
+    /// bytes per second.
     pub(super) fn join(home: &Path, total: u64) -> io::Result<Self> {
         let folder = home.join(FOLDER);
         std::fs::create_dir_all(&folder)?;
@@ -106,7 +106,7 @@ impl RateShare {
         Ok(share)
     }
 
-    /// Returns this call's rate, given the current number of calls.
+    /// Returns this invocation's rate, given the current number of invocations.
     pub(super) fn rate(&mut self) -> u64 {
         if self.counted_at.elapsed() >= RECOUNT_INTERVAL {
             self.recount();
@@ -114,7 +114,7 @@ impl RateShare {
         self.rate
     }
 
-    /// Counts the other calls by their locks, and divides the total rate equally.
+    /// Counts the other invocations by their locks, and divides the total rate equally.
     fn recount(&mut self) {
         let own = self.own.as_ref().map(|(slot, _)| *slot);
         let mut others = 0;

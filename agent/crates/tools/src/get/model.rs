@@ -34,22 +34,22 @@ const READ_BYTES: usize = 1 << 20;
 
 /// Runs `darter get hf://ORG/MODEL[/FOLDER/]`. Files keep their paths in the repository.
 pub(super) async fn run(
-    mut call: GetContext<'_>,
+    mut context: GetContext<'_>,
     hub: &Url,
     model: &Model,
     display_mode: DisplayMode,
 ) -> ExitCode {
     let name = model.to_string();
-    let folder = call
+    let folder = context
         .options
         .output
         .clone()
         .unwrap_or_else(|| PathBuf::from(name.rsplit('/').next().unwrap_or(".")));
-    let timeout = call.options.timeout;
+    let timeout = context.options.timeout;
     let mut counts = FileCounts::default();
     let outcome = run_interruptibly(
         fetch_all(
-            &mut call,
+            &mut context,
             hub.as_str(),
             model,
             &folder,
@@ -63,14 +63,14 @@ pub(super) async fn run(
 }
 
 async fn fetch_all(
-    call: &mut GetContext<'_>,
+    context: &mut GetContext<'_>,
     hub: &str,
     model: &Model,
     folder: &Path,
     display_mode: DisplayMode,
     counts: &mut FileCounts,
 ) -> anyhow::Result<()> {
-    let mut list = fetch_listing(call, model, hub).await?;
+    let mut list = fetch_listing(context, model, hub).await?;
     // `siblings` is the hub's name for the files of a repository.
     list.siblings.retain(|file| model.includes(&file.path));
     if list.siblings.is_empty() {
@@ -99,8 +99,8 @@ async fn fetch_all(
             counts.skipped += 1;
             continue;
         }
-        call.expected = digest.into_iter().collect();
-        index::download_and_count(call, &url, &path, display_mode, counts).await;
+        context.expected = digest.into_iter().collect();
+        index::download_and_count(context, &url, &path, display_mode, counts).await;
     }
     Ok(())
 }
@@ -132,14 +132,14 @@ async fn is_downloaded(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool
 
 /// Requests the hub's list of the model's files.
 async fn fetch_listing(
-    call: &GetContext<'_>,
+    context: &GetContext<'_>,
     model: &Model,
     hub: &str,
 ) -> anyhow::Result<ModelListing> {
     let url = model.listing_url(hub).context("invalid hub URL")?;
-    let result = call
+    let result = context
         .upstream
-        .get(&Method::GET, &url, call.headers.clone())
+        .get(&Method::GET, &url, context.headers.clone())
         .await;
     let (head, body) = result
         .map_err(|error| anyhow!(explain(&error)))?

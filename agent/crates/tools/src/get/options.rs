@@ -256,7 +256,7 @@ impl FromStr for SourceUrl {
 }
 
 impl SourceUrl {
-    /// Creates a source for a model or one of its files.
+    /// Creates the URL of a model or one of its files.
     fn from_model(model: Model, user: &UserHub) -> Result<Self, String> {
         let hub: Self = user.url().parse()?;
         let base = hub.url.as_str();

@@ -1,5 +1,5 @@
 //! The output file. It is written under a temporary name until it is complete and verified, and
-//! kept for resuming if the call (this run of the command) ends early.
+//! kept for resuming if the command ends early.
 //!
 //! `NAME.darter-part` holds the bytes so far, and `NAME.darter-state` their *version*: the
 //! upstream's entity tag or modification date. A separate thread writes and hashes, because disk
@@ -127,7 +127,8 @@ pub(super) struct FileSink {
 }
 
 impl FileSink {
-    /// Opens the partial file of `target`, which an earlier call for the same `url` may have left.
+    /// Opens the partial file of `target`, which an earlier invocation for the same `url` may have
+    /// left.
     pub(super) fn open(
         target: &OutputPath,
         url: &str,
@@ -241,7 +242,7 @@ fn write(
             }
             WriteCommand::Resume(position) => {
                 part.resume(position)?;
-                // The bytes of an earlier call have not been hashed yet.
+                // The bytes of an earlier invocation have not been hashed yet.
                 if !verifier.is_at(position) {
                     verifier.restart();
                     part.read(position, |bytes| verifier.update(bytes))?;

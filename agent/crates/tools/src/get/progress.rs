@@ -34,7 +34,7 @@ pub(super) struct TransferMeter {
     total: AtomicU64,
     /// The number of calls of [`Self::reset`]. After each, the display sets up its bar again.
     resets: AtomicU32,
-    /// Whether another call (run of the command) could resume the download.
+    /// Whether another invocation could resume the download.
     resumable: AtomicBool,
     /// The agent's last report, and its time.
     received: Mutex<Option<(ReceivedBytes, Instant)>>,
@@ -79,7 +79,7 @@ impl TransferMeter {
         Some(self.total.load(Relaxed)).filter(|total| *total > 0)
     }
 
-    /// Returns the bytes that another call could resume from.
+    /// Returns the bytes that another invocation could resume from.
     pub(super) fn resumable_bytes(&self) -> u64 {
         if self.resumable.load(Relaxed) {
             self.done.load(Relaxed)

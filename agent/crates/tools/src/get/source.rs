@@ -18,7 +18,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The client for all direct requests of one run of the command.
+/// The client for all direct requests of one invocation.
 pub(super) struct DirectClient {
     upstream: Upstream,
     /// The start of the first of the current series of failed requests.

@@ -45,8 +45,8 @@ async fn fetch(url: &str, path: &Path, line: &str) -> CallResult {
     let events = Mutex::new(Vec::new());
     let source: SourceUrl = url.parse().unwrap();
     let on_event = |event: &TransferEvent<'_>| events.lock().unwrap().push(event.log_text());
-    let mut call = GetContext::new(&source, &options, "").unwrap();
-    let got = call
+    let mut context = GetContext::new(&source, &options, "").unwrap();
+    let got = context
         .fetch(
             &source.url,
             &OutputPath::new(path).unwrap(),
@@ -126,7 +126,7 @@ async fn files_of_any_size_come_with_the_callers_headers() {
         let refused = fetch(&origin.url("/f"), &path, "").await;
         assert!(matches!(
             refused.got,
-            Err(TransferError::Source {
+            Err(TransferError::Upstream {
                 bypass: BypassReason::NoAgent,
                 ..
             })
@@ -364,8 +364,8 @@ async fn an_index_is_fetched_recursively_and_only_once() {
     for round in 1..=2 {
         let (source, options): (SourceUrl, _) =
             (origin.url("/pool").parse().unwrap(), options(&line));
-        let call = GetContext::new(&source, &options, "").unwrap();
-        let code = index::run(call, &source.url, DisplayMode::Silent).await;
+        let context = GetContext::new(&source, &options, "").unwrap();
+        let code = index::run(context, &source.url, DisplayMode::Silent).await;
         assert_eq!(format!("{code:?}"), format!("{:?}", ExitCode::SUCCESS));
         assert_eq!(
             std::fs::read(folder.path().join("out/a b")).unwrap(),

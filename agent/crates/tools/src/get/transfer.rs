@@ -37,7 +37,8 @@ pub(super) enum BypassReason {
     Asked,
     /// The user passed `--agent none`.
     NoAgent,
-    /// The upstream is an agent's `/hf`, so it needs no proxy and has no fallback.
+    /// The URL is on an agent's endpoint for models (`/hf`), so it needs no proxy and has no
+    /// fallback.
     Endpoint,
     /// The agent is unreachable.
     Unreached,
@@ -95,7 +96,7 @@ pub(super) enum TransferError {
     Output(#[from] OutputError),
     /// The upstream failed.
     #[error("{cause}")]
-    Source {
+    Upstream {
         bypass: BypassReason,
         cause: AttemptError,
     },
@@ -115,7 +116,7 @@ pub(super) struct Transfer<'a> {
     pub(super) options: &'a GetOptions,
     /// The expected hashes.
     pub(super) expected: &'a [ExpectedChecksum],
-    /// The agent's address, or why there is none.
+    /// The agent's address, or the reason for bypassing it.
     pub(super) agent: Result<&'a str, BypassReason>,
     pub(super) upstream: &'a DirectClient,
     pub(super) limits: &'a mut GetLimits,
@@ -158,7 +159,7 @@ impl Transfer<'_> {
                         by_source: true, ..
                     },
                 )) if !self.options.notbs && !is_signed(&self.headers) => {
-                    return Err(TransferError::Source { bypass, cause });
+                    return Err(TransferError::Upstream { bypass, cause });
                 }
                 Err((bypass, cause)) => {
                     (self.on_event)(&TransferEvent::AgentAbandoned(bypass, &cause));
@@ -176,7 +177,7 @@ impl Transfer<'_> {
                 bypass: Some(bypass),
             }),
             Err(AttemptError::Output(error)) => Err(error.into()),
-            Err(cause) => Err(TransferError::Source { bypass, cause }),
+            Err(cause) => Err(TransferError::Upstream { bypass, cause }),
         }
     }
 

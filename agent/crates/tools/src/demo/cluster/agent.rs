@@ -26,7 +26,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 
 /// The response of `/api/v1/sources`: where an agent's blob bytes came from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-pub struct AgentSources {
+pub struct AgentTraffic {
     /// The bytes from registries.
     pub registry_bytes: u64,
     /// The bytes from each peer, by its name or its peer address.
@@ -40,7 +40,7 @@ pub struct AgentProcess {
     name: String,
     addresses: Addresses,
     /// The directory with this agent's configuration, CA, cache and log.
-    home: PathBuf,
+    directory: PathBuf,
     program: PathBuf,
     tls: Arc<rustls::ClientConfig>,
     child: Option<Child>,
@@ -50,14 +50,14 @@ impl AgentProcess {
     pub(super) fn new(
         name: String,
         addresses: Addresses,
-        home: PathBuf,
+        directory: PathBuf,
         program: PathBuf,
         tls: Arc<rustls::ClientConfig>,
     ) -> Self {
         Self {
             name,
             addresses,
-            home,
+            directory,
             program,
             tls,
             child: None,
@@ -85,19 +85,19 @@ impl AgentProcess {
     /// Returns the path of the configuration file.
     #[must_use]
     pub fn config_file(&self) -> PathBuf {
-        self.home.join("darter.yaml")
+        self.directory.join("darter.yaml")
     }
 
     /// Returns the cache directory.
     #[must_use]
     pub fn cache_dir(&self) -> PathBuf {
-        self.home.join("cache")
+        self.directory.join("cache")
     }
 
     /// Returns the file that collects stdout and stderr across restarts.
     #[must_use]
     pub fn log_file(&self) -> PathBuf {
-        self.home.join("log")
+        self.directory.join("log")
     }
 
     /// Returns the process ID, or `None` if the agent is stopped.
@@ -216,7 +216,7 @@ impl AgentProcess {
     ///
     /// # Errors
     /// Fails if the request fails or the response is invalid.
-    pub async fn sources(&self) -> anyhow::Result<AgentSources> {
+    pub async fn traffic(&self) -> anyhow::Result<AgentTraffic> {
         const PATH: &str = "/api/v1/sources";
         let body = self.admin_get(PATH).await?;
         serde_json::from_slice(&body).map_err(|error| self.request_error(PATH, error))
@@ -313,14 +313,14 @@ mod tests {
 
     #[test]
     fn sources_are_read_with_and_without_peers() {
-        let sources: AgentSources =
+        let traffic: AgentTraffic =
             serde_json::from_str(r#"{"registry_bytes": 5, "peers": {"127.0.0.1:1": 7}}"#).unwrap();
         assert_eq!(
-            (sources.registry_bytes, sources.peers["127.0.0.1:1"]),
+            (traffic.registry_bytes, traffic.peers["127.0.0.1:1"]),
             (5, 7)
         );
-        let sources: AgentSources = serde_json::from_str(r#"{"registry_bytes": 5}"#).unwrap();
-        assert!(sources.peers.is_empty());
+        let traffic: AgentTraffic = serde_json::from_str(r#"{"registry_bytes": 5}"#).unwrap();
+        assert!(traffic.peers.is_empty());
     }
 
     #[test]

@@ -14,7 +14,7 @@ const CLUSTER: &str = "demo";
 pub(super) struct AgentConfig<'a> {
     pub(super) name: &'a str,
     /// The absolute directory for the certificate, key and cache.
-    pub(super) home: &'a Path,
+    pub(super) directory: &'a Path,
     pub(super) secret_file: &'a Path,
     /// This agent's addresses.
     pub(super) own: &'a Addresses,
@@ -52,10 +52,10 @@ impl AgentConfig<'_> {
             "admin": {"listen": self.own.admin},
             "discovery": discovery,
             // The caches last only minutes, so a nearly full disk is fine as long as the demo fits.
-            "cache": {"dir": self.home.join("cache"), "min_free": "0%"},
+            "cache": {"dir": self.directory.join("cache"), "min_free": "0%"},
             "hijack": {
-                "cert": self.home.join("hijack.crt"),
-                "key": self.home.join("hijack.key"),
+                "cert": self.directory.join("hijack.crt"),
+                "key": self.directory.join("hijack.key"),
                 "hosts": [self.registry.to_string()],
             },
             "registries": {self.registry.to_string(): policy},
@@ -110,7 +110,7 @@ mod tests {
     fn rendered(all: &[Addresses], ca_file: Option<&Path>, overrides: &Value) -> Value {
         let rendered = AgentConfig {
             name: "agent-1",
-            home: Path::new("/demo/a home/agent-1"),
+            directory: Path::new("/demo/a home/agent-1"),
             secret_file: Path::new("/demo/secret"),
             own: &all[0],
             all,

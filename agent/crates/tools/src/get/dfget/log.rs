@@ -26,10 +26,11 @@ pub(super) enum Level {
     Warn,
 }
 
-/// The log of one call, that is, one run of `dfget`.
+/// The log of one invocation of `dfget`.
 pub(super) struct DfgetLog {
     file: Option<Mutex<LogFile>>,
-    /// The identifier of the call, which tells its lines from those of others in the same file.
+    /// Dragonfly v1's name for the identifier of an invocation, which tells its lines from those of
+    /// others in the same file.
     sign: String,
     verbose: bool,
     /// Whether each line also goes to standard output.
@@ -72,7 +73,8 @@ impl DfgetLog {
             message.replace(['\n', '\r'], " ")
         );
         if let Some(file) = &self.file {
-            // Use one write, because other calls share the file. A full disk is reported elsewhere.
+            // Use one write, because other invocations share the file. A full disk is reported
+            // elsewhere.
             let _ = lock(file).write_all(format!("{line}\n").as_bytes());
         }
         if self.console {

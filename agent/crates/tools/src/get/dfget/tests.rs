@@ -64,15 +64,15 @@ fn flags_override_the_file_which_overrides_v1_defaults() {
         work_home: Some("/file".into()),
     };
     let complete = |line: &str, file: DfgetConfig| {
-        let mut call = read(&format!("-u http://h/f {line}")).unwrap();
-        call.apply_defaults(file);
+        let mut dfget = read(&format!("-u http://h/f {line}")).unwrap();
+        dfget.apply_defaults(file);
         let GetOptions {
             locallimit,
             minrate,
             totallimit,
             home,
             ..
-        } = call.options;
+        } = dfget.options;
         (locallimit.unwrap(), minrate.unwrap(), totallimit, home)
     };
     assert_eq!(

@@ -1,5 +1,4 @@
-//! A partial download on disk, and its *version*: the upstream's entity tag or modification date. A
-//! *call* is one run of the command.
+//! A partial download on disk, and its *version*: the upstream's entity tag or modification date.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -16,8 +15,8 @@ use super::{OutputError, OutputPath, folder};
 use crate::get::check::ChecksumVerifier;
 
 /// The number of *slots*: the alternative names that a target's partial file can have. Concurrent
-/// calls for the same file each use their own, and the last to finish wins. Names that other users
-/// own are skipped.
+/// invocations for the same file each use their own, and the last to finish wins. Names that other
+/// users own are skipped.
 const SLOTS_MAX: usize = 16;
 
 /// The longest file name that file systems accept. A longer part name is replaced by a hash.
@@ -48,7 +47,7 @@ struct ResumeState {
     boot: String,
 }
 
-/// The bytes that the partial file has so far, initially those of an earlier call.
+/// The bytes that the partial file has so far, initially those of an earlier invocation.
 #[derive(Debug, Default)]
 pub(super) struct ResumePoint {
     pub(super) bytes: u64,
@@ -56,7 +55,7 @@ pub(super) struct ResumePoint {
     pub(super) version: Option<FileVersion>,
 }
 
-/// A partial file that only this call writes.
+/// A partial file that only this invocation writes.
 pub(super) struct PartialFile {
     /// The final name.
     target: PathBuf,
@@ -85,7 +84,7 @@ impl PartialFile {
             }
             if let Some(file) = lock(&path).map_err(|source| OutputError::write(&path, source))? {
                 let resume_point = read_resume_point(&file, &state, &url).unwrap_or_default();
-                // Keep an earlier call's data until a response arrives.
+                // Keep an earlier invocation's data until a response arrives.
                 let keep_on_drop = file.metadata().is_ok_and(|part| part.len() > 0);
                 return Ok((
                     Self {
@@ -199,9 +198,9 @@ impl PartialFile {
         synced.map_err(|source| OutputError::write(&self.target, source))
     }
 
-    /// Removes the state file. Fails if the partial file's name now leads to another call's file,
-    /// because the state then belongs to that call. For the same reason, this must run before any
-    /// step that frees that name.
+    /// Removes the state file. Fails if the partial file's name now leads to another invocation's
+    /// file, because the state then belongs to that invocation. For the same reason, this must run
+    /// before any step that frees that name.
     fn remove_state(&self) -> io::Result<()> {
         if fs::symlink_metadata(&self.path).is_ok() && !is_same_file(&self.file, &self.path)? {
             return Err(io::Error::other(
@@ -239,7 +238,8 @@ impl Drop for PartialFile {
     }
 }
 
-/// Removes the partial files that interrupted calls have left for a target that is now complete.
+/// Removes the partial files that interrupted invocations have left for a target that is now
+/// complete.
 fn remove_abandoned(target: &Path) {
     for slot in 1..=SLOTS_MAX {
         let path = sibling_path(target, slot, "part");
@@ -276,8 +276,8 @@ fn sibling_path(target: &Path, slot: usize, what: &str) -> PathBuf {
     target.with_file_name(name)
 }
 
-/// Opens and locks a partial file. Returns `None` if another call holds it or the path is not this
-/// user's own file.
+/// Opens and locks a partial file. Returns `None` if another invocation holds it or the path is not
+/// this user's own file.
 fn lock(path: &Path) -> io::Result<Option<File>> {
     loop {
         let file = match own::open_existing(path, OFlags::RDWR)? {
@@ -291,7 +291,8 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(None),
-            // Some network file systems have no locks. The user must then avoid concurrent calls.
+            // Some network file systems have no locks. The user must then avoid concurrent
+            // invocations.
             Err(TryLockError::Error(_)) => return Ok(Some(file)),
         }
         // The previous holder may have renamed or deleted it in the meantime.

@@ -212,7 +212,7 @@ async fn a_relayed_refusal_is_not_retried_at_the_source() {
         );
         if asked == 0 {
             let Err(
-                error @ TransferError::Source {
+                error @ TransferError::Upstream {
                     bypass: BypassReason::Refused,
                     ..
                 },
