@@ -214,7 +214,6 @@ pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: b
 mod tests {
     use std::collections::BTreeSet;
 
-    use darter_facts::possession::claimed_task;
     use darter_tracker::Digest;
 
     use super::*;
