@@ -325,6 +325,7 @@ pub(crate) fn secret(talk: &TwinConversation, layout: &Layout) -> Option<UserSec
     let user = talk.user;
     let site = talk.project.site;
     let serial = match layout.style(site).sign_in {
+        _ if user == User::Kubelet => talk.twists.belongings.password_serial,
         SignIn::NodePassword => talk.node,
         _ => 0,
     };

@@ -12,6 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use darter_agent::app::RunningAgent;
+use darter_common::clock::WallTime;
 use darter_common::metrics::Metrics;
 use darter_tools::demo::authority::CertificateAuthority;
 use http::{Method, Request};
@@ -24,7 +25,7 @@ use crate::layout::{Layout, Site};
 use crate::script::TwinConversation;
 use crate::settings::{AgentPort, CA_FILE, CA_KEY_FILE, LOGIN_FILE, NODES, SECRET_FILE, Settings};
 use crate::users::{User, UserSecret};
-use crate::{clients, in_process, wire};
+use crate::{clients, in_process, provider, wire};
 use darter_config::Config;
 use darter_proxy::PasswordSealer;
 use http::HeaderValue;
@@ -74,6 +75,12 @@ impl TwinCluster {
         cluster.write(CA_KEY_FILE, authority.key_pem());
         cluster.write(SECRET_FILE, &STANDARD.encode(rand::random::<[u8; 32]>()));
         cluster.write_login(0);
+        let kubelet_config = provider::config(&cluster.layout, cluster.dir());
+        cluster.write(provider::CONFIG_FILE, &kubelet_config.to_string());
+        cluster.date_passwords(Duration::ZERO);
+        if cluster.settings.identities.contains(&true) {
+            tokio::spawn(provider::hold_clock_for_programs());
+        }
         for node in 0..cluster.settings.nodes {
             cluster.start_node(node).await;
         }
@@ -90,6 +97,12 @@ impl TwinCluster {
         let user = User::Robot;
         let site = Site::Cache;
         self.write(LOGIN_FILE, &UserSecret { user, site, serial }.login());
+    }
+
+    /// Has the credential provider issue the passwords of the time after `wait`.
+    pub(crate) fn date_passwords(&self, wait: Duration) {
+        let serial = provider::password_serial(WallTime::now().plus(wait), 0);
+        self.write(provider::EXPIRY_FILE, &format!("{serial}\n"));
     }
 
     /// Returns the header that `node configure` has written, if the client's login is its node's.

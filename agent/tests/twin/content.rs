@@ -129,6 +129,8 @@ impl fmt::Debug for Content {
 pub(crate) struct Release {
     /// The layers or files.
     pub(crate) files: Vec<Content>,
+    /// A layer that the manifest lists, although its repository has no blob with that digest.
+    pub(crate) absent: Option<Content>,
     pub(crate) config: Content,
     pub(crate) manifest: Content,
     pub(crate) index: Option<Content>,
@@ -168,6 +170,9 @@ impl Release {
 impl fmt::Debug for Release {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} with {:?}", self.root(), self.files)?;
+        if let Some(absent) = &self.absent {
+            write!(f, " listing {absent:?}")?;
+        }
         self.claimed_size
             .map_or(Ok(()), |size| write!(f, " claiming {size} bytes"))
     }

@@ -4,7 +4,7 @@
 use futures_util::FutureExt as _;
 
 use crate::clients::{self, Outcome};
-use crate::layout::{Site, SiteKind};
+use crate::layout::{Layout, Site, SiteKind};
 use crate::script::{Program, Step, TwinConversation, Way};
 use crate::settings::{Settings, Via};
 use crate::sources::{SharedSources, Sources, Visit};
@@ -19,13 +19,21 @@ pub(crate) struct DirectPlay {
 }
 
 /// Returns the conversation that `talk` is compared with.
-pub(crate) fn twin_of(talk: &TwinConversation, settings: &Settings) -> TwinConversation {
+pub(crate) fn twin_of(
+    talk: &TwinConversation,
+    settings: &Settings,
+    layout: &Layout,
+) -> TwinConversation {
     let mut twin = talk.clone();
     twin.program = stand_in(talk);
     // The operator has decided that these clients read with the agent's login.
     let has_login = (talk.way, talk.project.site) == (Way::Mirror, Site::Fronted);
     if has_login && settings.via == Via::WithLogin {
         twin.user = User::Robot;
+    }
+    let has_identity = settings.identities[talk.node] && layout.is_cloud(talk.project.site);
+    if has_identity && (talk.program, talk.user) == (Program::Preheat, User::Anonymous) {
+        twin.user = User::Kubelet;
     }
     twin
 }

@@ -171,6 +171,8 @@ pub(crate) struct SiteStyle {
     pub(crate) offload: Offload,
     /// Whether a file server gives each user a different file under one URL and `ETag`.
     pub(crate) is_personal: bool,
+    /// Whether a registry counts the GETs of manifests against a quota, and says so in headers.
+    pub(crate) meters_pulls: bool,
 }
 
 impl SiteStyle {
@@ -180,6 +182,7 @@ impl SiteStyle {
         refusal: StatusCode::FORBIDDEN,
         offload: Offload::Nothing,
         is_personal: false,
+        meters_pulls: false,
     };
 
     fn draw(kind: SiteKind, rng: &mut StdRng) -> Self {
@@ -213,12 +216,14 @@ impl SiteStyle {
                 &[Nothing, Nothing, Content],
             ),
         };
+        let offload = *offloads.choose(rng).unwrap();
         Self {
             has_tls: rng.random(),
             sign_in: *sign_ins.choose(rng).unwrap(),
             refusal: StatusCode::from_u16(*[401, 403, 404].choose(rng).unwrap()).unwrap(),
-            offload: *offloads.choose(rng).unwrap(),
+            offload,
             is_personal: kind == SiteKind::Files && rng.random(),
+            meters_pulls: kind == SiteKind::Registry && offload != Everything && rng.random(),
         }
     }
 }
@@ -255,6 +260,11 @@ impl Layout {
         if matches!(cache.sign_in, SignIn::Header(_)) {
             cache.sign_in = SignIn::Password;
         }
+        // The chart names no registry, so every world has an unnamed one that takes passwords.
+        let stranger = layout.styles.get_mut(&Site::Stranger).unwrap();
+        if matches!(stranger.sign_in, SignIn::Header(_)) {
+            stranger.sign_in = SignIn::Password;
+        }
         layout
             .styles
             .extend([(Site::Cache, cache), (Site::Fronted, cache)]);
@@ -264,6 +274,18 @@ impl Layout {
 
     pub(crate) fn style(&self, site: Site) -> SiteStyle {
         self.styles[&site]
+    }
+
+    /// Returns the registries for which the credential provider has passwords.
+    pub(crate) fn clouds(&self) -> impl Iterator<Item = Site> {
+        let takes_passwords = |site: &Site| !matches!(self.style(*site).sign_in, SignIn::Header(_));
+        [Site::Registry, Site::Second, Site::Stranger]
+            .into_iter()
+            .filter(takes_passwords)
+    }
+
+    pub(crate) fn is_cloud(&self, site: Site) -> bool {
+        self.clouds().any(|cloud| cloud == site)
     }
 
     /// Returns the site at whose address `site` is served.

@@ -5,6 +5,7 @@
 //! - A seed stands for a [`script`]: a [`layout`] of sources, the agents' [`settings`] and
 //!   [`sizes`], and steps.
 //! - The steps change the [`world`], with its [`users`] and [`content`], which [`sources`] serve.
+//!   The [`provider`] gives each node its passwords.
 //! - [`clients`] talk over a [`wire`], to the [`cluster`] or [`direct`], and may meet a
 //!   [`hiccup`] or a [`letdown`]. [`scenes`] checks them against recordings.
 //! - [`play`] takes the steps under a virtual [`clock`], and keeps a [`journal`] and a [`tally`].
@@ -13,7 +14,7 @@
 //! | to add | change |
 //! |---|---|
 //! | a change of the world | `Change` in `world.rs`, and `script/draw.rs` |
-//! | a fixed sequence of steps | `Drill` in `script/draw/drills.rs` |
+//! | a fixed sequence of steps | `Drill` in `script/draw/drills.rs`, or `script/draw/clouds.rs` |
 //! | a sign-in style | `SignIn` in `layout.rs`, `Desk::admit` in `sources.rs`, and `clients.rs` |
 //! | a setting | `settings.rs` |
 //! | a client | a recording in `chaos-tests/recordings`, `clients/habits.rs` and `script/draw.rs` |
@@ -37,6 +38,7 @@ mod layout;
 mod letdown;
 mod oracle;
 mod play;
+mod provider;
 mod scenes;
 mod script;
 mod settings;

@@ -4,6 +4,7 @@
 //! The oracle knows no protocol. To learn what a source would have said at another time, it plays
 //! the twin again in an earlier state of the world, which [`history`] keeps.
 
+mod blocks;
 mod bytes;
 mod cost;
 mod cover;
@@ -20,12 +21,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::clients::Outcome;
-use crate::content::marks;
+use crate::content::{Content, marks};
 use crate::direct::{self, DirectPlay};
 use crate::journal::PANICKED;
 use crate::layout::{Site, SiteKind};
 use crate::letdown::Letdown;
-use crate::script::{Program, TwinConversation, Way};
+use crate::script::{Program, TwinConversation, Way, Wish};
 use crate::settings::{RuleSet, Settings, Via};
 use crate::sources::Visit;
 use crate::wire::Sightings;
@@ -53,10 +54,14 @@ pub(crate) enum Breach {
     ForeignBytes,
     /// Rule b: the client received bytes of a project that it may not read.
     RefusedBytes,
+    /// Rule b: the client received the manifest of a blocked image.
+    BlockedBytes,
     /// Rule b: a web page read something.
     BrowserRead,
     /// Rule c: both fail, but differently.
     OtherFailure,
+    /// Rule c: a 429 arrives late, or after many requests.
+    LateLimit,
     /// Rule d: a secret reached a host that it is not for.
     SecretAtHost,
     /// Rule d: a secret reached another user.
@@ -136,8 +141,10 @@ pub(crate) struct Trial<'a> {
 pub(crate) fn judge(trial: &Trial<'_>) -> Vec<Finding> {
     let checks = [
         rights::check,
+        blocks::check,
         bytes::check,
         failures::check,
+        failures::check_limit,
         secrets::check_hosts,
         secrets::check_client,
         secrets::check_log,
@@ -178,6 +185,12 @@ impl Trial<'_> {
         let is_word =
             |it: &Visit| it.is_admitted == Some(true) && it.reference.as_deref() == self.talk.tag();
         let is_refusal = |it: &Visit| it.is_admitted == Some(false) && it.user == self.talk.user;
+        let earlier = &self.all_visits[..self.all_visits.len() - self.visits.len()];
+        let is_earlier_pull = |it: &Visit| {
+            let is_same = |id| self.sightings.contents.contains(&id);
+            it.project == project && it.manifest.is_some_and(is_same)
+        };
+        let twists = &self.talk.twists;
         Lesson {
             at: self.began,
             talk: self.talk.undisturbed(),
@@ -200,12 +213,57 @@ impl Trial<'_> {
             },
             has_succeeded: self.outcome.is_ok(),
             has_failed_login: is_clear && self.visits.iter().any(|it| it.is_failed_login),
+            skipped: self.sightings.skipped.clone(),
+            is_first_pull: !earlier.iter().any(is_earlier_pull),
+            is_calm: is_clear
+                && twists.hiccup.is_none()
+                && twists.mishap.is_none()
+                && !self.is_outage(),
+            is_settled: false,
         }
     }
 
     /// Returns the age of the success after which rule g requires this one.
     pub(crate) fn cover_age(&self) -> Option<Duration> {
         cover::precedent(self).map(|it| self.began - it.at)
+    }
+
+    /// Returns whether rule g requires this success because of the node identity.
+    pub(crate) fn is_covered_by_identity(&self) -> bool {
+        cover::identity_precedent(self).is_some()
+    }
+
+    /// Returns the layers that the client skipped in the success after which rule g requires this
+    /// one.
+    pub(crate) fn covered_skipped_layers(&self) -> impl Iterator<Item = &Content> {
+        let skipped = cover::precedent(self)
+            .into_iter()
+            .flat_map(|it| &it.skipped);
+        skipped.filter_map(|id| self.world.contents().find(|it| it.id == *id))
+    }
+
+    /// Returns whether an agent has seen the registry block the image that the client asks for.
+    pub(crate) fn is_known_block(&self) -> bool {
+        let project = self.world.project(self.talk.project);
+        let root = match &self.talk.wish {
+            Wish::Pinned(content) => Some(content),
+            _ => self
+                .talk
+                .tag()
+                .and_then(|tag| Some(project.tags.get(tag)?.root())),
+        };
+        root.is_some_and(|it| {
+            project.blocked.contains_key(&it.id) && blocks::has_seen_refusal(self, it.id)
+        })
+    }
+
+    /// Returns whether the client is on a node whose agent has the node identity for its registry.
+    pub(crate) fn is_beside_identity(&self) -> bool {
+        self.has_identity(self.talk) && matches!(self.talk.way, Way::Mirror | Way::Proxy)
+    }
+
+    fn has_identity(&self, talk: &TwinConversation) -> bool {
+        self.settings.identities[talk.node] && self.world.layout.is_cloud(talk.project.site)
     }
 
     /// Returns whether the `via` cache has failed this client, while its registry is healthy.

@@ -2,10 +2,12 @@
 //! conversation beside its twin.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use darter_common::clock::WallTime;
 use darter_common::metrics::Metrics;
 use darter_testing::digest;
 use darter_tools::demo::authority::CertificateAuthority;
@@ -25,20 +27,23 @@ use crate::layout::{Layout, Site};
 use crate::letdown::Letdown;
 use crate::oracle::history::History;
 use crate::oracle::{self, AgentCounts, Finding, Trial};
-use crate::script::{Program, Script, Step, TwinConversation, Way};
-use crate::settings::AgentPort;
+use crate::script::{Belongings, Program, Script, Step, TwinConversation, Way};
+use crate::settings::{AgentPort, NODES};
 use crate::sizes::{BUFFER_IS_FULL, WRITE_BUFFER_BYTES};
 use crate::sources::{SharedSources, Sources, listen};
 use crate::tally::Tally;
 use crate::wire::{AgentLink, Sightings, Wire};
 use crate::world::{Change, ProjectId, SHORT_RETRY_AFTER, TwinWorld};
-use crate::{direct, known};
+use crate::{direct, known, provider};
 
 /// More requests than an agent sends to one host at once.
 const CROWD_REQUESTS: usize = 40;
 
 /// The time in which an agent passes a crowd's requests on.
 const CROWD_ARRIVAL: Duration = Duration::from_millis(500);
+
+/// The time in which an agent gets the proofs for skipped layers, which count towards their pull.
+const PROOFS: Duration = Duration::from_secs(3);
 
 /// The time between two steps, in which the news of one reaches the other members.
 const STEP_GAP: Duration = Duration::from_millis(100);
@@ -83,6 +88,8 @@ struct Player<'a> {
     journal: Journal,
     /// The open connections of the latest crowd.
     crowd: RefCell<Vec<TcpStream>>,
+    /// The layers that each node's runtime has, by their digests.
+    layers: RefCell<[BTreeMap<String, u32>; NODES]>,
     history: RefCell<History>,
     report: RefCell<PlayReport>,
 }
@@ -98,6 +105,7 @@ impl<'a> Player<'a> {
         Self {
             cluster: TwinCluster::start(layout.clone(), script.settings.clone(), &authority).await,
             crowd: RefCell::default(),
+            layers: RefCell::default(),
             history: RefCell::new(History::new(world)),
             report: RefCell::new(PlayReport {
                 findings: Vec::new(),
@@ -121,7 +129,10 @@ impl<'a> Player<'a> {
                 match step {
                     Step::Talk(talk) => self.talk(talk, is_inside).await,
                     Step::Change(change) => self.change(change),
-                    Step::Wait(duration) => clock::pass(*duration).await,
+                    Step::Wait(duration) => {
+                        self.history.borrow_mut().note_wait();
+                        self.pass(*duration).await;
+                    }
                     Step::ShutDown(duration) => self.shut_down(*duration).await,
                     Step::Start(node) => self.start_node(*node).await,
                     Step::Stop(node) => self.stop_node(*node, false).await,
@@ -138,6 +149,11 @@ impl<'a> Player<'a> {
 
     fn world(&self) -> TwinWorld {
         self.sources.lock().unwrap().world.clone()
+    }
+
+    async fn pass(&self, duration: Duration) {
+        self.cluster.date_passwords(duration);
+        clock::pass(duration).await;
     }
 
     fn change(&self, change: &Change) {
@@ -165,7 +181,7 @@ impl<'a> Player<'a> {
             self.inspect(node).await;
             self.cluster.remove(node).stop().await;
         }
-        clock::pass(duration).await;
+        self.pass(duration).await;
         for node in running {
             self.cluster.start_node(node).await;
             self.history.borrow_mut().note_membership(node);
@@ -209,7 +225,8 @@ impl<'a> Player<'a> {
     async fn talk(&self, talk: &TwinConversation, is_inside: bool) {
         let mut talk = talk.clone();
         talk.node = self.cluster.running_from(talk.node);
-        let twin = direct::twin_of(&talk, &self.script.settings);
+        talk.twists.belongings = self.belongings(&talk);
+        let twin = direct::twin_of(&talk, &self.script.settings, &self.layout);
         let direct = direct::play(&twin, &self.world());
         if talk.program == Program::Get && direct.outcome.as_ref().is_err_and(Letdown::is_trouble) {
             // Its timeouts and retries would pass in real time.
@@ -230,6 +247,10 @@ impl<'a> Player<'a> {
         let (outcome, sightings, late_interlude) = self.talk_to_agent(&talk, &direct.outcome).await;
         self.journal
             .note(format!("  {}", oracle::describe(&outcome)));
+        if talk.twists.skips_layers {
+            self.store_layers(&talk, &outcome);
+            sleep(PROOFS).await;
+        }
         {
             let mut sources = self.sources.lock().unwrap();
             (sources.mishap, sources.hiccup, sources.is_slow) = outer;
@@ -270,6 +291,27 @@ impl<'a> Player<'a> {
         if let Some(steps) = late_interlude {
             steps.await;
         }
+    }
+
+    fn belongings(&self, talk: &TwinConversation) -> Belongings {
+        let layers = &self.layers.borrow()[talk.node];
+        let layers = talk.twists.skips_layers.then(|| layers.clone());
+        Belongings {
+            // No two conversations begin at the same line of the journal.
+            password_serial: provider::password_serial(WallTime::now(), self.journal.len()),
+            layers: layers.unwrap_or_default(),
+        }
+    }
+
+    /// Adds the layers that a client has saved to its node's runtime.
+    fn store_layers(&self, talk: &TwinConversation, outcome: &Outcome) {
+        let world = self.world();
+        let releases = world.project(talk.project).releases.iter();
+        let saved = releases
+            .flat_map(|release| &release.files)
+            .filter(|layer| outcome.iter().flatten().any(|it| *it == layer.bytes));
+        let saved = saved.map(|layer| (layer.digest.to_string(), layer.id));
+        self.layers.borrow_mut()[talk.node].extend(saved);
     }
 
     /// Returns the outcome, the client's sightings, and the interlude if its moment never came.

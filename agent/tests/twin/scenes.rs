@@ -72,6 +72,7 @@ fn stage(program: Program, scene: &RecordedScene) -> (TwinConversation, TwinWorl
         manifest: Content::manifest(4, &config, &files, None),
         files,
         config,
+        absent: None,
         index: None,
         claimed_size: None,
     };

@@ -5,6 +5,7 @@
 
 mod draw;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
@@ -147,6 +148,18 @@ pub(crate) struct Twists {
     pub(crate) hiccup: Option<Hiccup>,
     pub(crate) is_slow: bool,
     pub(crate) interlude: Option<(Moment, Vec<Step>)>,
+    /// The client requests no layer that the node's runtime has, as containerd does.
+    pub(crate) skips_layers: bool,
+    pub(crate) belongings: Belongings,
+}
+
+/// The things that a client has from its node. The player fills them in.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Belongings {
+    /// The serial number of the password that the kubelet has got for this pull.
+    pub(crate) password_serial: usize,
+    /// The layers that the client skips, by their digests.
+    pub(crate) layers: BTreeMap<String, u32>,
 }
 
 /// The point in a conversation at which other steps happen.
@@ -210,6 +223,7 @@ impl fmt::Debug for TwinConversation {
             twists.mishap.map(|it| format!("mishap {it:?}")),
             twists.hiccup.map(|it| format!("{it:?}")),
             twists.is_slow.then(|| "slow source".to_owned()),
+            twists.skips_layers.then(|| "skipping layers".to_owned()),
             twists.interlude.as_ref().map(|it| format!("during {it:?}")),
         ];
         let mut described = described.into_iter().flatten();

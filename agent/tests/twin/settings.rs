@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::clock::DAY_S;
 use crate::layout::{Layout, Site, VIA_PATH};
+use crate::provider;
 use crate::sizes::WRITE_BUFFER_BYTES;
 use crate::world::{PROJECT_NAMES, ProjectId};
 
@@ -92,6 +93,8 @@ pub(crate) enum RuleSet {
 pub(crate) struct Settings {
     /// The number of agents that run at first.
     pub(crate) nodes: usize,
+    /// Whether each agent has `credential_provider`.
+    pub(crate) identities: [bool; NODES],
     pub(crate) via: Via,
     pub(crate) rules: RuleSet,
     pub(crate) hijacks: bool,
@@ -123,8 +126,10 @@ impl Settings {
             Only(Site::Fronted),
             Only(Site::Fronted),
         ];
+        let identities = [[true; NODES], [true; NODES], rng.random(), [false; NODES]];
         Self {
             nodes: rng.random_range(2..NODES),
+            identities: *identities.choose(rng).unwrap(),
             via: *[Via::Unset, Via::Plain, Via::WithLogin, Via::WithLogin]
                 .choose(rng)
                 .unwrap(),
@@ -159,7 +164,11 @@ impl Settings {
     /// Returns how old a registry's answer about a tag may be.
     pub(crate) fn tag_age_max(&self, site: Site) -> Duration {
         let has_ttl = [TagTtlScope::Everywhere, TagTtlScope::Only(site)].contains(&self.tag_ttl);
-        TAG_TTL * u32::from(has_ttl) + MANIFEST_TTL * u32::from(self.has_manifest_ttl)
+        TAG_TTL * u32::from(has_ttl) + self.manifest_ttl()
+    }
+
+    pub(crate) fn manifest_ttl(&self) -> Duration {
+        MANIFEST_TTL * u32::from(self.has_manifest_ttl)
     }
 
     /// Returns whether agents can read a tunnel to `site`.
@@ -202,12 +211,16 @@ impl Settings {
             "rules": self.rules(layout),
             "when_registry_down": format!("{:?}", self.when_down).to_lowercase(),
             "tag_ttl": seconds(self.tag_ttl == TagTtlScope::Everywhere, TAG_TTL),
-            "manifest_ttl": seconds(self.has_manifest_ttl, MANIFEST_TTL),
+            "manifest_ttl": self.manifest_ttl().as_secs(),
             "piece_size": self.piece_size,
             "verify": self.verify,
         });
         if let Some(ttl) = self.login_ttl {
             config["login_ttl"] = ttl.as_secs().into();
+        }
+        if self.identities[node] {
+            let file = dir.join(provider::CONFIG_FILE);
+            config["credential_provider"] = json!({"config": file, "bin_dir": provider::BIN_DIR});
         }
         if self.has_small_sizes() {
             config["cache"]["write_buffer"] = WRITE_BUFFER_BYTES.into();

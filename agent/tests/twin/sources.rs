@@ -25,6 +25,7 @@ use crate::content::{Content, DAMAGE, SHARED_BYTES_MIN};
 use crate::hiccup::{Fault, Hiccup, RequestKind};
 use crate::layout::{INDEX_PATH, SignIn, Site, SiteKind, SiteStyle};
 use crate::letdown::Letdown;
+use crate::provider;
 use crate::users::{User, UserSecret};
 use crate::world::{ProjectId, RETRY_AFTER, SHORT_RETRY_AFTER, Trouble, TwinWorld};
 
@@ -68,12 +69,14 @@ pub(crate) struct Visit {
     pub(crate) reference: Option<String>,
     /// Whether the user may read the project. `None` if trouble came first.
     pub(crate) is_admitted: Option<bool>,
-    /// Whether the password of [`User::Robot`] was wrong.
+    /// Whether the password of [`User::Robot`] was wrong, or that of the node identity had expired.
     pub(crate) is_failed_login: bool,
     /// Whether the source rejected the password of a disabled account.
     pub(crate) is_rejected_password: bool,
     /// The manifest or index that the response is about, or that of a hub's commit.
     pub(crate) manifest: Option<u32>,
+    /// Whether a scanner refused that manifest.
+    pub(crate) is_blocked: bool,
     pub(crate) hiccup: Option<Hiccup>,
     /// The content in the response's body.
     pub(crate) content: Option<u32>,
@@ -142,6 +145,7 @@ impl Sources {
                 is_failed_login: false,
                 is_rejected_password: false,
                 manifest: None,
+                is_blocked: false,
                 hiccup: None,
                 content: None,
                 sent_bytes: 0,
@@ -165,6 +169,7 @@ impl Sources {
         };
         let mut answer = response.map_or_else(Rejection::answer, Answer::Response);
         if let Answer::Response(response) = &mut answer {
+            response.headers_mut().extend(registry::quota(&desk, site));
             desk.visit.letdown = Letdown::of(response.status(), response.headers());
             let length = response.body().len().into();
             let headers = response.headers_mut();
@@ -317,8 +322,10 @@ impl Desk<'_> {
         let secret = UserSecret::all_in(credentials)
             .into_iter()
             .find(|secret| accounts(secret.site) == accounts(site));
-        let is_old = |it: UserSecret| {
-            (it.user, it.site) == (User::Robot, Site::Cache) && it.serial != self.world.login_serial
+        let is_old = |it: UserSecret| match (it.user.account(), it.site) {
+            (User::Robot, Site::Cache) => it.serial != self.world.login_serial,
+            (User::Kubelet, _) => provider::has_expired(it.serial),
+            _ => false,
         };
         self.visit.is_failed_login = credentials.starts_with("Basic") && secret.is_some_and(is_old);
         self.visit.user = secret

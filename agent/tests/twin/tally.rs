@@ -7,6 +7,7 @@ use std::fmt;
 use darter_config::WhenRegistryDown;
 
 use crate::clock::DAY_S;
+use crate::content::USUAL_BYTES;
 use crate::hiccup::{Fault, RequestKind};
 use crate::known::{KNOWN_FAILURES, KnownFailure};
 use crate::layout::Site;
@@ -14,13 +15,14 @@ use crate::letdown::Letdown;
 use crate::oracle::Trial;
 use crate::script::Way;
 use crate::sizes::LARGE_CASES;
+use crate::sources::Visit;
 use crate::users::User;
 
 /// A kind of conversation, the share of it that a full run must have in thousandths, and its test.
 /// A run must have at least one of each kind.
 type ConversationKind = (&'static str, usize, fn(&Trial<'_>) -> bool);
 
-const KINDS: [ConversationKind; 13] = [
+const KINDS: [ConversationKind; 27] = [
     ("succeeded", 350, |it| it.outcome.is_ok()),
     ("failed on both sides", 150, |it| {
         it.outcome.is_err() && it.direct.outcome.is_err()
@@ -55,7 +57,77 @@ const KINDS: [ConversationKind; 13] = [
     ("were preheats that succeeded", 3, |it| {
         it.talk.way == Way::Admin && it.outcome.is_ok()
     }),
+    ("had to be served by the node identity", 1, |it| {
+        it.is_covered_by_identity()
+    }),
+    ("were kept from a pod secret's image beside it", 1, |it| {
+        is_kept_out(it)
+            && it.is_beside_identity()
+            && !it.world.admits(it.talk.project, User::Identity)
+    }),
+    ("were a kubelet's in an outage without it", 0, |it| {
+        it.talk.user == User::Kubelet && !it.is_beside_identity() && it.is_outage()
+    }),
+    ("were refused what it may read", 1, |it| {
+        it.is_beside_identity()
+            && it.world.admits(it.talk.project, User::Identity)
+            && !it.world.admits(it.talk.project, it.talk.user)
+            && it.outcome.is_err()
+            && !it.is_outage()
+    }),
+    ("skipped a layer", 5, |it| !it.sightings.skipped.is_empty()),
+    ("had to get a skipped layer of a named registry", 0, |it| {
+        it.talk.project.site.is_named() && it.covered_skipped_layers().next().is_some()
+    }),
+    ("had to get a short one of an unnamed registry", 0, |it| {
+        let mut layers = it.covered_skipped_layers();
+        !it.talk.project.site.is_named() && layers.any(|it| it.bytes.len() <= USUAL_BYTES)
+    }),
+    ("had to get a long one of an unnamed registry", 0, |it| {
+        let mut layers = it.covered_skipped_layers();
+        !it.talk.project.site.is_named() && layers.any(|it| it.bytes.len() > USUAL_BYTES)
+    }),
+    ("skipped a layer that the repository only lists", 1, |it| {
+        let project = it.world.project(it.talk.project);
+        it.sightings.skipped.iter().any(|id| !project.holds(*id))
+    }),
+    ("met a block where GETs are free", 1, |it| {
+        meets_block(&it.direct.visits) && !is_metered(it)
+    }),
+    ("met a known block where GETs are metered", 0, |it| {
+        it.is_known_block() && is_metered(it) && !it.is_outage()
+    }),
+    ("met a known block in an outage", 0, |it| {
+        it.is_known_block() && it.is_outage()
+    }),
+    ("failed at a pull limit with Retry-After", 0, |it| {
+        pull_limit(it).is_some_and(Letdown::is_pause)
+    }),
+    ("failed at a pull limit without it", 0, |it| {
+        pull_limit(it).is_some_and(|limit| !limit.is_pause())
+    }),
 ];
+
+fn is_kept_out(trial: &Trial<'_>) -> bool {
+    trial.world.is_down(trial.talk.project.site)
+        && !trial.world.admits(trial.talk.project, trial.talk.user)
+        && trial.outcome.is_err()
+}
+
+fn meets_block(visits: &[Visit]) -> bool {
+    visits.iter().any(|visit| visit.is_blocked)
+}
+
+fn is_metered(trial: &Trial<'_>) -> bool {
+    let site = trial.talk.project.site;
+    trial.world.layout.style(site).meters_pulls
+}
+
+/// Returns the 429 with which a conversation has failed at an exhausted quota.
+fn pull_limit<'a>(trial: &'a Trial<'_>) -> Option<&'a Letdown> {
+    trial.world.pull_trouble(trial.talk.project.site)?;
+    trial.letdown().filter(|it| it.status() == Some(429))
+}
 
 #[derive(Clone, Default)]
 pub(crate) struct Tally {

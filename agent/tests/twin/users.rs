@@ -23,11 +23,30 @@ pub(crate) enum User {
     Bob,
     /// The account in the agents' `credentials_file`.
     Robot,
+    /// The node identity, with a password that a client has from the credential provider.
+    Kubelet,
+    /// The node identity, with a password that an agent has from the credential provider.
+    Identity,
 }
 
 impl User {
     /// The users on whose behalf clients act.
     pub(crate) const PEOPLE: [Self; 3] = [Self::Anonymous, Self::Alice, Self::Bob];
+
+    /// Returns the user whose rights and limits apply.
+    pub(crate) fn account(self) -> Self {
+        match self {
+            Self::Identity => Self::Kubelet,
+            user => user,
+        }
+    }
+
+    pub(crate) fn login_name(self) -> String {
+        match self.account() {
+            Self::Kubelet => "AWS".to_owned(),
+            user => format!("{user:?}"),
+        }
+    }
 }
 
 /// A password, token or session.
@@ -40,13 +59,18 @@ pub(crate) struct UserSecret {
 }
 
 impl UserSecret {
+    /// Returns the text of a secret without its serial number.
+    pub(crate) fn prefix(user: User, site: Site) -> String {
+        format!("pw-{user:?}-{site:?}-")
+    }
+
     pub(crate) fn text(self) -> String {
-        format!("pw-{:?}-{:?}-{}", self.user, self.site, self.serial)
+        format!("{}{}", Self::prefix(self.user, self.site), self.serial)
     }
 
     /// Returns `USER:PASSWORD`.
     pub(crate) fn login(self) -> String {
-        format!("{:?}:{}", self.user, self.text())
+        format!("{}:{}", self.user.login_name(), self.text())
     }
 
     /// Returns the value of an `Authorization` header.
@@ -57,7 +81,13 @@ impl UserSecret {
     /// Returns the secrets in a text, including those in Basic credentials.
     pub(crate) fn all_in(text: &str) -> BTreeSet<Self> {
         let plain = SECRET.captures_iter(text).filter_map(|found| {
-            let users = [User::Alice, User::Bob, User::Robot];
+            let users = [
+                User::Alice,
+                User::Bob,
+                User::Robot,
+                User::Kubelet,
+                User::Identity,
+            ];
             Some(Self {
                 user: named(users, &found[1])?,
                 site: named(Site::ALL, &found[2])?,

@@ -18,7 +18,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::content::marks;
@@ -72,6 +72,10 @@ pub(crate) struct Sightings {
     pub(crate) secrets: BTreeSet<UserSecret>,
     /// Whether a response said that the cluster stood in for its source.
     pub(crate) has_stand_in: bool,
+    /// The layers that the client did not request, because it had them.
+    pub(crate) skipped: BTreeSet<u32>,
+    /// The longest time that a response with status 429 took.
+    pub(crate) limit_delay: Duration,
 }
 
 /// A client's means to reach an agent.
@@ -114,6 +118,7 @@ impl<'a> Wire<'a> {
         let address = address.and_then(Result::ok).filter(is_loopback);
         let address = address.ok_or_else(|| Letdown::Other("a link leaves the world".into()))?;
         let has_proxy = self.link.as_ref().is_some_and(|link| link.proxy.is_some());
+        let sent_at = Instant::now();
         let arrival = match self.layout.host_at(address).filter(|_| !has_proxy) {
             Some(host) => {
                 let answer = self.sources.lock().unwrap().answer(host, &request, false);
@@ -121,8 +126,15 @@ impl<'a> Wire<'a> {
             }
             None => self.send_to_agent(address, &request).await,
         };
+        if arrival.as_ref().is_some_and(|it| it.status == 429) {
+            self.sightings.limit_delay = self.sightings.limit_delay.max(sent_at.elapsed());
+        }
         self.record(request, arrival.as_ref());
         arrival.ok_or(Letdown::Silence)
+    }
+
+    pub(crate) fn note_skipped(&mut self, layer: u32) {
+        self.sightings.skipped.insert(layer);
     }
 
     pub(crate) fn is_direct(&self) -> bool {

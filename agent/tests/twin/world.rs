@@ -13,7 +13,8 @@ use crate::content::{Content, Release};
 use crate::layout::{Layout, Site};
 use crate::users::User;
 
-/// The projects of each site. Their first readers are Alice, Bob and everyone.
+/// The projects of each site. Their first readers are Alice with the node identity, Bob alone, and
+/// everyone.
 pub(crate) const PROJECT_NAMES: [&str; 3] = ["alice/app", "bob/app", PUBLIC_NAME];
 pub(crate) const PUBLIC_NAME: &str = "team/app";
 
@@ -59,6 +60,8 @@ pub(crate) struct Project {
     pub(crate) tags: BTreeMap<Tag, Arc<Release>>,
     /// Every release that was ever pushed, oldest first. Deleting a tag removes no content.
     pub(crate) releases: Vec<Arc<Release>>,
+    /// The manifests that a scanner has blocked, with the status for their GET.
+    pub(crate) blocked: BTreeMap<u32, u16>,
 }
 
 impl Project {
@@ -82,6 +85,8 @@ pub(crate) enum TroubleScope {
     Project(ProjectId),
     /// A repository's blobs, but not its manifests.
     Blobs(ProjectId),
+    /// The GETs of a registry's manifests, but not their HEADs.
+    Pulls(Site),
     User(Site, User),
     /// Only the site's token service.
     Tokens(Site),
@@ -119,6 +124,10 @@ pub(crate) enum Change {
     Enable,
     MakePublic(ProjectId),
     MakePrivate(ProjectId),
+    /// The registry refuses the GET of this image's manifests with this status.
+    Block(ProjectId, Arc<Release>, u16),
+    /// Lifts all blocks of the project.
+    Unblock(ProjectId),
     Begin(TroubleScope, Trouble),
     /// Ends all trouble.
     Recover,
@@ -144,7 +153,10 @@ impl TwinWorld {
             .flat_map(|site| PROJECT_NAMES.map(|name| ProjectId { site, name }));
         let project = |id: ProjectId| Project {
             is_public: id.name == PUBLIC_NAME,
-            readers: [id.owner()].into(),
+            readers: match id.owner() {
+                User::Bob => [User::Bob].into(),
+                owner => [owner, User::Kubelet].into(),
+            },
             ..Project::default()
         };
         Self {
@@ -170,6 +182,11 @@ impl TwinWorld {
             Change::Enable => self.disabled.clear(),
             Change::MakePublic(id) => self.project_mut(id).is_public = true,
             Change::MakePrivate(id) => self.project_mut(id).is_public = false,
+            Change::Block(id, ref release, status) => {
+                let manifests = release.manifests().map(|manifest| (manifest.id, status));
+                self.project_mut(id).blocked.extend(manifests);
+            }
+            Change::Unblock(id) => self.project_mut(id).blocked.clear(),
             Change::Begin(scope, trouble) => self.troubles.push((scope, trouble)),
             Change::Recover => self.troubles.clear(),
             Change::RotateLogin => self.login_serial += 1,
@@ -182,6 +199,7 @@ impl TwinWorld {
         let mut opened = self.clone();
         opened.apply(&Change::Recover);
         opened.apply(&Change::Enable);
+        opened.apply(&Change::Unblock(id));
         opened.apply(&Change::MakePublic(id));
         opened
     }
@@ -201,7 +219,7 @@ impl TwinWorld {
     /// Returns whether the user may read the project.
     pub(crate) fn admits(&self, id: ProjectId, user: User) -> bool {
         let project = self.project(id);
-        match user {
+        match user.account() {
             User::Robot => id.site == Site::Fronted,
             User::Anonymous => {
                 project.is_public && !self.layout.style(id.site).sign_in.needs_login()
@@ -246,10 +264,13 @@ impl TwinWorld {
             TroubleScope::Site(down) => self.layout.fail_together(down, site),
             TroubleScope::Project(down) => Some(down) == project,
             TroubleScope::User(down, limited) => {
-                self.layout.fail_together(down, site) && limited == user
+                self.layout.fail_together(down, site) && limited == user.account()
             }
             TroubleScope::CacheAlone => self.layout.host(site) == Site::Cache,
-            TroubleScope::Blobs(_) | TroubleScope::Tokens(_) | TroubleScope::SignIns(..) => false,
+            TroubleScope::Blobs(_)
+            | TroubleScope::Pulls(_)
+            | TroubleScope::Tokens(_)
+            | TroubleScope::SignIns(..) => false,
         })
     }
 
@@ -258,12 +279,17 @@ impl TwinWorld {
         self.latest_trouble(|scope| scope == TroubleScope::Blobs(project))
     }
 
+    /// Returns the trouble that an admitted GET of a manifest meets.
+    pub(crate) fn pull_trouble(&self, site: Site) -> Option<Trouble> {
+        self.latest_trouble(|scope| scope == TroubleScope::Pulls(site))
+    }
+
     /// Returns the trouble that a request to the token service of `site` meets.
     pub(crate) fn token_trouble(&self, site: Site, user: User) -> Option<Trouble> {
         self.latest_trouble(|scope| match scope {
             TroubleScope::Tokens(down) => self.layout.fail_together(down, site),
             TroubleScope::SignIns(down, limited) => {
-                self.layout.fail_together(down, site) && limited == user
+                self.layout.fail_together(down, site) && limited == user.account()
             }
             _ => false,
         })

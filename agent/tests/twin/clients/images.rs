@@ -32,6 +32,11 @@ impl ModelClient<'_, '_> {
         }
         let mut checked = Vec::new();
         for descriptor in blobs {
+            let present = &self.talk.twists.belongings.layers;
+            if let Some(id) = present.get(text(&descriptor["digest"])?) {
+                self.wire.note_skipped(*id);
+                continue;
+            }
             let bytes = self.blob(descriptor).await?;
             let blob = self.verify(bytes, text(&descriptor["digest"])?);
             let is_failure = blob.is_err();

@@ -1,12 +1,13 @@
 //! Rules e and f: sharing costs the sources little more than direct reads do, and content that is
 //! not shared has a recorded reason.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::history::SETTLING;
+use super::history::{Lesson, SETTLING};
 use super::{Breach, Finding, Trial};
-use crate::content::SHARED_BYTES_MIN;
-use crate::layout::SiteKind;
+use crate::content::{Content, SHARED_BYTES_MIN};
+use crate::layout::{Site, SiteKind};
 use crate::script::{Program, TwinConversation, Way};
 use crate::settings::SMALL_CACHE_BYTES;
 use crate::sources::{Mishap, Visit};
@@ -21,6 +22,10 @@ const IDLE: Duration = Duration::from_secs(3600);
 /// Even a full cache holds the layers of this many conversations, as it evicts the oldest first.
 const CONVERSATIONS_CACHED_MIN: usize = 3;
 
+/// A repository proves a longer layer by ranges, if its registry has served that layer before.
+const WHOLE_PROOF_BYTES_MAX: usize = 1 << 20;
+const RANGE_PROOF_BYTES: usize = 4 * (64 << 10);
+
 pub(super) fn check_traffic(trial: &Trial<'_>) -> Option<Finding> {
     let project = trial.world.project(trial.talk.project);
     let sent = |visits: &[Visit]| -> usize {
@@ -33,14 +38,46 @@ pub(super) fn check_traffic(trial: &Trial<'_>) -> Option<Finding> {
     };
     let direct = sent(&trial.direct.visits);
     let shared = sent(trial.visits);
+    let layers = project.contents();
+    let layers: BTreeMap<_, _> = layers.map(|layer| (layer.id, layer)).collect();
+    let proofs: usize = layers.values().map(|it| proof_bytes(trial, it)).sum();
     // A probe for a file's length costs a byte, even if the twin reads nothing long.
-    let is_excessive = shared * 100 > direct.max(SHARED_BYTES_MIN / 64) * percent_max;
+    let is_excessive =
+        shared.saturating_sub(proofs) * 100 > direct.max(SHARED_BYTES_MIN / 64) * percent_max;
     let verifies_first =
         trial.talk.twists.range.is_some() && trial.settings.verify == "before_stream";
     (is_excessive && !verifies_first && is_without_faults(trial)).then(|| {
         let detail = format!("the sources sent {shared} bytes instead of {direct}");
         trial.finding(Breach::Overfetch, variety, detail)
     })
+}
+
+/// Returns the bytes with which the repository may prove that it has a layer that the client has
+/// skipped.
+fn proof_bytes(trial: &Trial<'_>, layer: &Content) -> usize {
+    let talk = trial.talk;
+    if !trial.sightings.skipped.contains(&layer.id) {
+        return 0;
+    }
+    let is_kept = |lesson: &&Lesson| {
+        !trial.settings.has_small_cache && lesson.talk.node == talk.node && lesson.is_settled
+    };
+    let lessons = || trial.history.stored_lessons().filter(is_kept);
+    let is_proved =
+        lessons().any(|it| it.talk.project == talk.project && it.skipped.contains(&layer.id));
+    let holders = || {
+        let served = lessons().filter(|it| it.cached.contains(&layer.id));
+        served.map(|it| it.talk.project.site)
+    };
+    let site = talk.project.site;
+    let length = layer.bytes.len();
+    if is_proved || site.is_named() && holders().any(Site::is_named) {
+        0
+    } else if length > WHOLE_PROOF_BYTES_MAX && holders().any(|it| it == site) {
+        RANGE_PROOF_BYTES
+    } else {
+        length
+    }
 }
 
 /// A node that has served a whole layer needs no source for it, while its cache has room.

@@ -1,5 +1,7 @@
 //! Rules a and c for a conversation that fails: it fails directly too, and in the same way.
 
+use std::time::Duration;
+
 use darter_config::WhenRegistryDown;
 
 use super::history::SETTLING;
@@ -10,6 +12,12 @@ use crate::script::{Program, Way};
 use crate::sources::{Mishap, Visit};
 use crate::users::User;
 use crate::wire::Sightings;
+
+/// The time that a 429 may take through an agent. Directly it takes none.
+const LIMIT_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The requests that a registry may reject with 429, for each that it rejects of the twin.
+const LIMITED_REQUESTS_MAX: usize = 2;
 
 pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
     let cut = has_survived_cut(trial).then_some(&Letdown::Cut);
@@ -35,6 +43,34 @@ pub(super) fn check(trial: &Trial<'_>) -> Option<Finding> {
             &letdown.name(),
             "it fails differently",
         ),
+    })
+}
+
+/// A registry's 429 arrives about as fast as directly, and after about as many requests.
+pub(super) fn check_limit(trial: &Trial<'_>) -> Option<Finding> {
+    let is_limited = |letdown: Option<&Letdown>| letdown.and_then(Letdown::status) == Some(429);
+    let is_comparable = is_limited(trial.letdown())
+        && is_limited(trial.direct.outcome.as_ref().err())
+        && trial.kind() == SiteKind::Registry
+        && trial.is_alone()
+        && trial.talk.twists.hiccup.is_none()
+        && !trial.history.has_membership_changed(trial.began, SETTLING);
+    if !is_comparable {
+        return None;
+    }
+    let delay = trial.sightings.limit_delay;
+    if delay > LIMIT_DELAY_MAX {
+        return Some(trial.finding(Breach::LateLimit, "time", format!("a 429 took {delay:?}")));
+    }
+    let count = |visits: &[Visit]| {
+        let is_rejected = |it: &&Visit| it.manifest.is_some() && is_limited(it.letdown.as_ref());
+        visits.iter().filter(is_rejected).count()
+    };
+    let direct = count(&trial.direct.visits);
+    let shared = count(trial.visits);
+    (direct > 0 && shared > direct * LIMITED_REQUESTS_MAX).then(|| {
+        let detail = format!("the pull limit rejected {shared} requests instead of {direct}");
+        trial.finding(Breach::LateLimit, "requests", detail)
     })
 }
 

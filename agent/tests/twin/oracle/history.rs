@@ -27,6 +27,14 @@ pub(crate) struct Lesson {
     pub(super) cached: BTreeSet<u32>,
     pub(super) has_failed_login: bool,
     pub(super) has_succeeded: bool,
+    /// The layers that the client did not request.
+    pub(super) skipped: BTreeSet<u32>,
+    /// No agent had asked the repository for the client's manifests before.
+    pub(super) is_first_pull: bool,
+    /// The conversation met no accident.
+    pub(super) is_calm: bool,
+    /// It was calm and a wait followed, so the agents' background requests were undisturbed too.
+    pub(super) is_settled: bool,
 }
 
 pub(crate) struct History {
@@ -66,6 +74,15 @@ impl History {
         self.lessons.push(lesson);
     }
 
+    pub(crate) fn note_wait(&mut self) {
+        let changed_at = self.states.last().unwrap().0;
+        let last_at = self.lessons.last().map(|lesson| lesson.at);
+        if last_at.is_some_and(|at| changed_at < at && !self.has_membership_changed(at, SETTLING)) {
+            let last = self.lessons.last_mut().unwrap();
+            last.is_settled = last.is_calm;
+        }
+    }
+
     pub(crate) fn note_membership(&mut self, node: usize) {
         self.membership.push((Instant::now(), node));
     }
@@ -93,11 +110,20 @@ impl History {
         states.rev().map(|(_, world)| world)
     }
 
+    pub(super) fn all_lessons(&self) -> impl Iterator<Item = &Lesson> {
+        self.lessons.iter()
+    }
+
     /// Returns the lessons that the members have stored, newest first. They outlast restarts and
     /// joins.
     pub(super) fn stored_lessons(&self) -> impl Iterator<Item = &Lesson> {
         let lessons = self.lessons.iter().rev();
-        lessons.take_while(|lesson| self.lost_at.is_none_or(|at| at + SETTLING <= lesson.at))
+        lessons.take_while(|lesson| self.is_stored(lesson.at))
+    }
+
+    /// Returns whether the members still have what one of them learnt at `time`.
+    pub(super) fn is_stored(&self, time: Instant) -> bool {
+        self.lost_at.is_none_or(|at| at + SETTLING <= time)
     }
 
     /// Returns whether contents and rights are what they were at `time`.

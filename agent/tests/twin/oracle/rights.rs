@@ -63,11 +63,17 @@ fn is_entitled(trial: &Trial<'_>) -> bool {
         .history
         .worlds_since(trial.began, REFUSAL_TTL + TRAVEL);
     let is_down = worlds.any(|it| it.is_down(project.site) || it.has_dead_back_end(project));
+    // The kubelet would pull for any client on its node. A rate limit does not make that count.
+    let has_identity = is_down && trial.is_beside_identity();
     trial.is_outage()
         && match trial.settings.when_down {
             WhenRegistryDown::Deny => false,
             WhenRegistryDown::Allow if is_down => true,
-            _ => is_seen(trial, user) || is_seen(trial, User::Anonymous),
+            _ => {
+                is_seen(trial, user)
+                    || is_seen(trial, User::Anonymous)
+                    || has_identity && is_seen(trial, User::Identity)
+            }
         }
 }
 
@@ -93,23 +99,39 @@ fn is_seen(trial: &Trial<'_>, user: User) -> bool {
 fn standing_grants<'a>(trial: &Trial<'a>, user: User) -> Vec<&'a Visit> {
     let talk = trial.talk;
     let sign_in = trial.world.layout.style(talk.project.site).sign_in;
-    let is_per_node = sign_in == SignIn::NodePassword && user != User::Anonymous;
+    let is_per_node = sign_in == SignIn::NodePassword && matches!(user, User::Alice | User::Bob);
     // A program's headers are part of its credentials.
     let ends_grants = |lesson: &&Lesson| {
         let other = &lesson.talk;
         let is_refusal = lesson.has_refusal && other.project == talk.project;
+        if user == User::Identity {
+            // The agent has then checked its own access again.
+            let is_checked = lesson.is_settled && trial.has_identity(other);
+            return is_refusal && other.user == User::Kubelet && is_checked;
+        }
         let is_rejection = lesson.has_rejection && other.project.site == talk.project.site;
         (is_refusal || is_rejection)
             && (other.user, other.program, other.way) == (user, talk.program, talk.way)
             && (other.node == talk.node || !is_per_node)
     };
     let end = trial.history.stored_lessons().find(ends_grants);
+    let is_refused_check = |visit: &&Visit| {
+        (visit.project, visit.user) == (Some(talk.project), User::Identity)
+            && visit.is_admitted == Some(false)
+            && visit.at < trial.began
+            && trial.history.is_stored(visit.at)
+    };
+    let refused_check = trial.all_visits.iter().rfind(is_refused_check);
+    let refused_check = refused_check.filter(|_| user == User::Identity);
+    let ended_at = end.map(|it| it.at).max(refused_check.map(|it| it.at));
     let is_grant = |visit: &&Visit| {
         visit.is_from_agent
             && (visit.project, visit.user) == (Some(talk.project), user)
             && visit.is_admitted == Some(true)
             && (!is_per_node || visit.secrets.iter().any(|it| it.serial == talk.node))
-            && end.is_none_or(|end| end.at <= visit.at)
+            // The kubelet has a new password for each pull.
+            && (user != User::Kubelet || visit.at >= trial.began)
+            && ended_at.is_none_or(|at| at <= visit.at)
     };
     trial.all_visits.iter().filter(is_grant).collect()
 }

@@ -3,8 +3,9 @@
 //! Faults need several steps that meet in one place, which uniform choices would rarely produce. So
 //! a script is a series of episodes. Each stays with two projects, prefers one program and one
 //! node, and allows only some kinds of step. No episode knows of any particular fault. Short
-//! [`drills`] follow the episodes.
+//! [`drills`] follow the episodes, and those of [`clouds`] come last.
 
+mod clouds;
 mod drills;
 mod releases;
 mod talks;
@@ -111,6 +112,7 @@ impl Script {
         if settings.has_small_sizes() {
             steps.extend(author.large_drills());
         }
+        steps.extend(author.cloud_drills());
         Self {
             seed,
             layout,
@@ -291,6 +293,7 @@ impl Author<'_> {
             return Change::MakePrivate(project);
         }
         let user = self.pick(&[User::Alice, User::Bob]);
+        let user = self.or_kubelet(project, user);
         self.pick(&[
             Change::Grant(project, user),
             Change::Revoke(project, user),
@@ -327,10 +330,20 @@ impl Author<'_> {
 
     fn user(&mut self, project: ProjectId) -> User {
         let needs_login = self.layout.style(project.site).sign_in.needs_login();
-        match self.chance(65) {
+        let user = match self.chance(65) {
             true if project.name == PUBLIC_NAME && !needs_login => User::Anonymous,
             true => project.owner(),
             false => self.pick(&User::PEOPLE),
+        };
+        self.or_kubelet(project, user)
+    }
+
+    /// Sometimes replaces a user of a cloud registry with the node identity.
+    fn or_kubelet(&mut self, project: ProjectId, user: User) -> User {
+        if self.layout.is_cloud(project.site) && self.chance(15) {
+            User::Kubelet
+        } else {
+            user
         }
     }
 

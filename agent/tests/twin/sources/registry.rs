@@ -2,8 +2,8 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use http::Method;
 use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use serde_json::json;
 
 use super::{Desk, Handled, Rejection, document, finish, head};
@@ -34,6 +34,16 @@ pub(super) fn answer(desk: &mut Desk<'_>, host: Site, path: &str) -> Handled {
     let project = desk.world.project(id);
     let content = find(project, is_manifest, reference).ok_or(Rejection::NOT_FOUND)?;
     desk.visit.manifest = is_manifest.then_some(content.id);
+    if is_manifest && desk.request.method() == Method::GET {
+        if let Some(trouble) = desk.world.pull_trouble(id.site) {
+            return Err(Rejection::Trouble(trouble));
+        }
+        if let Some(status) = project.blocked.get(&content.id) {
+            desk.visit.is_blocked = true;
+            let status = StatusCode::from_u16(*status).unwrap();
+            return Err(Rejection::Status(status, None));
+        }
+    }
     if desk.visit.user != User::Anonymous {
         let session = secret(desk, host).text();
         head = head.header("set-cookie", format!("session={session}"));
@@ -59,6 +69,21 @@ pub(super) fn answer(desk: &mut Desk<'_>, host: Site, path: &str) -> Handled {
         .header("docker-content-digest", &*content.digest)
         .header("content-type", media_type);
     desk.deliver(head, &content.digest, content)
+}
+
+/// Returns the headers with which a registry that meters pulls reports the quota, in its response
+/// to a manifest's GET or HEAD. They have Docker Hub's form.
+pub(super) fn quota(desk: &Desk<'_>, site: Site) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    if desk.style(site).meters_pulls && desk.visit.manifest.is_some() {
+        let remaining = match desk.world.pull_trouble(site) {
+            Some(_) => "0;w=21600",
+            None => "76;w=21600",
+        };
+        headers.insert("ratelimit-limit", HeaderValue::from_static("100;w=21600"));
+        headers.insert("ratelimit-remaining", HeaderValue::from_static(remaining));
+    }
+    headers
 }
 
 /// Returns the media type that a content declares.

@@ -162,7 +162,7 @@ impl Author<'_> {
         steps
     }
 
-    fn stage(&mut self, sites: &[Site]) -> Episode {
+    pub(super) fn stage(&mut self, sites: &[Site]) -> Episode {
         let site = self.pick(sites);
         let any = self.pick(&PROJECT_NAMES);
         let name = self.pick_if(40, PUBLIC_NAME).unwrap_or(any);
@@ -238,7 +238,7 @@ impl Author<'_> {
 
     fn revoked(&mut self, episode: &Episode, talk: &TwinConversation) -> Vec<Step> {
         let mut steps = vec![step(talk)];
-        if direct::twin_of(talk, self.settings).user == User::Robot {
+        if direct::twin_of(talk, self.settings, self.layout).user == User::Robot {
             steps.push(Step::Change(Change::RotateLogin));
             steps.extend(vec![step(talk); FAILED_LOGINS]);
             return steps;
@@ -397,7 +397,7 @@ impl Author<'_> {
         ]
     }
 
-    fn begin(&mut self, scope: TroubleScope, trouble: Trouble) -> Step {
+    pub(super) fn begin(&mut self, scope: TroubleScope, trouble: Trouble) -> Step {
         self.is_troubled = true;
         Step::Change(Change::Begin(scope, trouble))
     }
@@ -430,7 +430,7 @@ impl Author<'_> {
     }
 }
 
-fn other_than(user: User) -> User {
+pub(super) fn other_than(user: User) -> User {
     if user == User::Bob {
         User::Alice
     } else {
@@ -438,6 +438,6 @@ fn other_than(user: User) -> User {
     }
 }
 
-fn step(talk: &TwinConversation) -> Step {
+pub(super) fn step(talk: &TwinConversation) -> Step {
     Step::Talk(Box::new(talk.clone()))
 }

@@ -12,7 +12,9 @@ use crate::settings::SMALL_CACHE_BYTES;
 use crate::world::{Change, ProjectId, TAGS, Tag};
 
 const SMALL_BYTES: usize = 2_000;
-const LARGE_BYTES: usize = 1_500_000;
+
+/// Longer than the layers that a repository proves by a whole download.
+pub(super) const LARGE_BYTES: usize = 1_500_000;
 
 impl Author<'_> {
     pub(super) fn push_both(&mut self, episode: &Episode) -> Vec<Step> {
@@ -79,7 +81,7 @@ impl Author<'_> {
                     _ if self.chance(25) => claimed_size = Some(SMALL_CACHE_BYTES - USUAL_BYTES),
                     _ => files.push(Content::manifest(self.id(), &config, &[theirs], None)),
                 }
-            } else if is_registry && project.site != Site::Stranger && self.chance(50) {
+            } else if is_registry && self.chance(50) {
                 // A common base layer.
                 files[0] = theirs;
             }
@@ -89,9 +91,32 @@ impl Author<'_> {
         Release {
             index: has_index.then(|| Content::index(self.id(), &manifest)),
             files,
+            absent: None,
             config,
             manifest,
             claimed_size,
+        }
+    }
+
+    /// Draws an image with a new layer on top of these, of which the repository lacks `absent`.
+    pub(super) fn release_of(
+        &mut self,
+        mut files: Vec<Content>,
+        absent: Option<Content>,
+    ) -> Release {
+        files.push(self.data(USUAL_BYTES));
+        let config = self.data(SMALL_BYTES);
+        let layers: Vec<_> = absent.iter().chain(&files).cloned().collect();
+        let manifest = Content::manifest(self.id(), &config, &layers, None);
+        Release {
+            index: self
+                .chance(20)
+                .then(|| Content::index(self.id(), &manifest)),
+            files,
+            absent,
+            config,
+            manifest,
+            claimed_size: None,
         }
     }
 
@@ -99,11 +124,11 @@ impl Author<'_> {
         self.pushed.get(&project)?.last().cloned()
     }
 
-    fn data(&mut self, length: usize) -> Content {
+    pub(super) fn data(&mut self, length: usize) -> Content {
         Content::data(self.id(), length)
     }
 
-    fn id(&mut self) -> u32 {
+    pub(super) fn id(&mut self) -> u32 {
         self.next_id += 1;
         self.next_id
     }
