@@ -18,6 +18,7 @@ use std::fmt;
 use std::ops::Sub;
 use std::time::Duration;
 
+use darter_config::WhenRegistryDown;
 use tokio::time::Instant;
 
 use crate::clients::Outcome;
@@ -182,8 +183,12 @@ impl Trial<'_> {
         let is_rejection = |it: &Visit| {
             it.is_from_agent && it.is_rejected_password && !self.has_asked(Site::Tokens)
         };
-        let is_word =
-            |it: &Visit| it.is_admitted == Some(true) && it.reference.as_deref() == self.talk.tag();
+        // A pull limit comes after the admission, and says nothing about the tag.
+        let is_word = |it: &Visit| {
+            it.is_admitted == Some(true)
+                && it.reference.as_deref() == self.talk.tag()
+                && !(it.manifest.is_some() && it.letdown.as_ref().is_some_and(Letdown::is_trouble))
+        };
         let is_refusal = |it: &Visit| it.is_admitted == Some(false) && it.user == self.talk.user;
         let earlier = &self.all_visits[..self.all_visits.len() - self.visits.len()];
         let is_earlier_pull = |it: &Visit| {
@@ -228,9 +233,12 @@ impl Trial<'_> {
         cover::precedent(self).map(|it| self.began - it.at)
     }
 
-    /// Returns whether rule g requires this success because of the node identity.
+    /// Returns whether rule g requires this success because of the node identity alone.
     pub(crate) fn is_covered_by_identity(&self) -> bool {
         cover::identity_precedent(self).is_some()
+            && cover::precedent(self).is_none()
+            && self.settings.when_down == WhenRegistryDown::Seen
+            && !self.is_shared_repository()
     }
 
     /// Returns the layers that the client skipped in the success after which rule g requires this

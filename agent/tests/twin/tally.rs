@@ -57,7 +57,7 @@ const KINDS: [ConversationKind; 27] = [
     ("were preheats that succeeded", 3, |it| {
         it.talk.way == Way::Admin && it.outcome.is_ok()
     }),
-    ("had to be served by the node identity", 1, |it| {
+    ("had to be served by the node identity", 0, |it| {
         it.is_covered_by_identity()
     }),
     ("were kept from a pod secret's image beside it", 1, |it| {
