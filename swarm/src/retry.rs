@@ -178,7 +178,7 @@ impl RetryPolicy {
     ) {
         let backoff = backoff(times::PULSE, self.attempts, times::TIMEOUT);
         self.attempts += 1;
-        self.is_rate_limited = !is_replaced && matches!(error_class, ErrorClass::Limited(_));
+        self.is_rate_limited = matches!(error_class, ErrorClass::Limited(_));
         self.paused_since = error_class
             .pause()
             .map(|_| self.paused_since.unwrap_or(now));

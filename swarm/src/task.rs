@@ -552,7 +552,7 @@ impl Downloader {
         self.upstream.policy.waits_for_rate_limit(now)
             && self.upstream.open_count() + self.upstream.fetching_elsewhere == 0
             && self.neighbours.is_empty()
-            && !self.link.is_unanswered()
+            && self.link.has_named_holders()
     }
 
     /// Returns the ranges that a new run of a scattered pull consists of. Such a run needs no

@@ -20,8 +20,9 @@ const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter 
 
 /// The legend for [`Audience::Login`].
 const NEEDS_PULL_SECRET: &str = "a new node starts it only with a pull secret that has pulled it. \
-     If each node gets a password of its own instead, set credential_provider (credentialProvider \
-     in the chart), or when_registry_down to allow";
+     If each node gets a password of its own instead, it needs credential_provider \
+     (credentialProvider in the chart). Setting when_registry_down to allow would serve every \
+     client";
 
 /// The legend for [`Audience::Node`].
 const NODE: &str = "a new node with credential_provider starts it, because the nodes' role may \

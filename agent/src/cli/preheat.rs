@@ -362,7 +362,8 @@ fn credentials_remedy(image: &str) -> String {
     format!(
         "To give a login, pipe the password into: darter preheat {image} --username USER \
          --password-stdin. In a pod, that needs kubectl exec -i. Without a login, the agent uses \
-         the node identity if credential_provider (in the chart, credentialProvider) is set"
+         the node identity. That needs credential_provider (in the chart, credentialProvider), a \
+         working provider whose matchImages covers the image, and a role that may read it"
     )
 }
 

@@ -11,7 +11,7 @@ use http::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::stage::{KIB, Stage, StagePlan};
+use crate::stage::{KIB, Stage, StagePlan, run};
 use crate::wait;
 use crate::wire::{self, StreamingReply};
 
@@ -199,6 +199,10 @@ async fn a_refused_get_ends_one_image_on_all_nodes_until_a_get_succeeds() {
             }
             assert_eq!(scene.pull(at, &other, ALICE).await, 200, "{case} {at}");
         }
+        let name = format!("{}/app:1", scene.server.address);
+        let why = run(scene.stage.agent(0), &["why", &name]).await;
+        let why = String::from_utf8(why.stdout).unwrap();
+        assert!(why.contains("had blocked this image"), "{case}: {why}");
         scene.set(|_| None);
         assert_eq!(scene.pull(2, &image, ALICE).await, 200, "{case}");
         scene.go_down();
@@ -298,6 +302,14 @@ async fn a_429_arrives_at_once_with_the_registrys_words() {
                 let sent = seen[before..].iter();
                 let sent = sent.filter(|seen| !seen.is_check() && seen.path == *path);
                 assert!(sent.count() <= 2, "{case}: {:?}", &seen[before..]);
+                if kind == "digest" {
+                    // The runtime's retry has a new token.
+                    let before = scene.count("GET", path);
+                    let began = Instant::now();
+                    assert_eq!(scene.get(0, path, BOB).await, 429, "{case}");
+                    assert!(began.elapsed() < MOMENT, "{case}: {:?}", began.elapsed());
+                    assert_eq!(scene.count("GET", path) - before, 1, "{case}");
+                }
             }
         }
     }

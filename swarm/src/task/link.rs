@@ -287,6 +287,12 @@ impl HomeLink {
         !self.is_homeless() && self.unanswered_since().is_some()
     }
 
+    /// Whether the home, if there is one, has had its chance to name the holders. A routine call to
+    /// it may be pending.
+    pub(super) fn has_named_holders(&self) -> bool {
+        self.is_homeless() || (self.registered && self.silent_since.is_none())
+    }
+
     /// Since when no home has responded.
     fn unanswered_since(&self) -> Option<Instant> {
         [self.silent_since, self.waiting_since()]

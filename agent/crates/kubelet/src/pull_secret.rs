@@ -65,12 +65,12 @@ pub fn pull_secret_passwords(
                     by_host.add(rest.split('/').next().unwrap_or(rest), &password);
                 }
             }
-            Some(Err(fault)) => {
-                if ImagePattern::parse_key(key).is_some_and(|key| key.matches(repository)) {
-                    error = fault;
-                }
+            Some(Err(fault))
+                if ImagePattern::parse_key(key).is_some_and(|key| key.matches(repository)) =>
+            {
+                error = fault;
             }
-            None => {}
+            Some(Err(_)) | None => {}
         }
     }
     let found = [by_key, by_host].map(|keyring| lookup_with_aliases(&keyring, repository));

@@ -89,6 +89,8 @@ pub(crate) struct ClientRequest {
 pub(crate) struct RequestNotes {
     /// Whether the outage policy has denied the client a stale response.
     pub(crate) is_stale_denied: AtomicBool,
+    /// Whether the client got no stale response because the registry has blocked the image.
+    pub(crate) is_blocked: AtomicBool,
     /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
     /// slow does not count.
     pub(crate) has_failed: AtomicBool,

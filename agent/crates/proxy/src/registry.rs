@@ -35,7 +35,7 @@ use darter_common::registry::Resource;
 use darter_config::WhenRegistryDown;
 use darter_swarm::verdict::Verdict;
 use darter_tracker::Digest;
-use darter_upstream::{Credentials, UpstreamError, is_redirect};
+use darter_upstream::{Credentials, Owner, UpstreamError, is_redirect};
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, Method, StatusCode};
 
@@ -250,7 +250,8 @@ impl Adapter for RegistryRequest<'_> {
             return None;
         };
         let is_hidden = matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
-        if !is_hidden || !request.auth.delegation()?.owner.is_node() {
+        // The node identity has no runtime behind it, and its refusal is what the operator needs.
+        if !is_hidden || request.auth.delegation()?.owner != Owner::Node {
             return None;
         }
         Some(ClientRequest {

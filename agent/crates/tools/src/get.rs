@@ -10,6 +10,7 @@
 //! - `progress` shows the download, with the figures that `poll` gets from the agent.
 //! - `index` downloads a directory, and `model` a model.
 //! - [`dfget`] offers the same to Dragonfly v1's scripts.
+//!
 //! This module does not join the swarm. It uses the agent as a proxy and falls back to the
 //! upstream.
 

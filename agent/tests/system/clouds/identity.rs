@@ -189,7 +189,8 @@ async fn a_preheat_uses_the_identity_and_renews_an_expired_password() {
     };
     let (has_succeeded, text) = preheat("private-a").await;
     assert!(has_succeeded, "{text}");
-    assert!(!preheat("private-own").await.0);
+    let (has_succeeded, text) = preheat("private-own").await;
+    assert!(!has_succeeded && text.contains("403"), "{text}");
     // The provider has said that its password lasts for hours. One that is seconds old is not
     // replaced, so the first preheats may fail.
     cluster.expire_passwords();

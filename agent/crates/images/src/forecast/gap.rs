@@ -93,7 +93,9 @@ impl fmt::Display for OfflineGap {
             }
             Self::Withdrawn => {
                 "its registry no longer has it or blocks it, or a push or `darter forget` has \
-                 voided its tag. Run `darter preheat IMAGE`, or set `shared` for its repository"
+                 voided its tag. `darter preheat IMAGE` restores it, or shows the registry's \
+                 refusal. `shared` for its repository would serve it to every client, even if it \
+                 is blocked"
             }
             Self::Moved => {
                 "its tag now means another image. Name this one by its digest, or run \
@@ -103,7 +105,8 @@ impl fmt::Display for OfflineGap {
                 "no client has a right to it: the registry has refused its clients, login_ttl \
                  has passed, or they fetched their tokens without the agent. Run \
                  `darter preheat IMAGE` with the pods' login, set credential_provider on a \
-                 cloud's nodes, or set when_registry_down to allow for the registry"
+                 cloud's nodes, or set when_registry_down to allow for the registry, which serves \
+                 every client"
             }
             Self::EarlierRelease => {
                 "a member of an earlier release has it, and cannot say who may pull it. Upgrade \
@@ -116,9 +119,10 @@ impl fmt::Display for OfflineGap {
             }
             Self::ShortLived => {
                 "only short-lived passwords have pulled it, and a new node gets another one from \
-                 its cloud. Set credential_provider (credentialProvider in the chart), make sure \
-                 that the nodes' role may read it, and run `darter preheat IMAGE`. Or set when_registry_down \
-                 to allow for the registry, which serves every client"
+                 its cloud. It needs credential_provider (credentialProvider in the chart), a \
+                 provider whose matchImages covers it, and a role that may read it. Then run \
+                 `darter preheat IMAGE`. Or set when_registry_down to allow for the registry, \
+                 which serves every client"
             }
         })
     }

@@ -250,6 +250,12 @@ pub(super) async fn from_swarm(
 ) -> Result<Option<ServedManifest>, Refusal> {
     let ResolvedTag { digest, length, .. } = resolved_tag;
     let services = request.services;
+    // The swarm's request would only get a 429, and the client's own would follow it.
+    if request.state.quotas.is_exhausted(&request.repository)
+        && !is_in_cluster(request, resolved_tag).await
+    {
+        return Ok(None);
+    }
     let reservation = services.forwarder.buffers.reserve(length as usize);
     let Some((task, reservation)) = request.task(digest).zip(reservation) else {
         return Ok(None);

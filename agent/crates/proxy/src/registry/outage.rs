@@ -54,7 +54,13 @@ pub(super) async fn stale_response<'a>(
         Resource::Blob(digest) => stale_blob(request, terms, digest).await,
         _ if !client_request.is_plain() || client_request.is_no_cache() => None,
         Resource::Referrers(digest) => stale_referrers(request, terms, digest).await,
-        _ => stale_manifest(request, terms).await,
+        _ => {
+            let response = stale_manifest(request, terms).await;
+            if response.is_none() && request.repository.allows_stale() {
+                note_if_blocked(request).await;
+            }
+            response
+        }
     }
 }
 
@@ -95,29 +101,11 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     true
 }
 
-/// Tells the log and `darter why` if the cluster knows the content, and only the outage policy has
-/// kept it from the client.
+/// Tells the log and `darter why` if the cluster knows the content, and has kept it from the client
+/// on purpose.
 pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
-    if !request
-        .client_request
-        .notes
-        .is_stale_denied
-        .load(Ordering::Relaxed)
-    {
+    let Some(detail) = reason_for_withholding(request) else {
         return;
-    }
-    let detail = match request.repository.policy {
-        WhenRegistryDown::Deny => "the registry is down, and when_registry_down is deny",
-        WhenRegistryDown::Allow => {
-            "the registry fails this client but is not down, so when_registry_down counts as seen, \
-             and the registry has not given the image to this login"
-        }
-        WhenRegistryDown::Seen => {
-            "the registry has failed. The cluster knows the image, but when_registry_down is seen, \
-             and this login has neither pulled it nor been let into the repository within \
-             login_ttl, or was refused since. If each node gets a password of its own from its \
-             cloud, set credential_provider. `darter images` says who would get each image"
-        }
     };
     let services = request.services;
     let subject = request
@@ -128,6 +116,60 @@ pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
         .metrics
         .misses
         .record_miss(&subject, MissReason::Denied, detail);
+}
+
+fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str> {
+    let client_request = request.client_request;
+    if client_request.notes.is_blocked.load(Ordering::Relaxed) {
+        return Some(
+            "the registry has failed, and had blocked this image before. The cluster does not \
+             serve it until the registry has served it again",
+        );
+    }
+    if !client_request.notes.is_stale_denied.load(Ordering::Relaxed) {
+        return None;
+    }
+    Some(match request.repository.policy {
+        WhenRegistryDown::Deny => "the registry is down, and when_registry_down is deny",
+        WhenRegistryDown::Allow => {
+            "the registry fails this client but is not down, so when_registry_down counts as seen, \
+             and the registry has not given the image to this login"
+        }
+        WhenRegistryDown::Seen if client_request.is_rate_limited() => {
+            "the registry has answered 429. The cluster knows the image, but under a rate limit it \
+             serves only credentials that have pulled it. The node identity does not count then"
+        }
+        WhenRegistryDown::Seen if client_request.node_identity.is_some() => {
+            "the registry has failed. The cluster knows the image, but this login has no access on \
+             record. The node identity has none either, or the registry is still up for other \
+             nodes. `darter images` says who would get each image"
+        }
+        WhenRegistryDown::Seen => {
+            "the registry has failed. The cluster knows the image, but when_registry_down is seen, \
+             and this login has neither pulled it nor been let into the repository within \
+             login_ttl, or was refused since. If each node gets a password of its own from its \
+             cloud, this node needs a credential_provider whose matchImages covers the registry. \
+             `darter images` says who would get each image"
+        }
+    })
+}
+
+/// Notes for [`explain_withheld`] if the registry has blocked the requested manifest, or the one
+/// that the requested tag last pointed to.
+async fn note_if_blocked(request: &RegistryRequest<'_>) {
+    let last_tagged = |tag: &str| match request.fact(&Subject::Tag(tag.to_owned())).last_value {
+        Some(FactValue::Manifest(manifest)) => Some(manifest.digest),
+        _ => None,
+    };
+    let requested = request.item().map(|item| item.digest);
+    let Some(digest) = requested.or_else(|| last_tagged(request.tag()?)) else {
+        return;
+    };
+    let authorizer = &request.services.authorizer;
+    if authorizer.is_blocked(&request.repository, digest).await {
+        let notes = &request.client_request.notes;
+        notes.is_blocked.store(true, Ordering::Relaxed);
+    }
 }
 
 /// Returns the fact about `subject` if the client may have that content. `digest` names the blob or

@@ -10,6 +10,9 @@
 //!   of a layer but a secret in it would pass a test of samples.
 //!
 //! One node gets each proof, with the credentials of the client that has got the manifest.
+//!
+//! A trusted registry needs no proof, but its clients cannot read the tasks of untrusted ones. So
+//! one node downloads a layer that it has only in such a task.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,7 +24,7 @@ use darter_common::registry::{Resource, sibling_url};
 use darter_exchange::pull::{BlobRequest, PullError};
 use darter_facts::fact::{Fact, Scope, Subject};
 use darter_facts::possession::{own_task, proof_value, readable_tasks};
-use darter_images::manifest::media_type;
+use darter_images::manifest::{ImageManifest, media_type};
 use darter_images::{ImageContent, Images, OtherCopy, index_entries};
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::{Digest, TaskId};
@@ -53,6 +56,10 @@ const RETRY_PAUSES_S: [u64; 4] = [5, 15, 60, 300];
 /// takes longer, they join it.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(4);
 
+/// How long the other nodes leave a trusted registry's layer to the node that downloads it. No fact
+/// tells them when that has succeeded.
+const TRUSTED_DOWNLOAD_INTERVAL: Duration = Duration::from_secs(3600);
+
 /// The number of ranges in a proof by samples, and the length of each.
 const SAMPLES: usize = 4;
 const SAMPLE_BYTES: u64 = 64 * 1024;
@@ -75,10 +82,7 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
     let Some(images) = request.state.images.clone() else {
         return;
     };
-    if client_request.is_trusted
-        || client_request.bypass.is_some()
-        || !request.repository.allows_stale()
-    {
+    if client_request.bypass.is_some() || !request.repository.allows_stale() {
         return;
     }
     let services = request.services;
@@ -90,6 +94,7 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
         homes: request.state.tags.homes.clone(),
         attempted: request.state.attempted_proofs.clone(),
         scope: request.repository.scope(),
+        is_trusted: client_request.is_trusted,
         repository: request.repository.clone(),
         client: with_only_credentials(client_request.upstream_request.clone()),
     };
@@ -130,6 +135,7 @@ struct Prover {
     attempted: Arc<Expiring<(Repository, Digest)>>,
     repository: Repository,
     scope: Scope,
+    is_trusted: bool,
     /// A request to the repository with the client's credentials.
     client: UpstreamRequest,
 }
@@ -150,6 +156,13 @@ impl Prover {
         let Some((kind, bytes)) = manifest.manifest.zip(self.read_manifest(manifest).await) else {
             return;
         };
+        if self.is_trusted {
+            let listed = ImageManifest::parse(media_type(kind), &bytes).unwrap_or_default();
+            for blob in listed.blobs {
+                self.download_if_skipped(blob.into()).await;
+            }
+            return;
+        }
         let listed = self.authorizer.record_cached_manifest(
             &self.repository,
             &self.client,
@@ -180,6 +193,42 @@ impl Prover {
             self.attempted
                 .remove(&(self.repository.clone(), blob.digest));
         }
+    }
+
+    /// Downloads a blob of a trusted registry, if this node has it only from an untrusted one.
+    async fn download_if_skipped(&self, blob: ImageContent) {
+        let copies = self.images.copies();
+        if copies.has_begun(blob.task()) || !self.is_only_in_other_task(blob).await {
+            return;
+        }
+        let name = format!("(skipped) {}", blob.digest);
+        let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
+        if !job.begin(TRUSTED_DOWNLOAD_INTERVAL).await {
+            return;
+        }
+        for pause in [0].into_iter().chain(RETRY_PAUSES_S) {
+            sleep(Duration::from_secs(pause)).await;
+            if let Some(request) = self.authorized_request(blob).await
+                && let Ok(()) | Err(PullError::Poisoned) = self.download(blob, request).await
+            {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether this node has some content, but not in the repository's own task.
+    async fn is_only_in_other_task(&self, content: ImageContent) -> bool {
+        let others = self.images.copies().others(&self.scope, content).await;
+        let mut local = others.iter().filter(|copy| copy.is_local).peekable();
+        local.peek().is_some() && local.all(|copy| Some(copy.task) != self.task(content))
+    }
+
+    /// Returns the repository's own task for some content.
+    fn task(&self, content: ImageContent) -> Option<TaskId> {
+        if self.is_trusted {
+            return Some(content.task());
+        }
+        own_task(&self.scope, content.digest)
     }
 
     /// Tries to get the proofs for these blobs, and returns those that are worth another attempt.
@@ -245,12 +294,11 @@ impl Prover {
     /// copy, because it would then reveal the digests in that copy to the registry.
     async fn read_manifest(&self, manifest: ImageContent) -> Option<Vec<u8>> {
         let copies = self.images.copies();
-        let task = own_task(&self.scope, manifest.digest)?;
+        let task = self.task(manifest)?;
         if let Some(bytes) = copies.read_manifest(task, manifest.length).await {
             return Some(bytes);
         }
-        let others = copies.others(&self.scope, manifest).await;
-        if !others.iter().any(|copy| copy.is_local) {
+        if !self.is_only_in_other_task(manifest).await {
             return None;
         }
         let request = self.authorized_request(manifest).await?;
@@ -394,7 +442,7 @@ impl Prover {
         content: ImageContent,
         request: UpstreamRequest,
     ) -> Result<(), PullError> {
-        let task = own_task(&self.scope, content.digest).ok_or(PullError::Refused)?;
+        let task = self.task(content).ok_or(PullError::Refused)?;
         let mut whole = BlobRequest::whole(task, content.length, request);
         whole.is_committed = true;
         whole.intent.keeps_copy = true;

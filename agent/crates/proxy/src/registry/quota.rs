@@ -14,7 +14,7 @@ use std::time::Duration;
 use darter_common::expiring::Expiring;
 use darter_common::headers::list_elements;
 use darter_common::host::DOCKER_HUB;
-use http::{HeaderMap, HeaderName, Method, Response};
+use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 
 use crate::authorize::Repository;
 
@@ -22,6 +22,9 @@ use crate::authorize::Repository;
 /// its next response.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const REPOSITORY_TTL: Duration = Duration::from_secs(3600);
+
+/// How long a 429 predicts the next one. This covers a runtime's retries of one pull.
+const EXHAUSTED_TTL: Duration = Duration::from_secs(10);
 
 /// The shortest window of a quota of pulls. Gateways use the same headers for limits per second or
 /// minute, which count a HEAD too.
@@ -36,17 +39,29 @@ const QUOTA_HEADERS: [HeaderName; 2] = [
 /// The account or address whose quota Docker Hub has charged.
 const QUOTA_OWNER: HeaderName = HeaderName::from_static("docker-ratelimit-source");
 
-/// The repositories that have reported a quota.
-pub(crate) struct Quotas(Expiring<Repository>);
+/// What repositories have reported about their quotas.
+pub(crate) struct Quotas {
+    metered: Expiring<Repository>,
+    /// The repositories that have responded to the last GET of a manifest with a 429.
+    exhausted: Expiring<Repository>,
+}
 
 impl Quotas {
     pub(super) fn new() -> Self {
-        Self(Expiring::new(REPOSITORIES_MAX, REPOSITORY_TTL))
+        Self {
+            metered: Expiring::new(REPOSITORIES_MAX, REPOSITORY_TTL),
+            exhausted: Expiring::new(REPOSITORIES_MAX, EXHAUSTED_TTL),
+        }
     }
 
     /// Returns whether the GET of a manifest in this repository counts against a quota.
     pub(super) fn is_metered(&self, repository: &Repository) -> bool {
-        DOCKER_HUB.contains(&repository.registry.host()) || self.0.contains(repository)
+        DOCKER_HUB.contains(&repository.registry.host()) || self.metered.contains(repository)
+    }
+
+    /// Returns whether the next GET of a manifest in this repository will probably get a 429.
+    pub(super) fn is_exhausted(&self, repository: &Repository) -> bool {
+        self.exhausted.contains(repository)
     }
 
     /// Records the response to a request for a manifest. A 429 can report the quota too.
@@ -56,10 +71,15 @@ impl Quotas {
         method: &Method,
         response: &Response<B>,
     ) {
+        if method == Method::GET && response.status() == StatusCode::TOO_MANY_REQUESTS {
+            self.exhausted.insert(repository.clone(), ());
+        } else if method == Method::GET {
+            self.exhausted.remove(repository);
+        }
         if reports_quota(response.headers()) {
-            self.0.insert(repository.clone(), ());
+            self.metered.insert(repository.clone(), ());
         } else if method == Method::GET && response.status().is_success() {
-            self.0.remove(repository);
+            self.metered.remove(repository);
         }
     }
 }
