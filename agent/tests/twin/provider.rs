@@ -89,6 +89,7 @@ pub(crate) fn config(layout: &Layout, dir: &Path) -> Value {
 
 /// Stops the paused clock while a program that this thread has started is running. The clock would
 /// otherwise race past the agent's timeout for it. Never returns.
+#[allow(clippy::disallowed_methods, reason = "the polls must take real time")]
 pub(crate) async fn hold_clock_for_programs() {
     let children = File::open("/proc/thread-self/children").unwrap();
     let is_running = |children: &File| children.read_at(&mut [0], 0).is_ok_and(|count| count > 0);

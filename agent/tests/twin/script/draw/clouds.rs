@@ -83,9 +83,10 @@ impl Author<'_> {
         }
         steps.extend(self.move_on(&mut talk));
         steps.push(self.pick(&[OUTLAST_GRANTS, OUTLAST_PASSWORDS]));
-        steps.push(match self.chance(70) {
-            true => self.take_down(ours.site),
-            false => Step::Change(self.trouble(ours)),
+        steps.push(if self.chance(70) {
+            self.take_down(ours.site)
+        } else {
+            Step::Change(self.trouble(ours))
         });
         let from_pod = TwinConversation {
             program: Program::Curl,
