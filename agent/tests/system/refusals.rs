@@ -194,7 +194,7 @@ async fn a_refused_get_ends_one_image_on_all_nodes_until_a_get_succeeds() {
         }
         scene.go_down();
         for at in 0..AGENTS {
-            for path in [&image.tag, &image.by_digest] {
+            for path in [&image.by_digest, &image.tag] {
                 assert_eq!(scene.get(at, path, ALICE).await, 503, "{case} {at}");
             }
             assert_eq!(scene.pull(at, &other, ALICE).await, 200, "{case} {at}");

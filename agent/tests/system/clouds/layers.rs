@@ -236,11 +236,11 @@ async fn a_held_image_is_pinned_with_its_manifest() {
     let cloud = Cloud::start(&stage).await;
     cloud.registry().push("app", &[&layer("app", MIB)]);
     let entry = json!({"app": {"source": format!("{}/app:1", cloud.server.address)}});
-    let hold = |config: &mut Value| config["hold"] = entry;
-    stage.restart(0, &[], hold).await;
+    let hold = |config: &mut Value| config["hold"] = entry.clone();
+    stage.restart_all(hold).await;
     wait::until("the entry is ready", async || {
         let entries: Value = ask(stage.agent(0), "/api/v1/hold").await;
-        entries.to_string().contains(r#""is_ready":true"#)
+        entries[0]["is_ready"] == true
     })
     .await;
     let manifest = cloud.registry().content.tagged("app", "1");

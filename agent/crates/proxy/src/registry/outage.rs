@@ -27,7 +27,7 @@ use http::{HeaderMap, Method, StatusCode};
 use tokio::time::{sleep, timeout};
 
 use super::lookup::tag_query;
-use super::request::RegistryRequest;
+use super::request::{RegistryRequest, tag_subjects};
 use super::withdraw::with_only_credentials;
 use super::{manifest, password, referrers, shared};
 use crate::adapter::Grant;
@@ -157,12 +157,13 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
 /// Notes for [`explain_withheld`] if the registry has blocked the requested manifest, or the one
 /// that the requested tag last pointed to.
 async fn note_if_blocked(request: &RegistryRequest<'_>) {
-    let last_tagged = |tag: &str| match request.fact(&Subject::Tag(tag.to_owned())).last_value {
+    let last_manifest = |subject: &Subject| match request.fact(subject).last_value {
         Some(FactValue::Manifest(manifest)) => Some(manifest.digest),
         _ => None,
     };
+    let last_tagged = || tag_subjects(request.tag()?).iter().find_map(last_manifest);
     let requested = request.item().map(|item| item.digest);
-    let Some(digest) = requested.or_else(|| last_tagged(request.tag()?)) else {
+    let Some(digest) = requested.or_else(last_tagged) else {
         return;
     };
     let authorizer = &request.services.authorizer;
