@@ -112,8 +112,11 @@ fn record_error_response(
     if status == StatusCode::UNAUTHORIZED && requested.is_image {
         metrics.misses.record_challenge(&requested.host);
     }
-    // The reason is then the outage policy, and not the upstream's status.
-    if is_outage && client_request.notes.is_stale_denied.load(Ordering::Relaxed) {
+    // The reason is then the outage policy or an earlier block, and not the upstream's status.
+    let notes = &client_request.notes;
+    let is_withheld =
+        notes.is_stale_denied.load(Ordering::Relaxed) || notes.is_blocked.load(Ordering::Relaxed);
+    if is_outage && is_withheld {
         return;
     }
     if is_redirect(response.status()) {
