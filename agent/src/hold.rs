@@ -11,9 +11,11 @@
 //! | `context` | the state that all entries share, and their errors |
 //! | `labels` | decides whether an entry selects this node |
 //! | `credentials` | reads an entry's credentials |
+//! | `model`, `resume` | fetch a model's revision; request only the files that are missing |
 //! | `cached` | holds an image, or an entry without `folder`, by pinning it in the cache |
 //! | `folder`, `download` | hold an entry as a directory of plain files; write one such file |
 //! | `disk`, `record` | the layout of the folders on disk; what an entry has fetched |
+//! | `mounts`, `upkeep` | the revisions that pods use; delete the other old ones, and scrub |
 //! | `status`, `view` | the state of each entry on this node; on all nodes |
 //! | `list` | applies a change of the list itself |
 
@@ -26,8 +28,12 @@ mod entry;
 mod folder;
 mod labels;
 mod list;
+mod model;
+mod mounts;
 mod record;
+mod resume;
 mod status;
+mod upkeep;
 mod view;
 
 use std::path::Path;
@@ -40,7 +46,9 @@ use tokio_util::task::TaskTracker;
 
 use self::context::HoldContext;
 use self::disk::FolderDisk;
+pub(crate) use self::disk::FolderSpace;
 use self::entry::HeldEntry;
+use self::mounts::MountTable;
 pub use self::status::{HoldList, HoldStatus};
 pub(crate) use self::view::{EntryView, views};
 use crate::preheat::PreheatContext;
@@ -63,19 +71,33 @@ pub fn run(
     let root = root.unwrap_or_else(|| config.cache.dir.join("folders"));
     let store = preheats.store.clone();
     let evict_for = move |directory: &Path, bytes| store.evict_for_directory(directory, bytes);
-    let disk = FolderDisk::new(root, config.cache.min_free, Box::new(evict_for));
+    let mount_table = MountTable(config.cache.mount_table.clone());
+    let disk = FolderDisk::new(
+        root,
+        config.cache.min_free,
+        Box::new(evict_for),
+        mount_table,
+    );
+    let scrub_interval = config.cache.scrub;
     let context = Arc::new(HoldContext::new(preheats, status, disk, jobs));
     let mut wanted = context.status.wanted.subscribe();
     let mut running = start(&context, &context.status.entries());
     async move {
-        if !follows_file {
-            list::remove_unlisted(&context).await;
-        }
-        // `HoldStatus` owns the sender, so the receiver never fails.
-        while drive_until(&mut running, wanted.changed()).await.is_ok() {
-            let list = wanted.borrow_and_update().clone();
-            apply_list(&context, &mut running, list).await;
-        }
+        let follow_list = async {
+            if !follows_file {
+                list::remove_unlisted(&context).await;
+            }
+            // `HoldStatus` owns the sender, so the receiver never fails.
+            while drive_until(&mut running, wanted.changed()).await.is_ok() {
+                let list = wanted.borrow_and_update().clone();
+                apply_list(&context, &mut running, list).await;
+            }
+        };
+        tokio::join!(
+            follow_list,
+            upkeep::keep_sweeping(&context),
+            upkeep::keep_scrubbing(&context, scrub_interval)
+        );
     }
 }
 

@@ -9,6 +9,8 @@
 
 pub(crate) mod client;
 pub(crate) mod docker_credentials;
+pub(crate) mod error;
+pub(crate) mod file_body;
 mod image;
 pub(crate) mod job;
 mod members;
@@ -262,6 +264,7 @@ impl Preheats {
             nodes: progress.nodes.load(Ordering::Relaxed),
             nodes_done: progress.nodes_done.load(Ordering::Relaxed),
             unpack: lock(&progress.unpack).clone(),
+            notice: lock(&progress.notice).clone(),
         })
     }
 

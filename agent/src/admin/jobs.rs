@@ -90,6 +90,8 @@ impl From<JobArgs> for preheat::PreheatRequest {
                 .scope
                 .filter(|scope| scope == "all_peers")
                 .map(|_| "all".to_owned()),
+            include: Vec::new(),
+            exclude: Vec::new(),
         }
     }
 }

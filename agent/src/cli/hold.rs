@@ -5,7 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use darter_common::readable::sanitized_json;
+use darter_common::readable::{sanitized, sanitized_json};
 use darter_common::terminal::{print, print_error};
 use darter_config::quantity;
 use darter_discovery::kubernetes;
@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::pod::PodEnvironment;
-use crate::hold::EntryView;
+use crate::hold::{EntryView, FolderSpace};
 
 /// The interval between two polls, each of which makes the agent ask all members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,10 +89,13 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
             let views = views?;
             let printed = if args.json {
                 print(&sanitized_json(&serde_json::to_value(&views)?))
-            } else if views.is_empty() {
-                print("hold has no entries")
             } else {
-                print(&text(&views))
+                let mut lines = Vec::from_iter(views.iter().flat_map(EntryView::lines));
+                if lines.is_empty() {
+                    lines.push("hold has no entries".to_owned());
+                }
+                lines.extend(folder_space(&args.agent).await);
+                print(&lines.join("\n"))
             };
             ensure!(args.wait.is_none() || is_ready(&views), "not ready in time");
             return Ok(printed);
@@ -169,6 +172,14 @@ pub(super) async fn entries(
     );
     views.retain(|view| names.is_empty() || names.contains(&view.name));
     Ok(views)
+}
+
+/// Says how much space the folders take on the agent's node, if they take any. An earlier release
+/// does not report that.
+pub(super) async fn folder_space(agent: &AdminArgs) -> Option<String> {
+    let space: FolderSpace =
+        serde_json::from_value(agent.get("/api/v1/folders").await.ok()?).ok()?;
+    (space.bytes > 0).then(|| sanitized(&space.to_string()).into_owned())
 }
 
 /// Returns the entries as text.

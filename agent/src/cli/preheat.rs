@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
-use darter_common::readable::ByteSize;
+use darter_common::readable::{ByteSize, sanitized};
 use darter_common::terminal::{print, print_error};
 use darter_common::url::redact;
 use darter_config::{KEEP_MAX, host};
@@ -16,6 +16,7 @@ use darter_exchange::command::NodeSelector;
 use darter_images::UnpackState;
 use darter_tools::admin_client::AdminArgs;
 use darter_tools::hub::UserHub;
+use darter_tools::revision::PatternArgs;
 use http::{Method, StatusCode};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
@@ -61,6 +62,9 @@ pub struct PreheatArgs {
     /// The image platform, such as linux/arm64, or all. Defaults to this node's platform.
     #[arg(long, value_name = "OS/ARCH")]
     pub platform: Option<String>,
+    /// The files of a model.
+    #[command(flatten)]
+    pub patterns: PatternArgs,
     /// The nodes to preheat: all, a number, zone=NAME, or labels such as gpu=a100. This node is
     /// always one of them, and by default the only one.
     #[arg(long, value_name = "NODES")]
@@ -102,6 +106,13 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let (failed, others): (Vec<_>, Vec<_>) =
         status.unpack.iter().partition(|node| node.has_failed());
     let mut lines = NodeUnpack::summary(others);
+    if let Some(notice) = &status.notice {
+        print_error(&format!(
+            "{}: {}",
+            shown_name(&args.what),
+            sanitized(notice)
+        ));
+    }
     if status.status == PreheatPhase::Success {
         let location = match status.nodes {
             0 | 1 => "agent's cache".to_owned(),
@@ -164,7 +175,11 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         (PreheatKind::File, args.what.clone())
     } else if args.what.starts_with(model::SCHEME) {
         args.what.parse::<Model>().map_err(anyhow::Error::msg)?;
-        let user = UserHub::from_environment().map_err(anyhow::Error::msg)?;
+        let mut user = UserHub::from_environment().map_err(anyhow::Error::msg)?;
+        // A token that the user has not chosen must not stop the preheat of a public model.
+        if user.is_saved_token && !args.unencrypted && !is_local(args.agent.admin) {
+            user.authorization = None;
+        }
         if user.authorization.is_some() {
             secrets.push("the token in HF_TOKEN");
         }
@@ -193,6 +208,8 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
             bail!("{flag} applies to images only");
         }
     }
+    let patterns = args.patterns.patterns(kind == PreheatKind::Model);
+    let [include, exclude] = patterns.map_err(anyhow::Error::msg)?.to_texts();
     if args.agent.token_file.is_some() {
         secrets.push("the admin token");
     }
@@ -216,6 +233,8 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         nodes: args.nodes.as_ref().map(ToString::to_string),
         keep: args.keep,
         unpack: Some(args.unpack),
+        include,
+        exclude,
         ..PreheatRequest::new(kind, url)
     })
 }
@@ -339,6 +358,8 @@ fn progress(status: &PreheatStatus) -> String {
         format!(", {done} of {nodes} nodes have unpacked it\n{busy}")
     } else if *nodes > 1 {
         format!(", {nodes_done} of {nodes} nodes have it")
+    } else if let Some(notice) = &status.notice {
+        format!("\n{}", sanitized(notice))
     } else {
         String::new()
     }
@@ -397,9 +418,13 @@ async fn hub_authorization(mut user: UserHub, agent: &AdminArgs) -> anyhow::Resu
     Ok(user.authorization)
 }
 
+fn is_local(admin: SocketAddr) -> bool {
+    host::has_address(admin.ip().to_canonical())
+}
+
 /// Refuses to send secrets to another host, because the admin port uses plain HTTP.
 fn ensure_secrets_stay_local(admin: SocketAddr, secrets: &[&str]) -> anyhow::Result<()> {
-    if secrets.is_empty() || host::has_address(admin.ip().to_canonical()) {
+    if secrets.is_empty() || is_local(admin) {
         return Ok(());
     }
     let host = admin.ip();

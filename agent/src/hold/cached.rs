@@ -10,36 +10,51 @@ use darter_tracker::TaskId;
 
 use super::context::{HoldContext, HoldError};
 use crate::preheat::NodeUnpack;
-use crate::preheat::client::{FetchError, PreheatProgress};
+use crate::preheat::client::{PreheatClient, PreheatProgress};
+use crate::preheat::error::FetchError;
 use crate::preheat::job::{PreheatJob, PreheatQueues};
 
-/// Runs an entry's preheat, pins its downloads, and returns them with their lengths. `before` has
-/// the downloads of the previous revision, which are not read again if they are still cached.
-pub(super) async fn fetch(
+/// Prepares a client for an entry's downloads. `before` has those of the previous revision, which are
+/// not read again if they are still cached.
+pub(super) fn prepare(
     context: &HoldContext,
     name: &str,
-    mut job: PreheatJob,
-    source: &HoldSource,
+    client: &mut PreheatClient,
     before: &[(TaskId, u64)],
-    progress: &PreheatProgress,
-) -> Result<Vec<(TaskId, u64)>, HoldError> {
+) {
     let preheats = &context.preheats;
-    let store = &context.preheats.store;
     let is_cached =
         |(task, length): &&(TaskId, u64)| preheats.pulls.cached_tasks(*task, *length).is_some();
-    job.client.cached = before
+    client.cached = before
         .iter()
         .filter(is_cached)
         .map(|(task, _)| *task)
         .collect();
-    job.client.room = store.pinnable_bytes(name);
+    client.room = preheats.store.pinnable_bytes(name);
+    client.keeps_copy = true;
+}
+
+/// Returns the error for an entry of which the cache has got nothing.
+pub(super) fn unshared() -> HoldError {
+    "the cache cannot share it, so it needs folder: true"
+        .to_owned()
+        .into()
+}
+
+/// Runs the preheat of an image or a file, pins its downloads, and returns them with their lengths.
+pub(super) async fn fetch(
+    context: &HoldContext,
+    name: &str,
+    job: PreheatJob,
+    source: &HoldSource,
+    progress: &PreheatProgress,
+) -> Result<Vec<(TaskId, u64)>, HoldError> {
+    let preheats = &context.preheats;
     let mut downloads = job
         .run(preheats, &PreheatQueues::default(), progress)
         .await?;
     if downloads.is_empty() && !matches!(source, HoldSource::Image(_)) {
-        return Err("the cache cannot share it, so it needs folder: true"
-            .to_owned()
-            .into());
+        return Err(unshared());
     }
     let unpacked = lock(&progress.unpack).clone();
     if unpacked.iter().any(|node| node.state != UnpackState::Done) {
@@ -53,6 +68,16 @@ pub(super) async fn fetch(
         let name = image.full_name();
         downloads.extend(preheats.images.manifests(&name, &*preheats.proxy).await);
     }
+    keep(context, name, downloads).await
+}
+
+/// Pins an entry's downloads and writes them to the disk. Returns them without duplicates.
+pub(super) async fn keep(
+    context: &HoldContext,
+    name: &str,
+    downloads: Vec<(TaskId, u64)>,
+) -> Result<Vec<(TaskId, u64)>, HoldError> {
+    let store = &context.preheats.store;
     let downloads = BTreeSet::from_iter(downloads);
     // Other entries may have pinned more of the cache meanwhile.
     let bytes = downloads.iter().map(|(_, length)| length).sum();

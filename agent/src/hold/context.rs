@@ -3,12 +3,14 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_common::table::LruTable;
 use darter_config::hold::{HoldEntry, HoldSource};
 use darter_exchange::pull::PullError;
 use darter_store::StoreError;
+use darter_tools::revision::{RateLimited, WrongFile};
 use darter_tracker::Digest;
 use http::StatusCode;
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -17,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use super::credentials::EntryCredentials;
 use super::disk::{DiskError, FolderDisk};
 use super::status::HoldStatus;
-use crate::preheat::client::FetchError;
+use crate::preheat::error::FetchError;
 use crate::preheat::job::PreheatJob;
 use crate::preheat::{PreheatContext, PreheatKind, PreheatRequest};
 
@@ -62,12 +64,22 @@ impl HoldError {
 
     /// Returns whether the upstream is down or rate-limited, which the operator cannot change.
     pub(super) fn is_outage(&self) -> bool {
+        matches!(self, Self::Fetch(error) if error.is_outage())
+    }
+}
+
+impl RateLimited for HoldError {
+    fn reset(&self) -> Option<Duration> {
         match self {
-            Self::Fetch(FetchError::Status { status, .. }) => {
-                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
-            }
-            error => matches!(error, Self::Fetch(FetchError::Broken { .. })),
+            Self::Fetch(error) => error.reset(),
+            _ => None,
         }
+    }
+}
+
+impl From<WrongFile> for HoldError {
+    fn from(error: WrongFile) -> Self {
+        Self::Fetch(error.into())
     }
 }
 

@@ -7,24 +7,33 @@
 //! .darter/files/KEY.blake3             its hash, once it is complete and durable
 //! .darter/entries/NAME/record          what the entry has fetched
 //! .darter/entries/NAME/staged/SLOT     the files of a revision that is being fetched
+//! .darter/entries/NAME/progress        those of its files that are complete
+//! .darter/entries/NAME/documents/KEY   the hub's listing and descriptions of the current revision
 //! .darter/entries/NAME/reserve         disk space for the files that have not begun
 //! .darter/entries/NAME/next            a temporary name for atomic renames
 //! .darter/entries/NAME/revisions/REV/  one revision of the folder
 //! .darter/entries/NAME/retired/REV     the ID of the boot in which it was replaced
+//! .darter/entries/NAME/retention       the entry's settings for its old revisions
+//! .darter/entries/NAME/removed         marks an entry that this node no longer holds
+//! .darter/entries/NAME/trash           a revision that is being deleted
 //! ```
 //!
 //! NAME is the name of an entry of `hold`, and a revision is one version of its files. KEY is
 //! `HeldFile::key`. SLOT is the hash of a file's path in the folder, and REV is a hash of the
 //! revision's file list. A complete file and a revision never change. A file is deleted once no
 //! revision links to it. Outside `.darter`, only the symlinks that point into it are ever removed.
+//!
+//! `progress` records the complete files of an unfinished revision, and `retention` deletes old ones.
 
-use std::collections::BTreeSet;
+mod progress;
+mod retention;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_common::readable::ByteSize;
@@ -33,13 +42,13 @@ use darter_store::DiskSpace;
 use rustix::fs::{FallocateFlags, XattrFlags};
 use rustix::io::Errno;
 
+pub(crate) use self::retention::FolderSpace;
+use super::mounts::MountTable;
 use super::record::{HeldFile, HoldRecord, RECORD};
 
 /// The agent's own directory below the root.
 const AGENT_DIRECTORY: &str = ".darter";
 const HASH_EXTENSION: &str = "blake3";
-/// A random ID that the kernel chooses at each boot.
-const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The extended attribute that holds a file's SELinux label.
 const SELINUX_ATTRIBUTE: &str = "security.selinux";
@@ -72,16 +81,26 @@ pub(super) struct FolderDisk {
     root: PathBuf,
     min_free: DiskSpace,
     evict_for: EvictFor,
+    mount_table: MountTable,
+    /// Held while a revision is published or deleted. It is taken before `links`.
+    revisions: Mutex<()>,
     /// Held while hard links are made or counted, and while space is reserved.
     links: Mutex<()>,
 }
 
 impl FolderDisk {
-    pub(super) fn new(root: PathBuf, min_free: DiskSpace, evict_for: EvictFor) -> Self {
+    pub(super) fn new(
+        root: PathBuf,
+        min_free: DiskSpace,
+        evict_for: EvictFor,
+        mount_table: MountTable,
+    ) -> Self {
         Self {
             root,
             min_free,
             evict_for,
+            mount_table,
+            revisions: Mutex::default(),
             links: Mutex::default(),
         }
     }
@@ -141,8 +160,31 @@ impl FolderDisk {
             .filter_map(|name| self.record(&name));
         Ok(records
             .flat_map(|record| record.files)
+            .filter(|file| self.is_complete(&file.key))
             .filter_map(|file| file.sha256)
             .collect())
+    }
+
+    /// Returns the key of each complete file, by the hash of its contents.
+    pub(super) fn keys_by_hash(&self) -> io::Result<BTreeMap<Vec<u8>, String>> {
+        let with_hash = |path: PathBuf| {
+            path.extension()
+                .filter(|extension| *extension == HASH_EXTENSION)?;
+            Some((
+                fs::read(&path).ok()?,
+                path.file_stem()?.to_str()?.to_owned(),
+            ))
+        };
+        Ok(list(&self.files())?
+            .into_iter()
+            .filter_map(with_hash)
+            .collect())
+    }
+
+    /// Returns whether the file `key` has been written to its end, and not been found damaged since.
+    pub(super) fn is_complete(&self, key: &str) -> bool {
+        let path = self.file(key);
+        path.is_file() && path.with_extension(HASH_EXTENSION).exists()
     }
 
     /// Saves what an entry has fetched.
@@ -166,6 +208,10 @@ impl FolderDisk {
             .filter_map(|path| path.metadata().ok());
         // Files from an earlier attempt have their space already.
         let bytes = bytes.saturating_sub(lengths.map(|metadata| metadata.len()).sum());
+        // Revisions that no pod uses give way before the cache does.
+        if bytes > self.room()? {
+            self.delete_unused_revisions()?;
+        }
         let _links = lock(&self.links);
         let reserve = File::create(self.reserve(name))?;
         self.ensure_room(bytes)?;
@@ -215,12 +261,10 @@ impl FolderDisk {
         let _links = lock(&self.links);
         let stored = self.file(key);
         let staged = self.staged(name, path);
-        let hash = stored.with_extension(HASH_EXTENSION);
-        let is_whole = stored.exists() && hash.exists();
-        let file = if is_whole {
+        let file = if self.is_complete(key) {
             None
         } else {
-            unless_missing(fs::remove_file(&hash))?;
+            unless_missing(fs::remove_file(stored.with_extension(HASH_EXTENSION)))?;
             let mut options = File::options();
             options.write(true).create(true).mode(PRIVATE_FILE_MODE);
             Some(options.open(&stored)?)
@@ -237,6 +281,44 @@ impl FolderDisk {
             allocate(file, length)?;
         }
         Ok(file)
+    }
+
+    /// Adds the file `key` to the next revision as `path` if it is complete, and returns whether it
+    /// is.
+    pub(super) fn stage_complete(&self, name: &str, path: &str, key: &str) -> io::Result<bool> {
+        let _links = lock(&self.links);
+        if !self.is_complete(key) {
+            return Ok(false);
+        }
+        let staged = self.staged(name, path);
+        unless_missing(fs::remove_file(&staged))?;
+        fs::hard_link(self.file(key), staged)?;
+        Ok(true)
+    }
+
+    /// Replaces an entry's documents, and returns the key of each.
+    pub(super) fn store_documents(
+        &self,
+        name: &str,
+        documents: &[impl AsRef<[u8]>],
+    ) -> io::Result<Vec<String>> {
+        let _links = lock(&self.links);
+        let directory = self.entry(name).join("documents");
+        remove_tree(&directory)?;
+        let mut keys = Vec::new();
+        for bytes in documents.iter().map(AsRef::as_ref) {
+            let hash = blake3::hash(bytes);
+            let key = hash.to_string();
+            if !self.is_complete(&key) {
+                let mut file = File::create(self.file(&key))?;
+                file.write_all(bytes)?;
+                self.finish(&key, &file, bytes.len() as u64, &hash)?;
+            }
+            make_directory(&directory, PRIVATE_DIRECTORY_MODE)?;
+            fs::hard_link(self.file(&key), directory.join(&key))?;
+            keys.push(key);
+        }
+        Ok(keys)
     }
 
     /// Syncs a written file of `length` bytes, and marks it as complete by saving its hash.
@@ -282,11 +364,15 @@ impl FolderDisk {
 
     /// Returns whether a file is complete and still matches its hash. This reads all of it.
     pub(super) fn is_intact(&self, key: &str) -> bool {
-        let path = self.file(key);
         let mut hasher = blake3::Hasher::new();
-        let hash = File::open(&path).and_then(|file| Ok(hasher.update_reader(file)?.finalize()));
-        let expected = fs::read(path.with_extension(HASH_EXTENSION));
-        hash.is_ok_and(|hash| expected.is_ok_and(|expected| expected == hash.as_bytes()))
+        let read = File::open(self.file(key)).and_then(|file| hasher.update_reader(file).map(drop));
+        read.is_ok() && self.has_hash(key, &hasher.finalize())
+    }
+
+    /// Returns whether `hash` is the one that the file had when it was written.
+    pub(super) fn has_hash(&self, key: &str, hash: &blake3::Hash) -> bool {
+        let saved = fs::read(self.file(key).with_extension(HASH_EXTENSION));
+        saved.is_ok_and(|saved| saved == hash.as_bytes())
     }
 
     /// Removes a damaged file from `files`, so that it is fetched again. The revisions that link to
@@ -298,6 +384,7 @@ impl FolderDisk {
 
     /// Makes the staged `files` the entry's current revision, with an atomic rename.
     pub(super) fn publish(&self, name: &str, files: &[HeldFile]) -> Result<(), DiskError> {
+        let _revisions = lock(&self.revisions);
         // The ID includes the inodes, so a file that was fetched again after damage gives a new
         // revision.
         let mut id = blake3::Hasher::new();
@@ -365,11 +452,15 @@ impl FolderDisk {
         }
     }
 
-    /// Returns whether the entry's folder has all of `files`, at their lengths.
+    /// Returns whether the entry's folder has all of `files`, at their lengths. A file does not count
+    /// once it has been found damaged, even if another entry has fetched it again.
     pub(super) fn has_folder(&self, name: &str, files: &[HeldFile]) -> bool {
         let has = |held: &HeldFile| {
-            let file = self.root.join(name).join(&held.path).metadata();
-            file.is_ok_and(|file| file.len() == held.length)
+            let published = self.root.join(name).join(&held.path).metadata();
+            let stored = self.file(&held.key).metadata();
+            published.is_ok_and(|file| {
+                file.len() == held.length && stored.is_ok_and(|stored| stored.ino() == file.ino())
+            })
         };
         matches!(self.current(name), Ok(Some(_))) && files.iter().all(has)
     }
@@ -377,45 +468,8 @@ impl FolderDisk {
     /// Discards the staged files of the revision that was being fetched.
     pub(super) fn unstage(&self, name: &str) -> io::Result<()> {
         remove_tree(&self.entry(name).join("staged"))?;
+        self.clear_progress(name)?;
         self.release_reservation(name)
-    }
-
-    /// Removes the revisions that were replaced before the node last booted, or more than
-    /// `keep_old` ago. The agent cannot see which revisions pods have mounted, so it cannot remove
-    /// them sooner.
-    pub(super) fn remove_old(
-        &self,
-        name: &str,
-        keep_old: Option<Duration>,
-    ) -> Result<(), DiskError> {
-        let current = self.current(name)?.map(|revision| self.root.join(revision));
-        let boot = fs::read(BOOT_ID_FILE).unwrap_or_default();
-        let retired = self.entry(name).join("retired");
-        for revision in list(&self.entry(name).join("revisions"))? {
-            if current.as_ref() == Some(&revision) {
-                continue;
-            }
-            let marker = retired.join(revision.file_name().unwrap_or_default());
-            let replaced_in = fs::read(&marker).unwrap_or_default();
-            if !marker.exists() {
-                make_directory(&retired, PRIVATE_DIRECTORY_MODE)?;
-                fs::write(&marker, &boot)?;
-            }
-            let has_restarted =
-                !boot.is_empty() && replaced_in.len() == boot.len() && replaced_in != boot;
-            let age = marker.metadata()?.modified()?.elapsed().unwrap_or_default();
-            if has_restarted || keep_old.is_some_and(|keep| age >= keep) {
-                // The revision is renamed first, so that a crash leaves no partial revision under
-                // its name.
-                let next = self.entry(name).join("next");
-                remove_tree(&next)?;
-                fs::rename(&revision, &next)?;
-                remove_tree(&next)?;
-                fs::remove_file(&marker)?;
-                self.remove_unlinked()?;
-            }
-        }
-        Ok(())
     }
 
     /// Removes the link to the current revision, so that no new pod gets it.
@@ -468,19 +522,9 @@ impl FolderDisk {
     /// Moves everything that an entry has to `new_name`, which has nothing yet. Existing mounts
     /// keep working.
     pub(super) fn rename_entry(&self, name: &str, new_name: &str) -> io::Result<()> {
+        let _revisions = lock(&self.revisions);
         self.unpublish(name)?;
         fs::rename(self.entry(name), self.entry(new_name))
-    }
-
-    /// Removes all that the agent has made for an entry.
-    pub(super) fn remove(&self, name: &str) -> io::Result<()> {
-        self.unpublish(name)?;
-        let revisions = self.entry(name).join("revisions");
-        let next = self.entry(name).join("next");
-        remove_tree(&next)?;
-        unless_missing(fs::rename(revisions, next))?;
-        remove_tree(&self.entry(name))?;
-        self.remove_unlinked()
     }
 
     /// Removes the files that no revision has.

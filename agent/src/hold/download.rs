@@ -1,6 +1,7 @@
 //! Downloads one file of a held folder. The swarm then serves the file from the folder, so the
 //! cache needs no copy.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::Ordering;
@@ -8,19 +9,18 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use darter_common::hash::DigestHasher;
 use darter_common::metrics::MissReason;
-use darter_common::model::ModelFile;
 use darter_common::url::redact;
 use darter_exchange::pull::HeldDownload;
-use darter_proxy::{ResponseBody, ServedFrom};
-use darter_tracker::{Digest, TaskId};
-use futures_util::TryStreamExt as _;
+use darter_proxy::{HubDocuments, ServedFrom};
+use darter_tools::revision::RevisionFile;
+use darter_tracker::TaskId;
 use http::Uri;
-use http_body_util::BodyExt as _;
-use hyper::body::Body as _;
 
 use super::context::{HoldContext, HoldError};
-use super::record::HeldFile;
-use crate::preheat::client::{FetchError, PreheatClient, PreheatProgress};
+use super::record::{HeldFile, HoldRecord, hex_digits};
+use super::resume::Destination;
+use crate::preheat::client::{PreheatClient, PreheatProgress};
+use crate::preheat::file_body::FileBody;
 
 /// The bytes that are collected for one write to the disk.
 const WRITE_BYTES: usize = 2 << 20;
@@ -30,8 +30,14 @@ pub(super) struct Download<'a> {
     pub(super) context: &'a HoldContext,
     /// The entry's name.
     pub(super) name: &'a str,
-    pub(super) client: &'a PreheatClient,
+    client: &'a PreheatClient,
     pub(super) progress: &'a PreheatProgress,
+    /// Names the tasks of a model's small files.
+    pub(super) document_names: Option<&'a HubDocuments>,
+    /// The files of the entry's last revision, by their paths.
+    previous: BTreeMap<&'a str, &'a HeldFile>,
+    /// The keys of the node's files, by the hashes of their contents.
+    keys_by_hash: BTreeMap<Vec<u8>, String>,
 }
 
 /// A file that is being written.
@@ -42,114 +48,196 @@ struct FileWriter {
     reserved: u64,
     /// The hash with which the file is checked later.
     hash: blake3::Hasher,
-    /// Computes the digest that the hub lists. It is only set if the proxy does not check that
-    /// digest.
+    /// Computes the file's SHA-256. It is only set for a small file, and if the proxy does not check
+    /// the digest that the hub lists.
     sha256: Option<DigestHasher>,
+    /// Whether the swarm serves the written bytes from this file.
+    is_served: bool,
 }
 
-impl Download<'_> {
+impl Destination for Download<'_> {
+    async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
+        let name = self.name.to_owned();
+        let file = file.clone();
+        let staged = self
+            .context
+            .on_disk(move |disk| Ok(disk.stage_complete(&name, &file.path, &file.key)?));
+        Ok(staged.await?)
+    }
+
     /// Downloads a file, and stages it, which adds it to the folder's next revision. The request is
-    /// sent even if the node has the file already, so that the upstream authorizes this entry for
-    /// it.
-    ///
-    /// `listed` is the hub's description of the file. For an entry that is a plain URL, it has
-    /// neither a size nor a digest.
-    pub(super) async fn file(&self, url: &Uri, listed: &ModelFile) -> Result<HeldFile, HoldError> {
-        let (body, served_from) = self.client.open_file(url).await?;
-        let (task, has_version) = match served_from {
-            ServedFrom::Swarm(task) => (task, task.is_some()),
-            // `Uncached` means that the proxy knew the file's version, and only the pull has
-            // failed.
-            ServedFrom::Missed(reason, _) => (None, reason == MissReason::Uncached),
-            ServedFrom::Other => (None, false),
-        };
-        let length = body.size_hint().exact();
-        let mismatch = || format!("{} differs from what its hub lists", redact(url));
-        let sha256 = listed.lfs.as_ref().map(|lfs| lfs.sha256.clone());
-        let digest = sha256
-            .as_ref()
-            .map(|hex| format!("sha256:{hex}").parse::<Digest>());
-        let digest = digest.transpose().map_err(|_| mismatch())?;
-        if listed
-            .size
-            .zip(length)
-            .is_some_and(|(listed, sent)| listed != sent)
-        {
-            return Err(mismatch().into());
-        }
+    /// sent even if another entry has the file, so that the upstream authorizes this entry for it.
+    async fn fetch(&self, listed: &RevisionFile) -> Result<HeldFile, HoldError> {
+        let body = self.client.open_file(&listed.url, listed.size).await?;
+        let mut held = self.describe(listed, &body)?;
         if listed.size.is_none() {
             self.progress
                 .total
-                .fetch_add(length.unwrap_or(0), Ordering::Relaxed);
+                .fetch_add(held.length, Ordering::Relaxed);
         }
-        // The task is only used if it has a known length, and matches the digest that the hub
-        // lists.
-        let task =
-            task.filter(|task| length.is_some() && digest.is_none_or(|_| task.content() == digest));
-        let known_key = known_key(url, sha256.as_deref(), task);
         // A response with neither a task nor the listed length may be a sign-in page, which must
-        // not give access to the stored file.
-        let is_the_file = task.is_some() || length.is_some() && length == listed.size;
+        // not give access to a stored file.
+        let is_the_file =
+            held.task.is_some() || body.length.is_some() && body.length == listed.size;
+        // The proxy saves a small file only if all of it is read.
+        let is_small = listed.size.is_some_and(HubDocuments::is_small_file);
+        let known_key = known_key(&listed.url, &held).filter(|_| !is_small);
         let key = known_key.clone().filter(|_| is_the_file);
-        // A hub's file without a digest has another task in each commit, even if it is unchanged.
-        // Its key is therefore the hash of its contents.
-        let stable_task = task.filter(|_| digest.is_some() || listed.size.is_none());
-        let mut held = HeldFile {
-            path: listed.path.clone(),
-            key: key.unwrap_or_else(|| format!("{:x}", rand::random::<u128>())),
-            length: length.or(listed.size).unwrap_or(0),
-            sha256,
-            task,
-            has_version,
-        };
+        held.key = key.unwrap_or_else(|| format!("{:x}", rand::random::<u128>()));
         let _writing = self
             .context
             .lock_file(known_key.as_ref().unwrap_or(&held.key))
             .await;
-        let Some(file) = self.stage(&held).await? else {
+
+        let file = match self.unchanged(&held).filter(|_| is_the_file && !is_small) {
+            Some(previous) if self.reuse(previous).await? => {
+                held.key.clone_from(&previous.key);
+                None
+            }
+            _ => self.stage(&held).await?,
+        };
+        let Some(file) = file else {
             // The node has the complete file already.
             drop(body);
             self.progress.done.fetch_add(held.length, Ordering::Relaxed);
             serve_from_file(self.context, &held, false).await?;
             return Ok(held);
         };
+        // A hub's file without a digest has another task in each commit, even if it is unchanged.
+        // Its key is therefore the hash of its contents.
+        let has_lasting_task = listed.digest.is_some() || listed.size.is_none();
+        let needs_digest = is_small || listed.digest.is_some() && held.task.is_none();
+        let task = held.task.filter(|_| has_lasting_task);
         let writer = FileWriter {
             file,
+            is_served: task.is_some(),
             written: 0,
             reserved: held.length,
             hash: blake3::Hasher::new(),
-            sha256: digest
-                .filter(|_| task.is_none())
-                .map(|_| DigestHasher::sha256()),
+            sha256: needs_digest.then(DigestHasher::sha256),
         };
-        let FileWriter {
-            file,
-            written,
-            hash,
-            sha256,
-            ..
-        } = self.write(url, body, &held, stable_task, writer).await?;
-        if listed
-            .size
-            .or(length)
-            .is_some_and(|expected| expected != written)
-            || sha256.is_some_and(|hasher| Some(hasher.finish()) != digest)
-        {
-            return Err(mismatch().into());
+        let mut writer = self.write(body, &held, task, writer).await?;
+        let digest = writer.sha256.take().map(DigestHasher::finish);
+        listed.verify(Some(writer.written), digest)?;
+        held.length = writer.written;
+        if let (true, Some(names), Some(digest)) = (is_small, self.document_names, digest) {
+            held.task = names.task(digest, held.length);
         }
-        let key = held.key.clone();
-        let hash = hash.finalize();
-        held.length = written;
-        let stable_key = known_key.filter(|_| digest.is_some() || stable_task.is_some());
-        held.key = stable_key.unwrap_or_else(|| hash.to_string());
+        self.finish(held, writer, known_key.filter(|_| has_lasting_task))
+            .await
+    }
+}
+
+impl<'a> Download<'a> {
+    pub(super) async fn new(
+        context: &'a HoldContext,
+        name: &'a str,
+        client: &'a PreheatClient,
+        progress: &'a PreheatProgress,
+    ) -> Result<Self, HoldError> {
+        Ok(Self {
+            context,
+            name,
+            client,
+            progress,
+            document_names: None,
+            previous: BTreeMap::new(),
+            keys_by_hash: context.on_disk(|disk| Ok(disk.keys_by_hash()?)).await?,
+        })
+    }
+
+    /// Notes the entry's last revision, unless that was of another model or URL than `next` is.
+    pub(super) fn set_previous(&mut self, previous: &'a HoldRecord, next: &HoldRecord) {
+        let files = previous
+            .files
+            .iter()
+            .filter(|_| previous.subject == next.subject);
+        self.previous = files.map(|file| (file.path.as_str(), file)).collect();
+    }
+
+    /// Returns whether the entry's last revision consists of the same stored files.
+    pub(super) fn had_exactly(&self, files: &[HeldFile]) -> bool {
+        let had = |file: &HeldFile| {
+            let previous = self.previous.get(file.path.as_str());
+            previous.is_some_and(|previous| previous.key == file.key)
+        };
+        files.len() == self.previous.len() && files.iter().all(had)
+    }
+
+    /// Describes a file by its response, without a key yet. Fails if the response cannot be the file.
+    fn describe(&self, listed: &RevisionFile, body: &FileBody) -> Result<HeldFile, HoldError> {
+        listed.verify(body.length, None)?;
+        let (task, has_version) = match body.served_from {
+            ServedFrom::Swarm(task) => (task, task.is_some()),
+            // `Uncached` means that the proxy knew the file's version, and only the pull has
+            // failed.
+            ServedFrom::Missed(reason, _) => (None, reason == MissReason::Uncached),
+            ServedFrom::Other => (None, false),
+        };
+        let previous = self.previous.get(listed.path.as_str());
+        let had_version = previous.is_some_and(|previous| previous.has_version);
+        if listed.size.is_none() && had_version && !has_version && !body.has_validator {
+            return Err(format!(
+                "{} no longer has an ETag or a date, so the response may be a gateway's and not the \
+                 file. If it is the file, remove the entry and add it again",
+                redact(&listed.url)
+            )
+            .into());
+        }
+        // The task is only used if it has a known length, and matches the digest that the hub
+        // lists.
+        let is_usable = |task: &TaskId| {
+            body.length.is_some()
+                && listed
+                    .digest
+                    .is_none_or(|digest| task.content() == Some(digest))
+        };
+        Ok(HeldFile {
+            path: listed.path.clone(),
+            key: String::new(),
+            length: body.length.or(listed.size).unwrap_or(0),
+            sha256: listed.digest.map(hex_digits),
+            task: task.filter(is_usable),
+            has_version,
+        })
+    }
+
+    /// Returns the last revision's file at the same path, if its digest or task shows that it is the
+    /// same.
+    fn unchanged(&self, file: &HeldFile) -> Option<&'a HeldFile> {
+        let previous = *self.previous.get(file.path.as_str())?;
+        let has_same_digest = file.sha256.is_some() && file.sha256 == previous.sha256;
+        let has_same_task = file.task.is_some() && file.task == previous.task;
+        (has_same_digest || has_same_task).then_some(previous)
+    }
+
+    /// Makes a written file durable under its final key, and lets the swarm serve it. If the node has
+    /// the same bytes already, whichever credentials have fetched them, only that copy stays.
+    async fn finish(
+        &self,
+        mut held: HeldFile,
+        writer: FileWriter,
+        known_key: Option<String>,
+    ) -> Result<HeldFile, HoldError> {
+        let hash = writer.hash.finalize();
+        let twin = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
+        let key = twin.or(known_key).unwrap_or_else(|| hash.to_string());
+        let written_as = std::mem::replace(&mut held.key, key);
         let name = self.name.to_owned();
         let whole = held.clone();
-        self.context
-            .on_disk(move |disk| {
-                disk.finish(&key, &file, written, &hash)?;
-                disk.rename(&name, &whole.path, &key, &whole.key)
-            })
-            .await?;
+        let pulls = self.context.preheats.pulls.clone();
+        let finished = self.context.on_disk(move |disk| {
+            disk.finish(&written_as, &writer.file, whole.length, &hash)?;
+            // The swarm may serve the file under the name that is about to go.
+            if let Some(task) = whole
+                .task
+                .filter(|_| written_as != whole.key && writer.is_served)
+            {
+                pulls.stop_serving_from_file(task, whole.length);
+            }
+            disk.rename(&name, &whole.path, &written_as, &whole.key)
+        });
+        finished.await?;
         serve_from_file(self.context, &held, true).await?;
         Ok(held)
     }
@@ -169,26 +257,20 @@ impl Download<'_> {
     /// file has that part.
     async fn write(
         &self,
-        url: &Uri,
-        body: ResponseBody,
+        mut body: FileBody,
         held: &HeldFile,
         task: Option<TaskId>,
         mut writer: FileWriter,
     ) -> Result<FileWriter, HoldError> {
-        let mut chunks = body.into_data_stream();
         let path = self.context.disk.file(&held.key);
-        let broken = |_| FetchError::Broken { path: redact(url) };
         loop {
             let mut batch: Vec<Bytes> = Vec::new();
             let mut length = 0;
             let from = writer.written;
             while length < WRITE_BYTES
-                && let Some(chunk) = chunks.try_next().await.map_err(broken)?
+                && let Some(chunk) = body.next(self.progress).await?
             {
                 length += chunk.len();
-                self.progress
-                    .done
-                    .fetch_add(chunk.len() as u64, Ordering::Relaxed);
                 batch.push(chunk);
             }
             if length == 0 {
@@ -231,15 +313,15 @@ impl FileWriter {
 
 /// Returns the key of a file whose contents are identified before they are read, by a listed digest
 /// or by a task.
-fn known_key(url: &Uri, sha256: Option<&str>, task: Option<TaskId>) -> Option<String> {
-    let name = match sha256 {
+fn known_key(url: &Uri, file: &HeldFile) -> Option<String> {
+    let name = match &file.sha256 {
         // A digest that a hub lists is trusted only within that repository.
         Some(sha256) => {
             let repository = url.path().split("/resolve/").next().unwrap_or_default();
             let hub = url.authority().map_or("", |authority| authority.as_str());
             format!("{hub}{repository} {sha256}")
         }
-        None => task?.to_string(),
+        None => file.task?.to_string(),
     };
     Some(blake3::hash(name.as_bytes()).to_string())
 }

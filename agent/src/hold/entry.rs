@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use darter_common::model::Model;
 use darter_config::hold::{HoldEntry, HoldSource};
+use darter_tools::revision::{RateLimited as _, Revision};
+use http::Uri;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::{HoldContext, HoldError};
@@ -13,16 +16,21 @@ use super::disk::DiskError;
 use super::download::Download;
 use super::labels::LABELS_TTL;
 use super::list::remove;
-use super::record::HoldRecord;
+use super::model::ModelFetch;
+use super::record::{HoldRecord, hex_digits};
+use super::resume::Resumption;
 use super::status::{EntryState, REFUSED_RETRY_MIN, content_id, entry_id};
-use super::{cached, folder};
+use super::{cached, folder, upkeep};
 use crate::preheat::PREHEAT_TIMEOUT;
-use crate::preheat::client::PreheatProgress;
-use crate::preheat::model::ModelRevision;
+use crate::preheat::client::{PreheatClient, PreheatProgress};
+use crate::preheat::model::HubModel;
 
 /// The pause after the first failure. It doubles with each further one, up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(300);
+
+/// The nodes of a cluster share a rate limit, so they spread their requests over this time after it.
+const RATE_LIMIT_JITTER: Duration = Duration::from_secs(10);
 
 /// How often a node checks that it still has an entry.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,6 +45,9 @@ pub(super) struct HeldEntry {
     entry: HoldEntry,
     record: HoldRecord,
     state: EntryState,
+    /// Whether this run of the agent has listed the recorded commit, and got all its documents. The
+    /// record of an earlier release may lack files and documents.
+    is_listed: bool,
 }
 
 impl HeldEntry {
@@ -55,6 +66,7 @@ impl HeldEntry {
             entry,
             record,
             state,
+            is_listed: false,
         }
     }
 
@@ -114,7 +126,8 @@ impl HeldEntry {
             let is_ready = was_ready && self.check().await;
             self.update_state(|state| state.is_ready = is_ready);
             if Instant::now() >= due || was_ready && !is_ready {
-                let pause = match self.attempt().await {
+                let outcome = self.attempt().await;
+                let pause = match &outcome {
                     Ok(()) => {
                         retry = RETRY_MIN;
                         self.entry.refresh
@@ -131,8 +144,12 @@ impl HeldEntry {
                 };
                 // The nodes of a cluster start together, so jitter spreads their requests.
                 due = Instant::now() + pause.mul_f64(rand::random_range(0.9..=1.0));
+                if let Some(pause) = outcome.err().and_then(|error| error.pause()) {
+                    let jitter = RATE_LIMIT_JITTER.min(pause).mul_f64(rand::random());
+                    due = Instant::now() + pause + jitter;
+                    self.update_state(|state| state.rate_limited_until = Some(due));
+                }
             }
-            self.remove_old().await;
             let pause = CHECK_INTERVAL.min(due.saturating_duration_since(Instant::now()));
             if timeout(pause, self.state.wake.notified()).await.is_ok() {
                 due = Instant::now();
@@ -147,7 +164,7 @@ impl HeldEntry {
         if !self.entry.folder {
             return cached::pin(context, name, &self.record.cached);
         }
-        let checked = folder::check(context, name, &self.record.files).await;
+        let checked = folder::check(context, name, &self.record).await;
         let warn =
             |error: &HoldError| tracing::warn!(entry = name, %error, "a folder fails its check");
         checked.inspect_err(warn).unwrap_or(false)
@@ -165,7 +182,7 @@ impl HeldEntry {
         };
         let got_stale_response = Arc::<AtomicBool>::default();
         let fetch = self.fetch(&mut record, &progress, got_stale_response.clone());
-        let fetched = timeout(PREHEAT_TIMEOUT, fetch).await;
+        let fetched = timeout(PREHEAT_TIMEOUT, Box::pin(fetch)).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
         // Whether the upstream has shown a revision that differs from the one on this node.
         let is_new = match &record.commit {
@@ -182,6 +199,9 @@ impl HeldEntry {
             Err(error) => Err(error),
         };
         self.free_staged(outcome.as_ref().err()).await;
+        if self.entry.folder {
+            upkeep::sweep(&self.context).await;
+        }
         let problem = outcome.as_ref().err().map(|error| self.explain(error));
         if problem.is_some() && problem != self.state.problem {
             tracing::warn!(
@@ -205,6 +225,19 @@ impl HeldEntry {
 
     /// Returns the text for a failure. The remedy comes first, because the text may be truncated.
     fn explain(&self, error: &HoldError) -> String {
+        if error.pause().is_some() {
+            return format!("it waits for the end of its source's rate limit: {error}");
+        }
+        if matches!(error, HoldError::Disk(DiskError::Space { .. })) {
+            let old = self.context.status.space().describe_old();
+            let advice = self
+                .state
+                .advice
+                .as_ref()
+                .map(|advice| format!("Also, {advice}"));
+            let sentences = [Some(format!("{error}.")), old, advice];
+            return Vec::from_iter(sentences.into_iter().flatten()).join(" ");
+        }
         if !error.is_refusal() {
             return error.to_string();
         }
@@ -237,71 +270,110 @@ impl HeldEntry {
 
     /// Fetches the revision that the upstream has now, and describes it in `record`.
     async fn fetch(
-        &self,
+        &mut self,
         record: &mut HoldRecord,
         progress: &PreheatProgress,
         got_stale_response: Arc<AtomicBool>,
     ) -> Result<(), HoldError> {
-        let context = &*self.context;
+        let context = &*self.context.clone();
+        self.activate().await?;
         let name = &self.entry.name;
         let source = self.entry.parsed_source()?;
-        let (job, digest) = context
+        let (mut job, digest) = context
             .job(&self.entry, &source, &got_stale_response)
             .await?;
-        let is_held = |commit: &Option<String>| {
-            self.state.is_ready && commit.is_some() && *commit == self.record.commit
-        };
-        let listed = match (&source, &context.preheats.hub) {
+        if !self.entry.folder {
+            cached::prepare(context, name, &mut job.client, &self.record.cached);
+        }
+        record.commit = digest.map(hex_digits);
+        match (&source, &context.preheats.hub) {
             (HoldSource::Model(model), Some(hub)) => {
-                let revision = ModelRevision::list(&job.client, hub, model).await?;
-                record.commit.clone_from(&revision.commit);
-                revision.authorize(&job.client).await?;
-                if is_held(&record.commit) {
-                    record.clone_from(&self.record);
-                    return Ok(());
-                }
-                if self.entry.folder {
-                    revision.prepare_for_outage(&job.client).await;
-                }
-                revision.files
+                return self
+                    .fetch_model(&job.client, hub, model, record, progress)
+                    .await;
             }
+            // Only a new download could show a change, and the file is too long to repeat that at
+            // each refresh.
             (HoldSource::File(_), _)
                 if self.state.is_ready && self.record.has_large_unversioned_file() =>
             {
-                // Only a new download could show a change, and the file is too long to repeat that
-                // at each refresh.
                 record.clone_from(&self.record);
-                return Ok(());
             }
-            (HoldSource::File(url), _) => folder::file_at(url),
-            _ => {
-                let digest = digest.map(|digest| digest.to_string());
-                record.commit = digest.and_then(|digest| {
-                    let (_algorithm, hex) = digest.split_once(':')?;
-                    Some(hex.to_owned())
-                });
-                // An unpacked image is preheated again, because that renews the lease that protects
-                // it from containerd's garbage collection.
-                if is_held(&record.commit) && !self.entry.unpack {
-                    record.clone_from(&self.record);
-                    return Ok(());
-                }
-                Vec::new()
+            (HoldSource::File(url), _) if self.entry.folder => {
+                let resumption =
+                    Resumption::load(context, name, progress, &self.record, record).await?;
+                let mut download = Download::new(context, name, &job.client, progress).await?;
+                download.set_previous(&self.record, record);
+                record.files =
+                    folder::fetch(&download, &Revision::from_url(url), &resumption).await?;
             }
-        };
-        if self.entry.folder {
-            let download = Download {
-                context,
-                name,
-                client: &job.client,
-                progress,
-            };
-            record.files = folder::fetch(&download, &listed).await?;
-        } else {
-            record.cached =
-                cached::fetch(context, name, job, &source, &self.record.cached, progress).await?;
+            // An unpacked image is preheated again, because that renews the lease that protects it
+            // from containerd's garbage collection.
+            _ if self.holds(record) && !self.entry.unpack => record.clone_from(&self.record),
+            _ => record.cached = cached::fetch(context, name, job, &source, progress).await?,
         }
         Ok(())
+    }
+
+    /// Returns whether the node has the commit that `next` names.
+    fn holds(&self, next: &HoldRecord) -> bool {
+        self.state.is_ready && next.commit.is_some() && next.commit == self.record.commit
+    }
+
+    async fn fetch_model(
+        &mut self,
+        client: &PreheatClient,
+        hub: &Uri,
+        model: &Model,
+        record: &mut HoldRecord,
+        progress: &PreheatProgress,
+    ) -> Result<(), HoldError> {
+        let context = &*self.context.clone();
+        let patterns = self.entry.patterns.clone();
+        let model = HubModel::new(client, &context.preheats.pulls, hub, model, &patterns);
+        let held = self
+            .record
+            .files
+            .iter()
+            .filter(|_| self.record.subject == record.subject);
+        let largest = held.max_by_key(|file| file.length);
+        record.commit = model.commit(largest.map(|file| file.path.as_str())).await?;
+        if let Some(file) = largest.filter(|_| self.is_listed && self.holds(record)) {
+            model
+                .authorize(record.commit.as_deref(), &file.path, Some(file.length))
+                .await?;
+            record.clone_from(&self.record);
+            return Ok(());
+        }
+        let revision = model.revision(record.commit.clone()).await?;
+        let advice = model.format_advice(&revision);
+        if let Some(advice) = advice.as_ref().filter(|_| advice != self.state.advice) {
+            tracing::warn!(entry = self.entry.name, "{advice}");
+        }
+        self.update_state(|state| state.advice = advice);
+        let fetch = ModelFetch {
+            context,
+            name: &self.entry.name,
+            client,
+            model: &model,
+            previous: &self.record,
+            progress,
+        };
+        if self.entry.folder {
+            fetch.into_folder(&revision, record).await?;
+        } else {
+            fetch.into_cache(&revision, record).await?;
+        }
+        self.is_listed = !model.lacks_documents();
+        Ok(())
+    }
+
+    /// Keeps the sweep from taking the entry for a removed one.
+    async fn activate(&self) -> Result<(), DiskError> {
+        let entry = self.entry.clone();
+        self.context
+            .on_disk(move |disk| Ok(disk.activate(&entry)?))
+            .await
     }
 
     /// Saves the record of a fetched revision, and marks the entry as ready.
@@ -314,7 +386,8 @@ impl HeldEntry {
                 .on_disk(move |disk| {
                     if !is_folder {
                         // The entry may have been a folder before.
-                        disk.remove(&name)?;
+                        disk.unpublish(&name)?;
+                        disk.store_documents(&name, &[] as &[&[u8]])?;
                     }
                     Ok(disk.save(&name, &saved)?)
                 })
@@ -325,6 +398,7 @@ impl HeldEntry {
                 "an entry is ready"
             );
         }
+        self.activate().await?;
         let entry = self.entry.clone();
         self.context
             .on_disk(move |disk| Ok(disk.link_volumes(&entry)?))
@@ -336,20 +410,6 @@ impl HeldEntry {
         });
         self.record = record;
         Ok(())
-    }
-
-    /// Removes the folder's replaced revisions whose time `keep_old` has passed.
-    async fn remove_old(&self) {
-        let name = self.entry.name.clone();
-        let keep_old = self.entry.keep_old;
-        if self.entry.folder
-            && let Err(error) = self
-                .context
-                .on_disk(move |disk| disk.remove_old(&name, keep_old))
-                .await
-        {
-            tracing::debug!(entry = self.entry.name, %error, "old revisions stay");
-        }
     }
 
     /// Changes the entry's state, and publishes it in the node's status.

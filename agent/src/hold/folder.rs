@@ -1,104 +1,97 @@
 //! Holds a revision of a model, or a single file, as a folder of plain files.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use darter_common::model::ModelFile;
-use darter_tools::get::name;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http::Uri;
+use bytes::Bytes;
+use darter_tools::revision::Revision;
+use darter_tracker::TaskId;
 
 use super::context::{HoldContext, HoldError};
-
 use super::download::{self, Download};
-use super::record::HeldFile;
+use super::record::{HeldFile, HoldRecord, hex_digits};
+use super::resume::Resumption;
 
-/// The files that are written at a time.
-const CONCURRENT_FILES: usize = 3;
-
-/// The most components in the path of a file.
-const DEPTH_MAX: usize = 64;
-
-/// Returns the file list for an entry that is a single URL.
-pub(super) fn file_at(url: &Uri) -> Vec<(Uri, ModelFile)> {
-    let path = url
-        .to_string()
-        .parse()
-        .ok()
-        .and_then(|url| name::from_url(&url));
-    let path = path.unwrap_or_else(|| "file".to_owned());
-    vec![(
-        url.clone(),
-        ModelFile {
-            path,
-            size: None,
-            lfs: None,
-        },
-    )]
-}
-
-/// Fetches the `listed` files, and publishes them together.
+/// Fetches the files of a revision that the node lacks, and publishes all of them together.
 pub(super) async fn fetch(
     download: &Download<'_>,
-    listed: &[(Uri, ModelFile)],
+    revision: &Revision,
+    resumption: &Resumption<'_>,
 ) -> Result<Vec<HeldFile>, HoldError> {
-    let known = download.context.on_disk(|disk| Ok(disk.digests()?)).await?;
-    let mut bytes = 0_u64;
-    let mut lacking = 0_u64;
-    for (_, file) in listed {
-        let is_known = file
-            .lfs
-            .as_ref()
-            .is_some_and(|lfs| known.contains(&lfs.sha256));
-        bytes = bytes.saturating_add(file.size.unwrap_or(0));
-        lacking = lacking.saturating_add(file.size.filter(|_| !is_known).unwrap_or(0));
-    }
-    download.progress.total.store(bytes, Ordering::Relaxed);
-    let mut paths = BTreeSet::new();
-    // The paths come from the hub, so none may leave the folder or appear twice.
-    let is_plain =
-        |path: &str| path.split('/').all(name::is_name) && path.split('/').count() <= DEPTH_MAX;
-    if let Some((_, file)) = listed
-        .iter()
-        .find(|(_, file)| !is_plain(&file.path) || !paths.insert(&file.path))
-    {
-        return Err(format!(
-            "the hub lists {:?}, which cannot be a file of a folder",
-            file.path
-        )
-        .into());
-    }
     let context = download.context;
+    let known = context.on_disk(|disk| Ok(disk.digests()?)).await?;
+    let lacking = revision.files().iter().filter(|file| {
+        let is_known = file
+            .digest
+            .is_some_and(|digest| known.contains(&hex_digits(digest)));
+        !is_known && !resumption.has(file)
+    });
+    let lacking = lacking
+        .filter_map(|file| file.size)
+        .fold(0, u64::saturating_add);
+    download
+        .progress
+        .total
+        .store(revision.bytes(), Ordering::Relaxed);
     let name = download.name.to_owned();
     context
         .on_disk(move |disk| disk.begin(&name, lacking))
         .await?;
 
-    let files = Vec::from_iter(listed.iter().map(|(url, file)| download.file(url, file)));
-    let mut files: Vec<_> = stream::iter(files)
-        .buffer_unordered(CONCURRENT_FILES)
-        .try_collect()
-        .await?;
-    files.sort_by(|one, other| one.path.cmp(&other.path));
+    let files = resumption.complete(revision, download).await?;
     let name = download.name.to_owned();
-    Ok(context
-        .on_disk(move |disk| disk.publish(&name, &files).map(|()| files))
-        .await?)
+    let is_unchanged = download.had_exactly(&files);
+    let publish = context.on_disk(move |disk| {
+        if !is_unchanged || !disk.has_folder(&name, &files) {
+            disk.publish(&name, &files)?;
+        }
+        Ok(files)
+    });
+    Ok(publish.await?)
 }
 
-/// Returns whether the folder has all its files. It also lets the swarm serve any file that it no
-/// longer serves.
+/// Stores the hub's documents beside an entry's folder, where the cache cannot evict them.
+pub(super) async fn store_documents(
+    context: &HoldContext,
+    name: &str,
+    documents: BTreeMap<TaskId, Bytes>,
+) -> Result<Vec<HeldFile>, HoldError> {
+    let name = name.to_owned();
+    let contents = Vec::from_iter(documents.values().cloned());
+    let keys = context.on_disk(move |disk| Ok(disk.store_documents(&name, &contents)?));
+    let mut stored = Vec::new();
+    for ((task, bytes), key) in documents.into_iter().zip(keys.await?) {
+        let document = HeldFile {
+            path: String::new(),
+            key,
+            length: bytes.len() as u64,
+            sha256: None,
+            task: Some(task),
+            has_version: true,
+        };
+        download::serve_from_file(context, &document, false).await?;
+        stored.push(document);
+    }
+    Ok(stored)
+}
+
+/// Returns whether the folder has all its files, and none is known to be damaged. It also lets the
+/// swarm serve any file that it no longer serves.
 pub(super) async fn check(
     context: &HoldContext,
     name: &str,
-    files: &[HeldFile],
+    record: &HoldRecord,
 ) -> Result<bool, HoldError> {
-    for file in files {
+    for file in record.stored_files() {
         download::serve_from_file(context, file, false).await?;
     }
     let name = name.to_owned();
-    let files = files.to_vec();
-    Ok(context
-        .on_disk(move |disk| Ok(disk.has_folder(&name, &files)))
-        .await?)
+    let record = record.clone();
+    let is_whole = context.on_disk(move |disk| {
+        let is_complete = record
+            .stored_files()
+            .all(|file| disk.is_complete(&file.key));
+        Ok(is_complete && disk.has_folder(&name, &record.files))
+    });
+    Ok(is_whole.await?)
 }

@@ -5,9 +5,9 @@ use std::io;
 
 use darter_config::hold::HoldEntry;
 
-use super::cached;
 use super::context::HoldContext;
 use super::status::content_id;
+use super::{cached, upkeep};
 
 /// Prepares the disk for the entries that are about to start. Blocking.
 pub(super) fn prepare(context: &HoldContext, starting: &[HoldEntry]) {
@@ -25,6 +25,7 @@ pub(super) fn prepare(context: &HoldContext, starting: &[HoldEntry]) {
 fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
     context.disk.retain_volumes(&context.status.entries())?;
     for entry in starting {
+        context.disk.activate(entry)?;
         let record = context.disk.record(&entry.name);
         if record.is_none_or(|record| record.subject != content_id(entry)) {
             context.disk.unpublish(&entry.name)?;
@@ -59,10 +60,7 @@ fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()
 
 /// Removes the entries that an earlier configuration had.
 pub(super) async fn remove_unlisted(context: &HoldContext) {
-    let names = context.on_disk(|disk| {
-        disk.remove_unlinked()?;
-        Ok(disk.names()?)
-    });
+    let names = context.on_disk(|disk| Ok(disk.names()?));
     for name in names.await.unwrap_or_default() {
         if context
             .status
@@ -75,12 +73,12 @@ pub(super) async fn remove_unlisted(context: &HoldContext) {
     }
 }
 
-/// Frees the space of an entry, and returns whether that has succeeded.
+/// Removes an entry, and returns whether that has succeeded. Its files stay while they may be in use.
 pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
     let owned = name.to_owned();
     let removed = context.on_disk(move |disk| {
         let record = disk.record(&owned);
-        Ok(disk.remove(&owned).map(|()| record)?)
+        Ok(disk.retire(&owned).map(|()| record)?)
     });
     match removed.await {
         Ok(record) => {
@@ -90,6 +88,7 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
                 record.as_ref().map_or(&[], |record| &record.cached),
             )
             .await;
+            upkeep::sweep(context).await;
             if record.is_some() {
                 context.preheats.store.sweep().await;
                 tracing::info!(entry = name, "an entry was removed");

@@ -2,7 +2,7 @@
 //! without contacting the upstream.
 
 use darter_store::SavedFile;
-use darter_tracker::TaskId;
+use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// The file in an entry's directory. Its body is a [`HoldRecord`] in JSON.
@@ -28,11 +28,22 @@ pub(super) struct HoldRecord {
     pub(super) commit: Option<String>,
     /// The downloads that stay in the cache, with their lengths.
     pub(super) cached: Vec<(TaskId, u64)>,
-    /// The files of its folder.
+    /// The files of its folder, or those of a model that stays in the cache.
     pub(super) files: Vec<HeldFile>,
+    /// The hub's listing and descriptions of a folder's commit. They have no path.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) documents: Vec<HeldFile>,
 }
 
 impl HoldRecord {
+    /// Returns the files and documents that lie in `.darter/files`.
+    pub(super) fn stored_files(&self) -> impl Iterator<Item = &HeldFile> {
+        self.files
+            .iter()
+            .chain(&self.documents)
+            .filter(|file| file.is_stored())
+    }
+
     /// Returns whether the entry has a file that is too large to download again at each refresh,
     /// and whose upstream does not identify its version.
     pub(super) fn has_large_unversioned_file(&self) -> bool {
@@ -42,12 +53,13 @@ impl HoldRecord {
     }
 }
 
-/// A file of a folder.
+/// A file of a revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeldFile {
     /// Its path in the folder.
     pub(super) path: String,
-    /// Its name in `.darter/files`, where the files of all folders are stored once; see `disk`.
+    /// Its name in `.darter/files`, where the files of all folders are stored once; see `disk`. It
+    /// is empty for a file in the cache.
     pub(super) key: String,
     pub(super) length: u64,
     /// The SHA-256 that its hub lists.
@@ -56,4 +68,18 @@ pub(super) struct HeldFile {
     pub(super) task: Option<TaskId>,
     /// Whether its upstream identifies its version, so that a change shows without a download.
     pub(super) has_version: bool,
+}
+
+impl HeldFile {
+    /// Returns whether the file lies in `.darter/files`, and not in the cache.
+    pub(super) fn is_stored(&self) -> bool {
+        !self.key.is_empty()
+    }
+}
+
+/// Returns the hexadecimal digits of a digest.
+pub(super) fn hex_digits(digest: Digest) -> String {
+    let text = digest.to_string();
+    let (_algorithm, digits) = text.split_once(':').unwrap_or_default();
+    digits.to_owned()
 }

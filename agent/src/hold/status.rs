@@ -15,6 +15,7 @@ use darter_swarm::wire::{HoldQuery, HoldReport, HoldState};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::disk::FolderSpace;
 use super::labels::NodeLabels;
 use crate::preheat::client::PreheatProgress;
 
@@ -48,6 +49,7 @@ pub struct HoldStatus {
     pub(super) labels: NodeLabels,
     /// The state of each entry whose label selector matches this node, by the entry's name.
     states: Mutex<BTreeMap<String, EntryState>>,
+    space: Mutex<FolderSpace>,
 }
 
 /// What this node has of an entry that selects it.
@@ -59,6 +61,10 @@ pub(super) struct EntryState {
     pub(super) commit: Option<String>,
     /// The reason of the last failure, until an attempt succeeds.
     pub(super) problem: Option<String>,
+    /// How the entry could take less space.
+    pub(super) advice: Option<String>,
+    /// The end of the last rate limit, before which an attempt would fail.
+    pub(super) rate_limited_until: Option<Instant>,
     /// The attempt that is running.
     pub(super) progress: Option<Arc<PreheatProgress>>,
     /// When the last finished attempt began.
@@ -100,10 +106,14 @@ impl EntryState {
         } else {
             Duration::ZERO
         };
-        if is_stale && self.progress.is_none() && age.is_some_and(|age| age >= pause) {
+        let is_rate_limited = self
+            .rate_limited_until
+            .is_some_and(|until| Instant::now() < until);
+        let may_start = self.progress.is_none() && !is_rate_limited;
+        if is_stale && may_start && age.is_some_and(|age| age >= pause) {
             self.wake.notify_one();
         }
-        let awaits_check = is_stale && self.is_ready && !self.is_behind;
+        let awaits_check = is_stale && self.is_ready && !self.is_behind && !is_rate_limited;
         let is_downloading = done > 0 && done < bytes;
         if awaits_check || is_downloading {
             return HoldState::Working { done, bytes };
@@ -120,6 +130,7 @@ impl EntryState {
                     .map(|commit| commit.chars().take(7).collect());
                 let is_down = || "its source is down, and may have a newer revision".to_owned();
                 let problem = problem.or_else(|| self.got_stale_response.then(is_down));
+                let problem = problem.or_else(|| self.advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }
             }
             Some(problem) if done == 0 => HoldState::Failed(problem),
@@ -140,6 +151,7 @@ impl HoldStatus {
             rejection: Mutex::default(),
             labels: NodeLabels::new(config, pod_node),
             states: Mutex::default(),
+            space: Mutex::default(),
         }
     }
 
@@ -232,8 +244,22 @@ impl HoldStatus {
         (!text.is_empty()).then_some(text)
     }
 
-    /// Sets the gauges of the entries.
+    /// Returns the disk space that this node's folders took at the last sweep.
+    pub(crate) fn space(&self) -> FolderSpace {
+        lock(&self.space).clone()
+    }
+
+    /// Sets that space, and returns the earlier one.
+    pub(super) fn replace_space(&self, space: FolderSpace) -> FolderSpace {
+        std::mem::replace(&mut lock(&self.space), space)
+    }
+
+    /// Sets the gauges of the entries and their folders.
     pub fn update(&self, metrics: &Metrics) {
+        let gauge = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let space = self.space();
+        metrics.hold_folder_bytes.set(gauge(space.bytes));
+        metrics.hold_old_revision_bytes.set(gauge(space.old_bytes));
         let states = lock(&self.states);
         metrics.set_hold(states.iter().map(|(name, state)| {
             let (done, bytes) = state.bytes();
@@ -259,5 +285,13 @@ pub(super) fn entry_id(entry: &HoldEntry) -> [u8; 32] {
     add_field(&mut id, entry.name.as_bytes());
     add_field(&mut id, entry.source.as_bytes());
     id.update(&[entry.folder.into(), entry.unpack.into()]);
+    // An entry without patterns keeps the ID that earlier releases give it.
+    if !entry.patterns.is_empty() {
+        id.update(
+            serde_json::json!(entry.patterns.to_texts())
+                .to_string()
+                .as_bytes(),
+        );
+    }
     id.finalize().into()
 }

@@ -6,21 +6,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use darter_common::headers::{STALE_RESPONSE, list_elements};
+use darter_common::headers::STALE_RESPONSE;
 use darter_common::image::accept_any_manifest;
 use darter_common::metrics::MissReason;
-use darter_common::readable::ByteSize;
 use darter_common::server::Server;
-use darter_common::url::{redact, redact_urls_in};
-use darter_proxy::{Failure, Proxy, Reply, ResponseBody, ServedFrom};
+use darter_common::url::redact;
+use darter_proxy::{Failure, HubDocuments, Proxy, Reply, ResponseBody, ServedFrom};
+use darter_tools::hub;
+use darter_tools::revision::{ApiResponse, RESPONSE_BYTES_MAX};
 use darter_tracker::{Digest, TaskId};
-use darter_upstream::{content_range, is_redirect, resolve, strip_credentials};
+use darter_upstream::{content_range, is_redirect, rate_limit_reset, resolve, strip_credentials};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
-use http::header::{ACCEPT, CONTENT_TYPE, LINK, LOCATION, RANGE, VIA};
+use http::header::{ACCEPT, LOCATION, RANGE, VIA};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Limited};
+use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Body as _;
 
+use super::error::{FetchError, excerpt};
+use super::file_body::{FileBody, is_html_page};
 use super::status::NodeUnpack;
 
 /// The size limit for an error page.
@@ -30,7 +33,7 @@ const MESSAGE_BYTES_MAX: usize = 1 << 20;
 const REDIRECTS_MAX: usize = 5;
 
 /// The number of concurrent downloads, as in docker and containerd.
-const CONCURRENT_DOWNLOADS: usize = 3;
+pub(crate) const CONCURRENT_DOWNLOADS: usize = 3;
 
 /// The statuses with which registries reject a `HEAD` that they do not support.
 const HEAD_UNSUPPORTED: [StatusCode; 3] = [
@@ -52,67 +55,8 @@ pub(crate) struct PreheatProgress {
     pub(crate) nodes_done: AtomicU64,
     /// Each node's progress in unpacking.
     pub(crate) unpack: Mutex<Vec<NodeUnpack>>,
-}
-
-/// The reason that a fetch failed. The request can be retried.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum FetchError {
-    /// The response has an error status.
-    #[error("{path} returned {status}{}{excerpt}", if excerpt.is_empty() { "" } else { ": " })]
-    Status {
-        path: String,
-        status: StatusCode,
-        excerpt: String,
-    },
-    /// The response ended early.
-    #[error("{path} broke off")]
-    Broken { path: String },
-    /// The response is successful, but is not the listed file.
-    #[error("{path} returned {status}, but not the file")]
-    OtherContent { path: String, status: StatusCode },
-    /// The target of a redirect has failed, or is not followed.
-    #[error("{path} redirects to {}, where the agent cannot read it", redact(next))]
-    Redirected { path: String, next: Uri },
-    /// The redirects do not end.
-    #[error("{path} redirects too often")]
-    Redirects { path: String },
-    /// The manifest cannot be parsed.
-    #[error("{path} is not a supported manifest")]
-    Manifest { path: String },
-    /// The hub does not list the model or file.
-    #[error("the hub lists no files for {model}, or not the requested one")]
-    Model { model: String },
-    /// The content bypasses the swarm, so other members cannot fetch it.
-    #[error(
-        "{path} is too short for the swarm, or its source reports no length or does not allow \
-         sharing: only this node fetched it"
-    )]
-    Unshared { path: String },
-    /// The content bypasses the swarm, so it is not cached.
-    #[error("{path} is not cached: {reason}")]
-    Missed { path: String, reason: String },
-    /// The cache has evicted some of the content to make room for the rest.
-    #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
-    Evicted { cached: u64, all: u64 },
-    /// The content is larger than the part of the cache that may be pinned for it.
-    #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
-    TooLarge { bytes: u64, room: u64 },
-    /// The content is cached here, but not on all target nodes.
-    #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
-    Nodes {
-        done: usize,
-        wanted: usize,
-        missing: String,
-    },
-    /// The image is cached here, but could not be kept as requested.
-    #[error(transparent)]
-    Keep(#[from] darter_images::KeepError),
-    /// The image is cached, but some nodes have failed to unpack it.
-    #[error("it is cached, but not unpacked on {0}")]
-    Unpack(String),
-    /// The index has no image for the platform.
-    #[error("{path} has no image for {platform}")]
-    Platform { path: String, platform: String },
+    /// The latest message for the user that is no error.
+    pub(crate) notice: Mutex<Option<String>>,
 }
 
 /// Sends the requests of one preheat through the proxy.
@@ -131,7 +75,7 @@ pub(crate) struct PreheatClient {
     /// The tasks that are known to be cached. They are authorized, but not read.
     pub(crate) cached: BTreeSet<TaskId>,
     /// Whether this node is meant to keep the downloads in its cache.
-    pub(super) keeps_copy: bool,
+    pub(crate) keeps_copy: bool,
 }
 
 impl PreheatClient {
@@ -158,13 +102,38 @@ impl PreheatClient {
         read_body(&url, response, bytes_max).await
     }
 
-    /// Fetches and discards one page of a JSON listing. Returns the URL of the next page, if it is
-    /// on the same server.
-    pub(crate) async fn read_page(&self, url: &Uri, bytes_max: usize) -> Option<Uri> {
-        let (url, response) = self.open(url, "application/json".to_owned()).await.ok()?;
-        let next = next_page(&url, response.headers());
-        read_body(&url, response, bytes_max).await.ok()?;
-        next.filter(|next| Server::from_url(next) == Server::from_url(&url))
+    /// Calls the hub's API.
+    pub(super) async fn call_hub(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
+        let (url, response) = self.open(url, "application/json".to_owned()).await?;
+        api_response(&url, response).await
+    }
+
+    /// Returns the cluster's copy of a response of the hub's API, if this client may have it.
+    pub(super) async fn saved_hub_response(&self, url: &Uri) -> Option<ApiResponse> {
+        let saved = self
+            .proxy
+            .saved_hub_response(url.clone(), self.headers.clone());
+        api_response(url, saved.await?.response).await.ok()
+    }
+
+    /// Returns the documents of the hub's repository that `url` belongs to, if the cluster saves
+    /// them.
+    pub(super) fn hub_documents(&self, url: Uri) -> Option<HubDocuments> {
+        self.proxy.hub_documents(url, self.headers.clone())
+    }
+
+    /// Sends a HEAD for a file of the hub, and returns the response whatever its status.
+    pub(super) async fn head(&self, url: &Uri) -> Response<ResponseBody> {
+        let headers = self.headers.clone();
+        let sent = self
+            .proxy
+            .fetch(Method::HEAD, url.clone(), headers, false, false);
+        let response = match sent.await {
+            Ok(reply) => reply.response,
+            Err(failure) => self.proxy.response_to(url, failure),
+        };
+        self.note_stale(&response);
+        response
     }
 
     /// Requests a document, and follows redirects on its server. Returns the last URL too.
@@ -211,7 +180,11 @@ impl PreheatClient {
     }
 
     /// Adds `bytes` to the total to download, and fails if that exceeds `room`.
-    fn add_to_total(&self, bytes: u64, progress: &PreheatProgress) -> Result<(), FetchError> {
+    pub(crate) fn add_to_total(
+        &self,
+        bytes: u64,
+        progress: &PreheatProgress,
+    ) -> Result<(), FetchError> {
         let before = progress.total.fetch_add(bytes, Ordering::Relaxed);
         let bytes = before.saturating_add(bytes);
         let room = self.room;
@@ -221,43 +194,34 @@ impl PreheatClient {
         Ok(())
     }
 
-    /// Requests all of a file. Returns its bytes, and where they come from.
+    /// Requests all of a file. `length` is its length, if a listing has it.
     pub(crate) async fn open_file(
         &self,
         url: &Uri,
-    ) -> Result<(ResponseBody, ServedFrom), FetchError> {
-        let Reply {
-            response,
-            served_from,
-            ..
-        } = self.get_file(url, self.headers.clone()).await?;
-        match response.status() {
-            StatusCode::OK => Ok((response.into_body(), served_from)),
-            _ => Err(status_error(url, response).await),
+        length: Option<u64>,
+    ) -> Result<FileBody, FetchError> {
+        let reply = self.get_file(url, self.headers.clone()).await?;
+        match reply.response.status() {
+            StatusCode::OK => Ok(FileBody::new(url, reply, length.is_some())),
+            _ => Err(status_error(url, reply.response).await),
         }
     }
 
     /// Downloads one blob or file into the cache, and returns its task and length.
-    async fn download(
+    pub(super) async fn download(
         &self,
         url: &Uri,
         length: Option<u64>,
         progress: &PreheatProgress,
     ) -> Result<Option<(TaskId, u64)>, FetchError> {
-        let Reply {
-            response,
-            served_from,
-            ..
-        } = self.get(url, self.headers.clone()).await?;
-        let size = match response.status() {
-            StatusCode::OK => response.size_hint().exact(),
-            _ => None,
-        };
+        let reply = self.get(url, self.headers.clone()).await?;
+        let mut body = FileBody::new(url, reply, length.is_some());
+        let size = body.length;
         let missed = |reason| FetchError::Missed {
             path: redact(url),
             reason,
         };
-        let task = match served_from {
+        let task = match body.served_from.clone() {
             ServedFrom::Swarm(task) => task,
             ServedFrom::Missed(MissReason::Small, _) => None,
             _ if size.or(length) == Some(0) => None,
@@ -271,12 +235,7 @@ impl PreheatClient {
             progress.done.fetch_add(size, Ordering::Relaxed);
             return Ok(Some((task, size)));
         }
-        let mut chunks = response.into_data_stream();
-        while let Some(bytes) = chunks.try_next().await.map_err(|_| broken(url))? {
-            progress
-                .done
-                .fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        }
+        while body.next(progress).await?.is_some() {}
         Ok(task.zip(size))
     }
 
@@ -297,7 +256,7 @@ impl PreheatClient {
 
     /// Has the upstream authorize this client for a file of `length` bytes, by requesting its first
     /// byte.
-    pub(super) async fn check(&self, url: &Uri, length: Option<u64>) -> Result<(), FetchError> {
+    pub(crate) async fn check(&self, url: &Uri, length: Option<u64>) -> Result<(), FetchError> {
         let mut headers = self.headers.clone();
         headers.insert(RANGE, HeaderValue::from_static("bytes=0-0"));
         let response = self.get_file(url, headers).await?.response;
@@ -393,14 +352,28 @@ impl PreheatClient {
     async fn reply(&self, url: &Uri, outcome: Result<Reply, Failure>) -> Result<Reply, FetchError> {
         match outcome {
             Ok(reply) => {
-                let is_stale = reply.response.headers().contains_key(STALE_RESPONSE);
-                self.got_stale_response
-                    .fetch_or(is_stale, Ordering::Relaxed);
+                self.note_stale(&reply.response);
                 Ok(reply)
             }
             Err(failure) => Err(status_error(url, self.proxy.response_to(url, failure)).await),
         }
     }
+
+    fn note_stale(&self, response: &Response<ResponseBody>) {
+        let is_stale = response.headers().contains_key(STALE_RESPONSE);
+        self.got_stale_response
+            .fetch_or(is_stale, Ordering::Relaxed);
+    }
+}
+
+/// Reads a response of the hub's API.
+async fn api_response(
+    url: &Uri,
+    response: Response<ResponseBody>,
+) -> Result<ApiResponse, FetchError> {
+    let headers = response.headers().clone();
+    let body = read_body(url, response, RESPONSE_BYTES_MAX).await?;
+    Ok(ApiResponse { headers, body })
 }
 
 /// Returns the URL that the response for `url` redirects to.
@@ -409,25 +382,6 @@ fn redirect_target(url: &Uri, response: &Response<ResponseBody>) -> Option<Uri> 
     resolve(url, location)
         .ok()
         .filter(|_| is_redirect(response.status()))
-}
-
-/// Returns whether a response is a successful one with HTML.
-fn is_html_page(response: &Response<ResponseBody>) -> bool {
-    response.status().is_success()
-        && list_elements(response.headers(), &CONTENT_TYPE).any(|value| value.contains("html"))
-}
-
-/// Returns the link to the page after `url`.
-fn next_page(url: &Uri, headers: &HeaderMap) -> Option<Uri> {
-    let values = headers
-        .get_all(LINK)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    let mut links = values
-        .flat_map(|value| value.split('<'))
-        .filter_map(|link| link.split_once('>'));
-    let (target, _) = links.find(|(_, parameters)| parameters.contains("next"))?;
-    resolve(url, target).ok()
 }
 
 /// Reads the body of a 200.
@@ -439,19 +393,29 @@ async fn read_body(
     if response.status() != StatusCode::OK {
         return Err(status_error(url, response).await);
     }
-    collect(response, bytes_max)
-        .await
-        .ok_or_else(|| broken(url))
+    collect(url, response, bytes_max).await
 }
 
-/// Reads a body. Returns `None` if it breaks off or exceeds `bytes_max`.
-async fn collect(response: Response<ResponseBody>, bytes_max: usize) -> Option<Bytes> {
+/// Reads a body of up to `bytes_max`.
+async fn collect(
+    url: &Uri,
+    response: Response<ResponseBody>,
+    bytes_max: usize,
+) -> Result<Bytes, FetchError> {
     let body: ResponseBody = Limited::new(response, bytes_max).boxed_unsync();
-    Some(body.collect().await.ok()?.to_bytes())
+    let path = || redact(url);
+    match body.collect().await {
+        Ok(collected) => Ok(collected.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLong {
+            path: path(),
+            bytes_max: bytes_max as u64,
+        }),
+        Err(_) => Err(FetchError::Broken { path: path() }),
+    }
 }
 
 /// Returns the error for a response with an unexpected status.
-async fn status_error(url: &Uri, response: Response<ResponseBody>) -> FetchError {
+pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) -> FetchError {
     if let Some(next) = redirect_target(url, &response) {
         return FetchError::Redirected {
             path: redact(url),
@@ -459,42 +423,13 @@ async fn status_error(url: &Uri, response: Response<ResponseBody>) -> FetchError
         };
     }
     let status = response.status();
-    let text = collect(response, MESSAGE_BYTES_MAX)
-        .await
-        .unwrap_or_default();
+    let reset = rate_limit_reset(&response);
+    let explanation = hub::explanation(response.headers());
+    let text = collect(url, response, MESSAGE_BYTES_MAX).await;
     FetchError::Status {
         path: redact(url),
         status,
-        excerpt: excerpt(&text),
-    }
-}
-
-/// Returns the start of an error's text, or of its code and message if it has a registry's form.
-fn excerpt(body: &[u8]) -> String {
-    let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-    let field = |name: &str| document["errors"][0][name].as_str();
-    let text = match (field("code"), field("message")) {
-        (Some(code), Some(message)) => format!("{code}: {message}").into(),
-        _ => String::from_utf8_lossy(body),
-    };
-    let start: String = text.chars().take(200).collect();
-    // An error page may repeat the URL.
-    redact_urls_in(start.trim()).escape_debug().to_string()
-}
-
-/// Returns the error for a response that has ended early.
-fn broken(url: &Uri) -> FetchError {
-    FetchError::Broken { path: redact(url) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::excerpt;
-
-    #[test]
-    fn a_registrys_error_is_shown_without_its_json() {
-        let error = br#"{"errors":[{"code":"DENIED","message":"no\naccess"}]}"#;
-        assert_eq!(excerpt(error), r"DENIED: no\naccess");
-        assert_eq!(excerpt(b"[1]\n"), "[1]");
+        excerpt: explanation.unwrap_or_else(|| excerpt(&text.unwrap_or_default())),
+        reset,
     }
 }

@@ -11,7 +11,8 @@ use darter_images::own_architecture;
 use darter_tracker::{Digest, TaskId};
 use http::Uri;
 
-use super::client::{FetchError, PreheatClient, PreheatProgress};
+use super::client::{PreheatClient, PreheatProgress};
+use super::error::FetchError;
 
 /// The most manifests per image, including nested indexes. Real images have fewer.
 const MANIFESTS_MAX: usize = 256;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use darter_common::headers::FILE_MARK;
-use darter_common::model::Model;
+use darter_common::model::{FilePatterns, Model};
 use darter_common::readable::abbreviated_list;
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_common::url::redact;
@@ -27,9 +27,11 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::client::{FetchError, PreheatClient, PreheatProgress};
+use super::client::{PreheatClient, PreheatProgress};
+use super::error::FetchError;
 use super::image::{self, PlatformFilter};
-use super::{members, model, unpack};
+use super::model::HubModel;
+use super::{members, unpack};
 
 /// How long after its start a preheat waits for unpacking, if the request asks for it.
 const UNPACK_WAIT: Duration = Duration::from_secs(3 * 3600);
@@ -81,6 +83,12 @@ pub struct PreheatRequest {
     /// repository's setting.
     #[serde(default)]
     pub unpack: Option<bool>,
+    /// The patterns for the files of a model that are fetched. Defaults to all files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub include: Vec<String>,
+    /// The patterns for the files of a model that are skipped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
 }
 
 impl PreheatRequest {
@@ -97,7 +105,23 @@ impl PreheatRequest {
             nodes: None,
             keep: None,
             unpack: None,
+            include: Vec::new(),
+            exclude: Vec::new(),
         }
+    }
+
+    fn patterns(&self) -> Result<FilePatterns, String> {
+        let parse = |texts: &[String]| {
+            texts
+                .iter()
+                .map(|text| text.parse())
+                .collect::<Result<_, _>>()
+        };
+        let patterns = FilePatterns::new(parse(&self.include)?, parse(&self.exclude)?)?;
+        if self.kind != PreheatKind::Model && !patterns.is_empty() {
+            return Err("include and exclude are for models".into());
+        }
+        Ok(patterns)
     }
 }
 
@@ -126,12 +150,32 @@ pub struct PreheatContext {
     pub store: Arc<Store>,
 }
 
+impl PreheatContext {
+    /// Fails unless the cache has all of these downloads. It may have evicted early ones to make
+    /// room for later ones.
+    pub(crate) async fn ensure_cached(&self, tasks: &[(TaskId, u64)]) -> Result<(), FetchError> {
+        let mut cached = 0;
+        let mut all = 0;
+        for &(task, length) in BTreeSet::from_iter(tasks) {
+            all += length;
+            if self.pulls.has_cached(task, length).await {
+                cached += length;
+            }
+        }
+        let cached = cached.min(self.store.max_bytes());
+        if cached < all {
+            return Err(FetchError::Evicted { cached, all });
+        }
+        Ok(())
+    }
+}
+
 /// The content that a request names.
 enum PreheatSource {
     Image(Uri, PlatformFilter),
     File(Uri),
-    /// A hub's URL and a model on it.
-    Model(Uri, Model),
+    /// A hub's URL, a model on it, and the selection of its files.
+    Model(Uri, Model, FilePatterns),
 }
 
 impl PreheatSource {
@@ -194,6 +238,7 @@ impl PreheatJob {
                 _ => Err("url must use http or https"),
             }
         };
+        let patterns = request.patterns()?;
         let source = match request.kind {
             PreheatKind::Image => {
                 let url = context.proxy.mirrored_url(url()?);
@@ -215,7 +260,7 @@ impl PreheatJob {
                     .hub
                     .clone()
                     .ok_or("this agent has no hub: endpoints.hf is null")?;
-                PreheatSource::Model(hub, request.url.parse()?)
+                PreheatSource::Model(hub, request.url.parse()?, patterns)
             }
         };
         // This header tells the proxy to treat the URL as a file, and how to identify it.
@@ -316,23 +361,12 @@ impl PreheatJob {
                     .download_all(vec![(url.clone(), None)], progress)
                     .await?
             }
-            PreheatSource::Model(hub, model) => {
-                model::fetch(&self.client, hub, model, progress).await?
+            PreheatSource::Model(hub, model, patterns) => {
+                let model = HubModel::new(&self.client, &context.pulls, hub, model, patterns);
+                model.preheat(progress).await?
             }
         };
-        // The cache may have evicted early downloads to make room for later ones.
-        let mut cached = 0;
-        let mut all = 0;
-        for &(task, length) in BTreeSet::from_iter(&tasks) {
-            all += length;
-            if context.pulls.has_cached(task, length).await {
-                cached += length;
-            }
-        }
-        let cached = cached.min(context.store.max_bytes());
-        if cached < all {
-            return Err(FetchError::Evicted { cached, all });
-        }
+        context.ensure_cached(&tasks).await?;
         progress.nodes_done.store(1, Ordering::Relaxed);
         if let Some((name, copies)) = &self.keep {
             members::keep(&context.images, reports, name, *copies).await?;
@@ -369,7 +403,7 @@ impl PreheatJob {
     fn name(&self) -> String {
         match &self.source {
             PreheatSource::Image(url, _) | PreheatSource::File(url) => redact(url),
-            PreheatSource::Model(_, model) => model.to_string(),
+            PreheatSource::Model(_, model, _) => model.to_string(),
         }
     }
 
@@ -477,6 +511,11 @@ pub(super) fn content_id(request: &PreheatRequest, unpacks: bool) -> String {
         add_field(&mut hasher, part.as_bytes());
     }
     hasher.update(request.keep.as_slice());
+    for (kind, patterns) in [("include", &request.include), ("exclude", &request.exclude)] {
+        for pattern in patterns {
+            add_field(&mut hasher, format!("{kind} {pattern}").as_bytes());
+        }
+    }
     hasher.finalize().to_hex()[..32].to_owned()
 }
 

@@ -1,98 +1,280 @@
-//! Fetches a model: the files that its hub lists.
+//! Fetches a revision of a model through the proxy, for a preheat or an entry of `hold`.
+//!
+//! Besides its files, a revision needs the hub's *documents*: its listing and its descriptions.
+//! Without them, no client can load it while the hub is down.
 
-use darter_common::model::{LIST_BYTES_MAX, Model, ModelFile, ModelListing};
+mod api;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use darter_common::hash::sha256;
+use darter_common::lock::lock;
+use darter_common::model::{FilePatterns, Model};
+use darter_exchange::pull::Pulls;
+use darter_proxy::HubDocuments;
+use darter_tools::revision::{
+    HubApi as _, HubRepository, RateLimitWaits, Revision, RevisionError, RevisionFile, next_page,
+};
 use darter_tracker::TaskId;
-use http::Uri;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::{StatusCode, Uri};
+use tokio::time::sleep;
 
-use super::client::{FetchError, PreheatClient, PreheatProgress};
+use self::api::{SharedApi, is_commit};
+use super::client::{CONCURRENT_DOWNLOADS, PreheatClient, PreheatProgress, status_error};
+use super::error::FetchError;
 
-/// The most pages of a listing that are fetched for use in an outage. The public hub has 1,000
-/// entries on each page.
-const PAGES_MAX: usize = 100;
+/// The most pages of a whole repository's listing that are saved if only one of its folders is
+/// fetched. The public hub has 1,000 entries on each page.
+const ROOT_PAGES_MAX: usize = 100;
 
-/// One revision of a model, or of a file or folder of it.
-pub(crate) struct ModelRevision {
-    /// The URL of the hub's file list.
-    listing: Uri,
-    pub(crate) commit: Option<String>,
-    pub(crate) files: Vec<(Uri, ModelFile)>,
+/// The file that the public hub puts into every new repository.
+const USUAL_FILE: &str = ".gitattributes";
+
+/// A model on the agent's hub, as one set of credentials sees it.
+pub(crate) struct HubModel<'a> {
+    api: SharedApi<'a>,
+    /// `None` if the cluster saves no documents of this hub.
+    document_names: Option<HubDocuments>,
+    hub: String,
+    model: &'a Model,
+    patterns: &'a FilePatterns,
 }
 
-/// Fetches a model through the proxy, and returns the tasks. Small files have none.
-pub(super) async fn fetch(
-    client: &PreheatClient,
-    hub: &Uri,
-    model: &Model,
-    progress: &PreheatProgress,
-) -> Result<Vec<(TaskId, u64)>, FetchError> {
-    let revision = ModelRevision::list(client, hub, model).await?;
-    revision.prepare_for_outage(client).await;
-    let files = revision
-        .files
-        .into_iter()
-        .map(|(url, file)| (url, file.size));
-    client.download_all(files.collect(), progress).await
-}
-
-impl ModelRevision {
-    /// Asks the hub for the revision that `model` names now.
-    pub(crate) async fn list(
-        client: &PreheatClient,
+impl<'a> HubModel<'a> {
+    pub(crate) fn new(
+        client: &'a PreheatClient,
+        pulls: &'a Pulls,
         hub: &Uri,
-        model: &Model,
-    ) -> Result<Self, FetchError> {
+        model: &'a Model,
+        patterns: &'a FilePatterns,
+    ) -> Self {
         let hub = hub.to_string();
-        let unknown = || FetchError::Model {
-            model: model.to_string(),
-        };
-        let listing = model.listing_url(&hub).ok_or_else(unknown)?;
-        let list = client
-            .read(&listing, "application/json".to_owned(), LIST_BYTES_MAX)
-            .await?;
-        let ModelListing { sha, siblings } =
-            serde_json::from_slice(&list).map_err(|_| unknown())?;
-        let files = siblings
-            .into_iter()
-            .filter(|file| model.includes(&file.path));
-        let files =
-            files.map(|file| Some((model.file_url(&hub, sha.as_deref(), &file.path)?, file)));
-        let files = files
-            .collect::<Option<Vec<_>>>()
-            .filter(|files| !files.is_empty());
-        Ok(Self {
-            listing,
-            commit: sha,
-            files: files.ok_or_else(unknown)?,
-        })
-    }
-
-    /// Has the hub check the credentials, by requesting a byte of the largest file. A gated model
-    /// is one that only approved users may download, and the hub lists its files without checking
-    /// credentials. This also refreshes their grant, which an outage depends on.
-    pub(crate) async fn authorize(&self, client: &PreheatClient) -> Result<(), FetchError> {
-        match self.files.iter().max_by_key(|(_, file)| file.size) {
-            Some((url, file)) if file.size != Some(0) => client.check(url, file.size).await,
-            _ => Ok(()),
+        let document_names = model
+            .refs_url(&hub)
+            .and_then(|url| client.hub_documents(url));
+        Self {
+            api: SharedApi::new(client, pulls),
+            document_names,
+            hub,
+            model,
+            patterns,
         }
     }
 
-    /// Makes the API calls that the hub's own clients make. The proxy saves the responses, and
-    /// serves them stale in an outage.
-    pub(crate) async fn prepare_for_outage(&self, client: &PreheatClient) {
-        let revision = self.listing.to_string();
-        let revision = revision.split('?').next().unwrap_or_default();
-        let tree = revision.rsplit_once("/revision/").zip(self.commit.as_ref());
-        let tree = tree.map(|((model, _), commit)| format!("{model}/tree/{commit}?recursive=true"));
-        // The refs name the newest commit of `main`. They are saved only by a preheat of `main`,
-        // because no other one brings that commit's files into the cluster.
-        let refs = revision.strip_suffix("/revision/main");
-        let refs = refs.map(|model| format!("{model}/refs"));
-        for call in refs.into_iter().chain(tree).chain([revision.to_owned()]) {
-            let mut next = call.parse().ok();
-            for _ in 0..PAGES_MAX {
-                let Some(page) = next else { break };
-                next = client.read_page(&page, LIST_BYTES_MAX).await;
+    fn repository(&self) -> HubRepository<'_, SharedApi<'a>> {
+        HubRepository {
+            api: &self.api,
+            hub: &self.hub,
+            model: self.model,
+        }
+    }
+
+    /// Returns the names of the repository's documents, if the cluster saves them.
+    pub(crate) fn document_names(&self) -> Option<&HubDocuments> {
+        self.document_names.as_ref()
+    }
+
+    /// Returns the commit that the model's branch or tag has now. `known_file` is the path of a file
+    /// that the model has had.
+    ///
+    /// The hub names the commit in its response for any file, even a missing one. Such requests have
+    /// a higher rate limit than those to its API: <https://huggingface.co/docs/hub/rate-limits>.
+    pub(crate) async fn commit(
+        &self,
+        known_file: Option<&str>,
+    ) -> Result<Option<String>, FetchError> {
+        let file = known_file.or(self.model.file()).unwrap_or(USUAL_FILE);
+        let url = self.file_url(None, file)?;
+        let response = self.api.client.head(&url).await;
+        let status = response.status();
+        let is_refused = status == StatusCode::UNAUTHORIZED
+            || status == StatusCode::FORBIDDEN && response.headers().contains_key("x-error-code");
+        if is_refused || status == StatusCode::TOO_MANY_REQUESTS {
+            let mut error = status_error(&url, response).await;
+            if let FetchError::Status { path, .. } = &mut error {
+                // The user has not asked for this file.
+                *path = format!("the hub's repository {}", self.model);
+            }
+            return Err(error);
+        }
+        let commit = response.headers().get("x-repo-commit");
+        match commit.and_then(|commit| commit.to_str().ok()) {
+            Some(commit) if is_commit(commit) => Ok(Some(commit.to_owned())),
+            _ => self.repository().commit().await,
+        }
+    }
+
+    /// Lists the selected files of a commit, gets its documents, and has the hub authorize the
+    /// download.
+    pub(crate) async fn revision(&self, commit: Option<String>) -> Result<Revision, FetchError> {
+        let revision = self.repository().revision(commit, self.patterns).await?;
+        // The first download makes the proxy fetch the documents that the cluster lacks, on each
+        // node by itself. So they are fetched before.
+        if let Some(commit) = &revision.commit {
+            self.read_other_documents(commit).await;
+        }
+        if let Some(file) = revision.files().iter().max_by_key(|file| file.size) {
+            self.authorize(revision.commit.as_deref(), &file.path, file.size)
+                .await?;
+        }
+        Ok(revision)
+    }
+
+    /// Returns the advice for a revision that has several formats of its weights.
+    pub(crate) fn format_advice(&self, revision: &Revision) -> Option<String> {
+        let advice = self.repository().format_advice(revision, self.patterns)?;
+        Some(advice.to_string())
+    }
+
+    /// Has the hub check the credentials, by requesting a byte of a file, which should be the
+    /// largest. A gated model is one that only approved users may download, and the hub lists its
+    /// files without checking credentials. This also refreshes their grant, which an outage depends
+    /// on.
+    pub(crate) async fn authorize(
+        &self,
+        commit: Option<&str>,
+        path: &str,
+        size: Option<u64>,
+    ) -> Result<(), FetchError> {
+        if size == Some(0) {
+            return Ok(());
+        }
+        self.api
+            .client
+            .check(&self.file_url(commit, path)?, size)
+            .await
+    }
+
+    fn file_url(&self, commit: Option<&str>, path: &str) -> Result<Uri, RevisionError> {
+        self.model
+            .file_url(&self.hub, commit, path)
+            .ok_or(RevisionError::InvalidUrl)
+    }
+
+    /// Reads the documents that the hub's own clients ask for, and that listing the files has not
+    /// needed. A mirror may not have them all, so a failure is no error.
+    async fn read_other_documents(&self, commit: &str) {
+        if self.document_names.is_none() {
+            return;
+        }
+        for with_sizes in [false, true] {
+            if let Some(url) = self.model.description_url(&self.hub, commit, with_sizes) {
+                let _ = self.api.get(&url).await;
             }
         }
+        if self.model.path().is_empty() {
+            return;
+        }
+        let mut next = self.model.tree_url(&self.hub, commit, "", true);
+        for _ in 0..ROOT_PAGES_MAX {
+            let Some(url) = next else { break };
+            let page = self.api.get(&url).await.ok();
+            next = page.and_then(|page| next_page(&url, &page.headers).ok()?);
+        }
+    }
+
+    /// Returns the documents that have been read so far.
+    pub(crate) fn take_documents(&self) -> BTreeMap<TaskId, Bytes> {
+        std::mem::take(&mut lock(&self.api.documents))
+    }
+
+    /// Returns whether a document is missing for a reason that may pass.
+    pub(crate) fn lacks_documents(&self) -> bool {
+        self.api.has_met_outage()
+    }
+
+    /// Stores the documents in the cache, and returns their tasks and lengths.
+    pub(crate) async fn cache_documents(&self) -> Result<Vec<(TaskId, u64)>, FetchError> {
+        let mut tasks = Vec::new();
+        for (task, bytes) in self.take_documents() {
+            tasks.push((task, bytes.len() as u64));
+            self.api.pulls.store_and_register(task, bytes).await?;
+        }
+        Ok(tasks)
+    }
+
+    /// Downloads a file into the cache, and returns its task and length. An empty file has no task,
+    /// and nor has a small one if the cluster saves no documents.
+    pub(crate) async fn cache_file(
+        &self,
+        file: &RevisionFile,
+        progress: &PreheatProgress,
+    ) -> Result<Option<(TaskId, u64)>, FetchError> {
+        let client = self.api.client;
+        if !file.size.is_some_and(HubDocuments::is_small_file) {
+            let cached = client.download(&file.url, file.size, progress).await?;
+            let (task, length) = cached.unzip();
+            // A large file without a task has come as a short response.
+            let length = length.unwrap_or(0);
+            file.verify(Some(length), task.and_then(|task| task.content()))?;
+            return Ok(cached);
+        }
+        let mut body = client.open_file(&file.url, file.size).await?;
+        let mut bytes = Vec::new();
+        while HubDocuments::is_small_file(bytes.len() as u64)
+            && let Some(chunk) = body.next(progress).await?
+        {
+            bytes.extend_from_slice(&chunk);
+        }
+        let length = bytes.len() as u64;
+        let digest = sha256(&bytes);
+        file.verify(Some(length), Some(digest))?;
+        let Some(task) = self
+            .document_names()
+            .and_then(|names| names.task(digest, length))
+        else {
+            return Ok(None);
+        };
+        self.api
+            .pulls
+            .store_and_register(task, bytes.into())
+            .await?;
+        Ok(Some((task, length)))
+    }
+
+    /// Fetches the current revision into the cache, and returns its tasks with their lengths.
+    pub(super) async fn preheat(
+        &self,
+        progress: &PreheatProgress,
+    ) -> Result<Vec<(TaskId, u64)>, FetchError> {
+        let resolve = || async { self.revision(self.commit(None).await?).await };
+        let revision = despite_rate_limit(resolve, progress).await?;
+        *lock(&progress.notice) = self.format_advice(&revision);
+        self.api.client.add_to_total(revision.bytes(), progress)?;
+        // The refs name the newest commit of `main`. They are saved only by a preheat of `main`,
+        // because no other one brings that commit's files into the cluster.
+        if self.model.revision() == "main"
+            && let Some(refs) = self.model.refs_url(&self.hub)
+        {
+            let _ = self.api.client.call_hub(&refs).await;
+        }
+        let files = revision.files();
+        let download =
+            |index| despite_rate_limit(move || self.cache_file(&files[index], progress), progress);
+        let downloads = stream::iter(0..files.len()).map(download);
+        let tasks: Vec<_> = downloads
+            .buffer_unordered(CONCURRENT_DOWNLOADS)
+            .try_collect()
+            .await?;
+        let documents = self.cache_documents().await?;
+        Ok(tasks.into_iter().flatten().chain(documents).collect())
+    }
+}
+
+/// Runs `attempt`, and again after the end of a rate limit.
+async fn despite_rate_limit<T, F: Future<Output = Result<T, FetchError>>>(
+    attempt: impl Fn() -> F,
+    progress: &PreheatProgress,
+) -> Result<T, FetchError> {
+    let mut waits = RateLimitWaits::default();
+    loop {
+        let result = attempt().await;
+        let Some(pause) = waits.pause_after(&result) else {
+            return result;
+        };
+        *lock(&progress.notice) = Some("it has had to wait for the hub's rate limit".to_owned());
+        sleep(pause).await;
     }
 }

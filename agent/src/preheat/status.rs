@@ -65,6 +65,9 @@ pub struct PreheatStatus {
     /// The nodes that were asked to unpack the image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unpack: Vec<NodeUnpack>,
+    /// The latest message that is no error, such as advice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notice: Option<String>,
 }
 
 /// One node's progress in unpacking.

@@ -16,7 +16,8 @@ use futures_util::StreamExt as _;
 use http::Uri;
 use tokio::time::{Instant, timeout_at};
 
-use super::client::{FetchError, PreheatClient, PreheatProgress};
+use super::client::{PreheatClient, PreheatProgress};
+use super::error::FetchError;
 use super::members;
 use super::status::NodeUnpack;
 

@@ -2,7 +2,9 @@
 
 mod config_map;
 mod hub;
+mod mounts;
 mod pull_secret;
+mod revisions;
 mod rights;
 
 use std::collections::BTreeMap;
@@ -512,7 +514,7 @@ async fn an_abandoned_revision_frees_its_space() {
     ready_on(&stage, "model", 1).await;
     let mut files = hub.files.clone();
     files.insert("added".to_owned(), bytes(9, MIB));
-    files.insert("added/below".to_owned(), bytes(10, MIB));
+    files.insert("too-long-for-the-disk".repeat(20), bytes(10, MIB));
     hub.push(&files);
     says(&stage, "model", "it keeps its last revision").await;
     assert_eq!(

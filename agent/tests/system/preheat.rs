@@ -46,6 +46,12 @@ async fn ended(stage: &Stage, id: &str) -> Value {
     last
 }
 
+/// Runs a preheat on the first agent, and returns its last status.
+pub(crate) async fn run_to_end(stage: &Stage, request: &Value) -> Value {
+    let (_, started) = call(stage, Method::POST, "/preheats", Some(request)).await;
+    ended(stage, started["ID"].as_str().unwrap()).await
+}
+
 /// Pulls all blobs with a new token.
 async fn pull(stage: &Stage, at: usize, authorization: &str) {
     let way = stage.through(at);

@@ -59,7 +59,11 @@ impl StoredEntries {
         }
         if let Some(before) = &self.files {
             let after = tree::pack(&node.directory.join(FOLDERS))?;
-            ensure!(after == *before, "{FOLDERS} had\n{before}and has\n{after}");
+            // An agent adds the hub's documents to a folder, and lists them in the entry's record.
+            let record = format!("/{}/record ", entry_name(FOLDER));
+            let mut stored = before.lines().filter(|line| !line.contains(&record));
+            let is_unchanged = stored.all(|line| after.lines().any(|now| now == line));
+            ensure!(is_unchanged, "{FOLDERS} had\n{before}and has\n{after}");
         }
         Ok(())
     }

@@ -68,6 +68,8 @@ pub struct Metrics {
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
     hold_ready: Family<[(&'static str, String); 1], Gauge>,
     hold_missing_bytes: Family<[(&'static str, String); 1], Gauge>,
+    pub hold_folder_bytes: Gauge,
+    pub hold_old_revision_bytes: Gauge,
     pub prefetched_layers: Counter,
     pub unread_bytes: Counter,
     pub cached_tag_lookups: Counter,
@@ -231,6 +233,16 @@ impl Default for Metrics {
                 metric_registry,
                 "hold_missing",
                 "Bytes that an entry is still fetching",
+            ),
+            hold_folder_bytes: register_bytes(
+                metric_registry,
+                "hold_folders",
+                "Disk space that the folders of hold take, with their old revisions",
+            ),
+            hold_old_revision_bytes: register_bytes(
+                metric_registry,
+                "hold_old_revisions",
+                "Disk space that only old revisions and removed entries of hold take",
             ),
             prefetched_layers: register(
                 metric_registry,

@@ -1,12 +1,15 @@
-//! Model names in Hugging Face's format, `hf://[KIND/]ORG/MODEL[@REVISION][/PATH]`, and the hub's
-//! file listings.
+//! Model names in Hugging Face's format, `hf://[KIND/]ORG/MODEL[@REVISION][/PATH]`, and their URLs on
+//! a hub.
+
+mod patterns;
 
 use std::fmt;
 use std::str::FromStr;
 
 use http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use serde::Deserialize;
+
+pub use self::patterns::{FilePattern, FilePatterns};
 
 /// The prefix of model names.
 pub const SCHEME: &str = "hf://";
@@ -20,9 +23,6 @@ const SEGMENT_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
-
-/// Maximum size of a file listing. 100,000 files take 10 MiB.
-pub const LIST_BYTES_MAX: usize = 32 << 20;
 
 /// The kinds of repository. The first is the default, and the only one that a file's URL omits.
 const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
@@ -40,34 +40,6 @@ pub struct Model {
     revision: String,
     /// The path of a file or a folder, as written. It is empty for the whole repository.
     path: String,
-}
-
-/// The hub's description of a repository.
-#[derive(Debug, Deserialize)]
-pub struct ModelListing {
-    /// The commit that the revision resolves to.
-    pub sha: Option<String>,
-    /// The repository's files, which the hub's API calls siblings.
-    pub siblings: Vec<ModelFile>,
-}
-
-/// A file of a repository.
-#[derive(Debug, Deserialize)]
-pub struct ModelFile {
-    /// Its path.
-    #[serde(rename = "rfilename")]
-    pub path: String,
-    /// Its length.
-    pub size: Option<u64>,
-    /// Its LFS metadata, if it is large.
-    pub lfs: Option<LfsObject>,
-}
-
-/// A large file in LFS storage.
-#[derive(Debug, Deserialize)]
-pub struct LfsObject {
-    /// Its digest, in hexadecimal digits.
-    pub sha256: String,
 }
 
 impl FromStr for Model {
@@ -145,6 +117,25 @@ impl Model {
         format!("{}/{}/{}", self.kind, self.repository, self.path)
     }
 
+    /// Returns the branch, tag or commit.
+    #[must_use]
+    pub fn revision(&self) -> &str {
+        &self.revision
+    }
+
+    /// Returns the path of the file or folder, without a final slash. It is empty for the whole
+    /// repository.
+    #[must_use]
+    pub fn path(&self) -> &str {
+        self.path.trim_end_matches('/')
+    }
+
+    /// Returns whether the repository is a model, and not a dataset, a space or a kernel.
+    #[must_use]
+    pub fn is_model_repository(&self) -> bool {
+        self.kind == KINDS[0]
+    }
+
     /// Returns the path if it may name one file. A path that ends in a slash names a folder.
     #[must_use]
     pub fn file(&self) -> Option<&str> {
@@ -189,46 +180,64 @@ impl Model {
         format!("{url}/").to_ascii_lowercase().contains(&path)
     }
 
-    /// Returns the URL of the listing of files, with their lengths and digests.
+    /// Returns the URL of a revision's description, which names its commit. `with_sizes` adds the
+    /// sizes and digests of the files.
     #[must_use]
-    pub fn listing_url(&self, hub: &str) -> Option<Uri> {
-        let Self {
-            kind,
-            repository,
-            revision,
-            ..
-        } = self;
+    pub fn description_url(&self, hub: &str, revision: &str, with_sizes: bool) -> Option<Uri> {
         let revision = utf8_percent_encode(revision, SEGMENT_ESCAPES);
-        format!(
-            "{}/api/{kind}/{repository}/revision/{revision}?blobs=true",
-            hub.trim_end_matches('/')
-        )
-        .parse()
-        .ok()
+        let query = if with_sizes { "?blobs=true" } else { "" };
+        self.api_url(hub, &format!("revision/{revision}{query}"))
+    }
+
+    /// Returns the URL of the first page of a folder's listing. An empty `folder` is the root.
+    #[must_use]
+    pub fn tree_url(
+        &self,
+        hub: &str,
+        revision: &str,
+        folder: &str,
+        is_recursive: bool,
+    ) -> Option<Uri> {
+        let revision = utf8_percent_encode(revision, SEGMENT_ESCAPES);
+        let separator = if folder.is_empty() { "" } else { "/" };
+        let folder = escaped_path(folder);
+        let query = if is_recursive { "?recursive=true" } else { "" };
+        self.api_url(hub, &format!("tree/{revision}{separator}{folder}{query}"))
+    }
+
+    /// Returns the URL of the list of branches and tags.
+    #[must_use]
+    pub fn refs_url(&self, hub: &str) -> Option<Uri> {
+        self.api_url(hub, "refs")
+    }
+
+    fn api_url(&self, hub: &str, call: &str) -> Option<Uri> {
+        let hub = hub.trim_end_matches('/');
+        let url = format!("{hub}/api/{}/{}/{call}", self.kind, self.repository);
+        url.parse().ok()
     }
 
     /// Returns the URL of a file, pinned to `commit` if that is known.
     #[must_use]
     pub fn file_url(&self, hub: &str, commit: Option<&str>, file: &str) -> Option<Uri> {
-        let kind = if self.kind == KINDS[0] {
+        let kind = if self.is_model_repository() {
             String::new()
         } else {
             format!("{}/", self.kind)
         };
         let revision = utf8_percent_encode(commit.unwrap_or(&self.revision), SEGMENT_ESCAPES);
-        let parts: Vec<String> = file
-            .split('/')
-            .map(|part| utf8_percent_encode(part, SEGMENT_ESCAPES).to_string())
-            .collect();
         let hub = hub.trim_end_matches('/');
         let repository = &self.repository;
-        format!(
-            "{hub}/{kind}{repository}/resolve/{revision}/{}",
-            parts.join("/")
-        )
-        .parse()
-        .ok()
+        let file = escaped_path(file);
+        let url = format!("{hub}/{kind}{repository}/resolve/{revision}/{file}");
+        url.parse().ok()
     }
+}
+
+/// Escapes each segment of a path for use in a URL.
+fn escaped_path(path: &str) -> String {
+    let escape = |segment| utf8_percent_encode(segment, SEGMENT_ESCAPES).to_string();
+    Vec::from_iter(path.split('/').map(escape)).join("/")
 }
 
 #[cfg(test)]
@@ -267,7 +276,10 @@ mod tests {
             let model = model(name);
             assert_eq!((model.file(), model.to_string().as_str()), (None, "o/m"));
             assert_eq!(
-                model.listing_url(MODEL_HUB).unwrap().to_string(),
+                model
+                    .description_url(MODEL_HUB, model.revision(), true)
+                    .unwrap()
+                    .to_string(),
                 format!("{MODEL_HUB}/api/models/o/m/revision/{revision}?blobs=true")
             );
         }

@@ -350,6 +350,7 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         scrub => Ok(scrub),
     });
     let folders = reader.nullable("cache.folders", scalar::absolute);
+    let mount_table = reader.nullable("cache.mount_table", scalar::absolute);
     let write_buffer = reader.value("cache.write_buffer", scalar::size);
     let write_delay = reader.value("cache.write_delay", quantity::duration);
     let runtime_blobs = reader.nullable("cache.runtime_blobs", scalar::absolute);
@@ -374,6 +375,7 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
     Some(CacheConfig {
         dir: dir?,
         folders,
+        mount_table,
         max_size: max_size?,
         min_free: min_free?,
         idle,

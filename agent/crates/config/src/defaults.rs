@@ -261,8 +261,8 @@ pub(super) const KEYS: &[DefaultKey] = &[
     scalar(
         "cache.scrub",
         "24h",
-        "How often each blob is reread and verified, to find disk corruption before a client needs \
-         the blob. Damaged pieces are fetched again from peers. Scrubbing reads at most 8 MiB/s \
+        "How often each blob and each file of a folder is reread and verified, to find disk \
+         corruption before a client needs it. Damaged pieces are fetched again from peers. Scrubbing reads at most 8 MiB/s \
          and pauses during pulls. null: never.",
     ),
     scalar(
@@ -286,6 +286,13 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "The directory for the folders of `hold`. Any user who can enter it can read them all. They \
          count towards min_free, but not towards max_size. null: `folders` in dir, which only the \
          agent and root can enter.",
+    ),
+    scalar(
+        "cache.mount_table",
+        "null",
+        "A file with the host's mounts, in the format of /proc/1/mountinfo. It tells the agent which \
+         revisions of a folder the pods use through their claims, so that it can delete the others. \
+         The chart sets it. null: old revisions stay until the node restarts, or for keep_old.",
     ),
     scalar(
         "cache.runtime_blobs",
@@ -467,11 +474,13 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "hold",
         "{}",
         "Up to 64 named images, models and files that nodes fetch and hold (docs/hold.md). source: \
-         an image, hf://ORG/MODEL or a URL. nodes: all, or labels such as gpu=a100,zone=a. \
+         an image, hf://ORG/MODEL or a URL. include, exclude: lists of patterns that select a \
+         model's files, as for `hf download`. nodes: all, or labels such as gpu=a100,zone=a. \
          login_file: a file with USER:PASSWORD, a token, or docker's config.json. folder: a model \
          or file appears in cache.folders. unpack: an image is unpacked. refresh: how often each \
-         node looks for a new revision; 10m. keep_old: how long a replaced revision of a folder \
-         stays; until the node restarts. namespaces: set by the chart, for its claims.",
+         node looks for a new revision; 10m. keep_old: how long an old revision of a folder stays \
+         if it is not known to be mounted; 2m with cache.mount_table, and otherwise until the node \
+         restarts. namespaces: set by the chart, for its claims.",
         &["llama: {source: \"hf://org/model\", nodes: gpu=a100, folder: true}"],
     ),
     scalar(

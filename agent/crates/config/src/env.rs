@@ -18,9 +18,10 @@ const CLI_VARIABLES: &[&str] = &["DARTER_ADMIN", "DARTER_AGENT", "DARTER_CONFIG"
 
 /// The variables by which the Helm chart gives keys a default. They lack [`PREFIX`], because the
 /// chart also runs older releases, which would refuse an unknown variable with that prefix.
-const CHART_VARIABLES: [(&str, &str); 2] = [
+const CHART_VARIABLES: [(&str, &str); 3] = [
     ("CLUSTER_RESOLV_CONF", "node.cluster_resolv_conf"),
     ("POD_DARTER_IMAGE", "node.image"),
+    ("POD_DARTER_MOUNT_TABLE", "cache.mount_table"),
 ];
 
 /// Applies the variables to the file's tree. An unknown variable is a problem, because a silently

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use darter_common::image::ImageReference;
 use darter_common::labels::LabelSelector;
-use darter_common::model::{self, Model};
+use darter_common::model::{self, FilePatterns, Model};
 use darter_common::url::redact;
 use http::Uri;
 
@@ -32,8 +32,10 @@ const REFRESH_DEFAULT: Duration = Duration::from_secs(600);
 const REFRESH_MIN: Duration = Duration::from_secs(10);
 
 /// The keys of an entry.
-const KEYS: [&str; 8] = [
+const KEYS: [&str; 10] = [
     "source",
+    "include",
+    "exclude",
     "nodes",
     "login_file",
     "folder",
@@ -50,6 +52,8 @@ pub struct HoldEntry {
     pub name: String,
     /// The source as written. It may contain a secret.
     pub source: String,
+    /// The files of a model that are held.
+    pub patterns: FilePatterns,
     /// The label selector for the nodes, as written.
     pub nodes: String,
     /// The file with the credentials for the source.
@@ -63,7 +67,8 @@ pub struct HoldEntry {
     pub unpack: bool,
     /// How often the upstream is asked for a new revision.
     pub refresh: Duration,
-    /// How long a replaced revision of the folder stays, or `None` until the node restarts.
+    /// How long an old revision of the folder stays if no pod is known to have it mounted. The
+    /// default depends on what the agent can know.
     pub keep_old: Option<Duration>,
 }
 
@@ -109,6 +114,9 @@ impl HoldEntry {
             HoldSource::Model(_) | HoldSource::File(_) if self.unpack => {
                 Err("unpack is for images".to_owned())
             }
+            HoldSource::Image(_) | HoldSource::File(_) if !self.patterns.is_empty() => {
+                Err("include and exclude are for models, which begin with hf://".to_owned())
+            }
             source => Ok(source),
         }
     }
@@ -153,7 +161,14 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
         };
         let missing = "an image, hf://ORG/MODEL or a file's URL";
         let source = reader.required(map, &item.location, &path, "source", missing, text);
+        let [include, exclude] = ["include", "exclude"]
+            .map(|key| reader.scalars(map.given(key), &join(&path, key), str::parse));
+        let patterns = FilePatterns::new(include, exclude).unwrap_or_else(|message| {
+            reader.problem_at(&item.location, path.as_str(), message);
+            FilePatterns::default()
+        });
         let entry = HoldEntry {
+            patterns,
             name: item.key.clone(),
             source: source.unwrap_or_default(),
             nodes: reader
@@ -221,6 +236,7 @@ mod tests {
             ),
             ("source: alpine, folder: true", "cannot be a folder"),
             ("source: 'hf://a/b', unpack: true", "for images"),
+            ("source: alpine, exclude: ['*.bin']", "for models"),
             ("source: alpine, nodes: gpu", "nodes: write all"),
         ] {
             let config = parse(&format!("a: {{{entry}}}, b: {{source: alpine}}")).unwrap();

@@ -136,6 +136,8 @@ pub struct CacheConfig {
     pub dir: PathBuf,
     /// The directory for the folders of `hold`, or `None` for one within `dir`.
     pub folders: Option<PathBuf>,
+    /// The file with the host's mounts, which shows the revisions of folders that pods use.
+    pub mount_table: Option<PathBuf>,
     /// The size limit.
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.

@@ -12,7 +12,7 @@ use darter_common::hash::sha256;
 use darter_common::headers::list_elements;
 use darter_exchange::pull::BlobStream;
 use darter_facts::fact::SavedResponse;
-use darter_tracker::Digest;
+use darter_tracker::{Digest, TaskId};
 use darter_upstream::is_encoded;
 use flate2::read::MultiGzDecoder;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -144,13 +144,16 @@ pub(crate) fn store(
 ) -> SavedResponse {
     let digest = sha256(&body);
     let saved = to_saved_response(StatusCode::OK, headers, body.len() as u64, Some(digest));
-    if let Some(task) = repository
-        .task(CONTEXT, digest)
-        .filter(|_| !body.is_empty())
-    {
+    if let Some(task) = task(repository, digest, saved.length) {
         blobs.clone().keep(task, body);
     }
     saved
+}
+
+/// Returns the task of a document. An empty one needs none, and one that is too long has none.
+pub(crate) fn task(repository: &Repository, sha256: Digest, length: u64) -> Option<TaskId> {
+    let has_task = (1..=DOCUMENT_BYTES_MAX as u64).contains(&length);
+    repository.task(CONTEXT, sha256).filter(|_| has_task)
 }
 
 /// Opens the body of a saved response in the cluster. It waits for the first bytes, so that the
@@ -161,13 +164,10 @@ pub(crate) async fn open(
     saved: &SavedResponse,
 ) -> Option<BlobStream> {
     let length = saved.length;
-    if length > DOCUMENT_BYTES_MAX as u64 {
-        return None;
-    }
     if length == 0 {
         return Some(Box::pin(stream::empty()));
     }
-    let task = repository.task(CONTEXT, saved.digest?)?;
+    let task = task(repository, saved.digest?, length)?;
     let mut chunks = blobs.clone().open_from_peers(task, length).await.ok()?;
     let first = chunks.next().await?.ok()?;
     Some(Box::pin(stream::iter([Ok(first)]).chain(chunks)))

@@ -552,6 +552,8 @@ impl Identifier {
                 Item::Registry(path)
             }
             _ if is_token => Item::Token,
+            // A preheat resolves a branch with a HEAD, whose response is saved too.
+            (_, Some(hub)) if inbound.is_preheat => Item::Hub(hub.clone()),
             _ if !client_request.is_get() => Item::Other,
             (_, Some(hub)) => Item::Hub(hub.clone()),
             _ => Item::File,

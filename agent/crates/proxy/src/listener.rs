@@ -49,6 +49,7 @@ use crate::body::{self, ResponseBody};
 use crate::clients::activity::{Activity, WatchedConnection};
 use crate::clients::{self, is_loopback};
 use crate::hijack::TlsInterceptor;
+use crate::hub::HubDocuments;
 use crate::identify::inbound::Inbound;
 use crate::identify::mirror::api_server;
 use crate::open::FILE_BYTES_MIN;
@@ -214,17 +215,10 @@ impl Proxy {
         keeps_copy: bool,
         agent_signs_in: bool,
     ) -> Result<Reply, Failure> {
-        let (mut head, ()) = Request::new(()).into_parts();
+        let (mut head, mut inbound) = preheat_request(url, headers);
         head.method = method;
-        head.uri = url;
-        head.headers = headers;
-        let inbound = Inbound {
-            is_trusted_client: true,
-            is_preheat: true,
-            keeps_copy,
-            agent_signs_in,
-            ..Inbound::default()
-        };
+        inbound.keeps_copy = keeps_copy;
+        inbound.agent_signs_in = agent_signs_in;
         let span = span::for_request(&head.method);
         let handled = self.pipeline.run(head, None, &inbound);
         let (_, outcome) = handled.instrument(span.clone()).await?;
@@ -233,6 +227,21 @@ impl Proxy {
             .response
             .map(|body| InstrumentedBody { body, span }.boxed_unsync());
         Ok(reply)
+    }
+
+    /// Returns the documents of the repository that a preheat's request to the hub is for. Returns
+    /// `None` if the cluster does not save them.
+    #[must_use]
+    pub fn hub_documents(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
+        let (head, inbound) = preheat_request(url, headers);
+        self.pipeline.hub_documents(head, &inbound)
+    }
+
+    /// Returns the cluster's copy of the listing or description of a commit, for a preheat whose
+    /// credentials the hub has accepted for the repository. It sends nothing to the hub.
+    pub async fn saved_hub_response(&self, url: Uri, headers: HeaderMap) -> Option<Reply> {
+        let (head, inbound) = preheat_request(url, headers);
+        self.pipeline.saved_hub_response(head, &inbound).await
     }
 
     /// Returns the response that a client of `url` would get for a failure.
@@ -562,4 +571,17 @@ impl Proxy {
         let (io, ambiguous) = framing::heads::inspect_heads(io);
         (io, move || ambiguous.was_seen())
     }
+}
+
+/// Returns a preheat's GET, and its origin.
+fn preheat_request(url: Uri, headers: HeaderMap) -> (http::request::Parts, Inbound) {
+    let (mut head, ()) = Request::new(()).into_parts();
+    head.uri = url;
+    head.headers = headers;
+    let inbound = Inbound {
+        is_trusted_client: true,
+        is_preheat: true,
+        ..Inbound::default()
+    };
+    (head, inbound)
 }

@@ -23,6 +23,7 @@ use crate::authorize::Authorizer;
 use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, FileHints};
 use crate::forward::Forwarder;
+use crate::hub::HubDocuments;
 use crate::identify::Identifier;
 use crate::identify::forget::tags_of;
 use crate::identify::inbound::Inbound;
@@ -172,7 +173,11 @@ impl Pipeline {
         let (client_request, mut outcome) =
             Box::pin(self.resolver.answer(&direct, via_cache.map(Arc::new))).await;
         // The requests of `crate::confirm` are the agent's own, so `darter status` leaves them out.
-        if inbound.is_confirmation {
+        // It also leaves out the challenge after which a preheat repeats its request.
+        let is_repeated = inbound.is_preheat
+            && !inbound.agent_signs_in
+            && outcome.as_ref().is_err_and(Failure::asks_for_token);
+        if inbound.is_confirmation || is_repeated {
             return Ok((client_request, outcome));
         }
         let requested = client_request.requested_item(self.services().blobs.names());
@@ -181,6 +186,26 @@ impl Pipeline {
             outcome = download.track(outcome);
         }
         Ok((client_request, outcome))
+    }
+
+    /// Returns the documents of the hub's repository that a request is for.
+    pub(crate) fn hub_documents(&self, head: Parts, inbound: &Inbound) -> Option<HubDocuments> {
+        let client_request = self.identify_read(head, inbound)?;
+        self.resolver.adapters.for_hub(&client_request)?.documents()
+    }
+
+    /// Returns the cluster's copy of a response of the hub's API, without asking the hub.
+    pub(crate) async fn saved_hub_response(&self, head: Parts, inbound: &Inbound) -> Option<Reply> {
+        let client_request = self.identify_read(head, inbound)?;
+        let hub_request = self.resolver.adapters.for_hub(&client_request)?;
+        hub_request.saved_api_response().await
+    }
+
+    /// Identifies a request without a body.
+    fn identify_read(&self, mut head: Parts, inbound: &Inbound) -> Option<ClientRequest> {
+        let hints = FileHints::take(&mut head.headers).ok()?;
+        let (direct, _via_cache) = self.identifier.identify(head, None, hints, inbound).ok()?;
+        Some(direct)
     }
 
     /// Makes the cluster forget an image's tag. Returns `false` if `image` names none.

@@ -130,10 +130,8 @@ impl FakeHub {
         let mut entries = BTreeMap::new();
         for (path, file) in &self.commits[self.resolve(revision)] {
             if let Some((folder, _)) = path.split_once('/') {
-                entries.insert(
-                    folder,
-                    json!({"type": "directory", "path": folder, "size": 0}),
-                );
+                let entry = json!({"type": "directory", "path": folder, "size": 0});
+                entries.entry(folder).or_insert(entry);
             }
             let entry = json!({
                 "type": "file",

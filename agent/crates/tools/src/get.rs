@@ -232,8 +232,13 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             source,
             options,
             recursive,
+            patterns,
             quiet,
         } = args;
+        let patterns = match patterns.patterns(source.model.is_some()) {
+            Ok(patterns) => patterns,
+            Err(error) => return terminal::fail(&error),
+        };
         for line in warnings(options) {
             terminal::print_error(line);
         }
@@ -247,33 +252,40 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         };
         let display_mode = DisplayMode::choose(*quiet);
         match &source.model {
-            Some((hub, model)) if model.file().is_none() || *recursive => {
-                model::run(context, hub, model, display_mode).await
+            Some((hub, model)) if model.file().is_none() || *recursive || !patterns.is_empty() => {
+                model::run(context, hub, model, &patterns, display_mode).await
             }
             _ if *recursive => index::run(context, &source.url, display_mode).await,
-            _ => run_single(context, &source.url, display_mode).await,
+            _ => run_single(context, &source, display_mode).await,
         }
     })
 }
 
 /// Downloads one file, and prints the result.
-async fn run_single(mut context: GetContext<'_>, url: &Url, display_mode: DisplayMode) -> ExitCode {
+async fn run_single(
+    mut context: GetContext<'_>,
+    source: &SourceUrl,
+    display_mode: DisplayMode,
+) -> ExitCode {
+    let url = &source.url;
+    let is_model = source.model.is_some();
     let target = match output_path(context.options.output.as_deref(), url) {
         Ok(target) => target,
         Err(error) => return terminal::fail(&format!("{error:#}")),
     };
     let timeout = context.options.timeout;
     let meter = TransferMeter::default();
-    match run_interruptibly(
-        fetch_with_progress(&mut context, url, &target, display_mode, &meter),
-        timeout,
-    )
-    .await
-    {
+    let download = fetch_with_progress(&mut context, url, &target, display_mode, &meter);
+    match run_interruptibly(download, timeout).await {
         Ok(Ok(line)) if display_mode != DisplayMode::Silent => terminal::print(&line),
         Ok(Ok(_)) => ExitCode::SUCCESS,
         // No partial file remains after a mismatch or a write error.
         Ok(Err(error @ TransferError::Output(_))) => terminal::fail(&error_chain(&error)),
+        Ok(Err(error)) if is_model && model::is_refusal(&error) => terminal::fail(&format!(
+            "{}\n{}",
+            error_chain(&error),
+            model::token_advice(&context)
+        )),
         Ok(Err(error)) => terminal::fail(&with_resume_hint(&error_chain(&error), &meter)),
         Err(Interruption::Stopped) => {
             terminal::print_error(&with_resume_hint(
@@ -306,16 +318,26 @@ async fn fetch_with_progress(
     display_mode: DisplayMode,
     meter: &TransferMeter,
 ) -> Result<String, TransferError> {
-    let started = Instant::now();
     let progress = ProgressReporter::new(display_mode, meter);
+    let download = fetch_and_describe(context, url, target, &progress);
+    progress.draw_during(download).await
+}
+
+/// Downloads one file, prints the events on the way, and returns its result line.
+async fn fetch_and_describe(
+    context: &mut GetContext<'_>,
+    url: &Url,
+    target: &OutputPath,
+    progress: &ProgressReporter<'_>,
+) -> Result<String, TransferError> {
+    let started = Instant::now();
     let on_event = |event: &TransferEvent<'_>| {
         if let Some(line) = event_message(event) {
             progress.println(&line);
         }
     };
-    let fetched = progress
-        .draw_during(context.fetch(url, target, meter, &on_event))
-        .await?;
+    let meter = progress.meter();
+    let fetched = context.fetch(url, target, meter, &on_event).await?;
     Ok(result_line(target, fetched, started, meter))
 }
 

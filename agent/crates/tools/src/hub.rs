@@ -4,18 +4,22 @@
 //! Without that variable, a command asks its agent's hub. If that is not the public hub, it gets no
 //! token.
 //!
-//! The variables are those of huggingface_hub 0.21:
-//! <https://github.com/huggingface/huggingface_hub/blob/v0.21.4/src/huggingface_hub/constants.py>
+//! The variables and the file with the token are those of huggingface_hub 2.9.0:
+//! <https://github.com/huggingface/huggingface_hub/blob/v2.9.0/src/huggingface_hub/constants.py>
 
+use std::fs::File;
+use std::io::Read as _;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use darter_common::headers::HUB_NAME;
 use darter_common::http::send;
 use darter_common::model;
-use darter_common::url::redact;
-use http::Request;
+use darter_common::readable::sanitized;
+use darter_common::url::{redact, redact_urls_in};
 use http::header::HOST;
+use http::{HeaderMap, Request};
 use http_body_util::Empty;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -27,7 +31,19 @@ const ENDPOINT_VARIABLE: &str = "HF_ENDPOINT";
 /// The variable with the access token.
 pub const TOKEN: &str = "HF_TOKEN";
 
-/// The variable that forbids sending [`TOKEN`].
+/// The earlier name of [`TOKEN`].
+const LEGACY_TOKEN: &str = "HUGGING_FACE_HUB_TOKEN";
+
+/// The most bytes that are read of the file with the token.
+const TOKEN_BYTES_MAX: u64 = 16 << 10;
+
+/// The header in which a hub explains an error.
+const ERROR_MESSAGE: &str = "x-error-message";
+
+/// The most characters of that explanation that are shown.
+const EXPLANATION_CHARS_MAX: usize = 300;
+
+/// The variable that forbids sending any token.
 const DISABLE_TOKEN_VARIABLE: &str = "HF_HUB_DISABLE_IMPLICIT_TOKEN";
 
 /// The path of the hub on an agent.
@@ -42,6 +58,9 @@ pub struct UserHub {
     pub endpoint: Option<Url>,
     /// The value of `Authorization` for that hub, or else for the public hub, huggingface.co.
     pub authorization: Option<String>,
+    /// Whether the token is the one that `hf auth login` has saved. The user has not chosen it for
+    /// this command.
+    pub is_saved_token: bool,
 }
 
 impl UserHub {
@@ -65,10 +84,19 @@ impl UserHub {
         });
         let is_forbidden = variable(DISABLE_TOKEN_VARIABLE)
             .is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase()));
-        let token = variable(TOKEN).filter(|token| !token.trim().is_empty() && !is_forbidden);
+        let cleaned =
+            |token: String| Some(token.trim().to_owned()).filter(|token| !token.is_empty());
+        let given = [TOKEN, LEGACY_TOKEN]
+            .into_iter()
+            .find_map(|name| cleaned(variable(name)?));
+        let is_saved_token = given.is_none();
+        let token = given.or_else(|| cleaned(saved_token(&variable)?));
         Ok(Self {
             endpoint: endpoint.transpose()?,
-            authorization: token.map(|token| format!("Bearer {}", token.trim())),
+            authorization: token
+                .filter(|_| !is_forbidden)
+                .map(|token| format!("Bearer {token}")),
+            is_saved_token,
         })
     }
 
@@ -126,10 +154,36 @@ impl UserHub {
     }
 }
 
+/// Reads the token that `hf auth login` has saved.
+fn saved_token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let path = |name: &str| {
+        let value = variable(name)?;
+        Some(match value.strip_prefix("~/") {
+            Some(rest) => PathBuf::from(variable("HOME")?).join(rest),
+            None => PathBuf::from(value),
+        })
+    };
+    let cache = || path("XDG_CACHE_HOME").or_else(|| Some(path("HOME")?.join(".cache")));
+    let hub_home = || path("HF_HOME").or_else(|| Some(cache()?.join("huggingface")));
+    let file = path("HF_TOKEN_PATH").or_else(|| Some(hub_home()?.join("token")))?;
+    let mut token = String::new();
+    let mut file = File::open(file).ok()?.take(TOKEN_BYTES_MAX);
+    file.read_to_string(&mut token).ok()?;
+    Some(token)
+}
+
+/// Returns the hub's own explanation of an error, in a form that is safe to print.
+#[must_use]
+pub fn explanation(response: &HeaderMap) -> Option<String> {
+    let message = String::from_utf8_lossy(response.get(ERROR_MESSAGE)?.as_bytes());
+    let message: String = message.chars().take(EXPLANATION_CHARS_MAX).collect();
+    Some(sanitized(&redact_urls_in(&message)).into_owned())
+}
+
 fn token_withheld_warning(hub: Option<&str>) -> String {
     format!(
-        "{TOKEN} is not sent to {}: without {ENDPOINT_VARIABLE}, it is for the public hub. To \
-         send it, set {ENDPOINT_VARIABLE} to the agent's {AGENT_PATH}",
+        "{TOKEN} is not sent to {}, and nor is the token of `hf auth login`. Without \
+         {ENDPOINT_VARIABLE}, a token is for the public hub. To send it, set {ENDPOINT_VARIABLE} to the agent's {AGENT_PATH}",
         describe(hub)
     )
 }
@@ -212,6 +266,36 @@ mod tests {
     }
 
     #[test]
+    fn the_token_is_found_where_huggingface_hub_finds_it() {
+        let home = tempfile::tempdir().unwrap();
+        for (file, token) in [
+            (".cache/huggingface/token", "default\n"),
+            ("xdg/huggingface/token", "xdg"),
+            ("hf/token", "home"),
+            ("path", "path"),
+        ] {
+            let file = home.path().join(file);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, token).unwrap();
+        }
+        // Each variable overrules those before it.
+        let mut variables = Vec::new();
+        for (name, value, token) in [
+            ("HOME", home.path().to_str().unwrap(), Some("default")),
+            ("XDG_CACHE_HOME", "~/xdg", Some("xdg")),
+            ("HF_HOME", "~/hf", Some("home")),
+            ("HF_TOKEN_PATH", "~/path", Some("path")),
+            (LEGACY_TOKEN, "legacy", Some("legacy")),
+            (TOKEN, "given", Some("given")),
+            (DISABLE_TOKEN_VARIABLE, "1", None),
+        ] {
+            variables.push((name, value));
+            let expected = token.map(|token| format!("Bearer {token}"));
+            assert_eq!(read(&variables).unwrap().authorization, expected, "{name}");
+        }
+    }
+
+    #[test]
     fn the_token_can_be_forbidden() {
         for (forbidden, sent) in [("0", Some("Bearer t")), ("1", None), ("True", None)] {
             let user = read(&[(TOKEN, "t\n"), (DISABLE_TOKEN_VARIABLE, forbidden)]).unwrap();
@@ -237,6 +321,7 @@ mod tests {
             let mut user = UserHub {
                 endpoint: endpoint.map(|url| url.parse().unwrap()),
                 authorization: Some("Bearer t".to_owned()),
+                is_saved_token: false,
             };
             let warning = user.prepare_for_agent(hub).await.map_err(drop);
             let outcome = warning.map(|warning| (user.authorization.is_some(), warning.is_none()));

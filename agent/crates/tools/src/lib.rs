@@ -4,7 +4,7 @@
 //! This crate is internal: its items may change in any release.
 //!
 //! The commands talk to an agent like any other client. [`hub`] decides which model hub a command
-//! asks.
+//! asks. [`revision`] lists and selects the files of a model, for `get` and for the agent.
 //!
 //! [`keys`] implements `darter gen-ca` and `darter secret`. The commands share these helpers:
 //! [`admin_client`], [`advice`], [`atomic_file`] and [`listening`].
@@ -18,3 +18,4 @@ pub mod get;
 pub mod hub;
 pub mod keys;
 pub mod listening;
+pub mod revision;

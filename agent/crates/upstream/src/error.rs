@@ -182,9 +182,23 @@ pub fn error_class_of<B>(response: &Response<B>) -> Option<ErrorClass> {
     ErrorClass::from_status(response.status().as_u16(), pause)
 }
 
+/// Returns the time until a rate limit ends, if the response is a 429 that names it.
+#[must_use]
+pub fn rate_limit_reset<B>(response: &Response<B>) -> Option<Duration> {
+    if response.status() != StatusCode::TOO_MANY_REQUESTS {
+        return None;
+    }
+    requested_pause(response.headers(), SystemTime::now())
+}
+
+/// Returns the pause before a retry.
+fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
+    requested_pause(headers, now).unwrap_or(DEFAULT_PAUSE)
+}
+
 /// Returns the pause that a response asks for, up to a limit. `Retry-After` has seconds or a date
 /// (RFC 9110, 10.2.3).
-fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
+fn requested_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers
         .get(RETRY_AFTER)
         .and_then(|value| value.to_str().ok());
@@ -193,9 +207,9 @@ fn retry_after(headers: &HeaderMap, now: SystemTime) -> Duration {
         (Ok(seconds), _) => Duration::from_secs(seconds),
         // A date in the past means now.
         (_, Ok(date)) => date.duration_since(now).unwrap_or_default(),
-        _ => quota_reset(headers).unwrap_or(DEFAULT_PAUSE),
+        _ => quota_reset(headers)?,
     };
-    pause.min(PAUSE_MAX)
+    Some(pause.min(PAUSE_MAX))
 }
 
 /// Returns the time until an exhausted quota is reset. In `RateLimit`, `r` is the remainder of a

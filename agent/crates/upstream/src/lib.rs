@@ -57,7 +57,7 @@ pub use client::{ConnectionPolicy, Upstream, UpstreamSettings, wait_for_idle};
 pub use credential_hash::CredentialHash;
 pub use credentials_file::{CREDENTIALS_BYTES_MAX, basic_credentials};
 pub use darter_swarm::retry::ErrorClass;
-pub use error::{UpstreamError, error_class_of};
+pub use error::{UpstreamError, error_class_of, rate_limit_reset};
 pub use fetch::{RangeBody, content_length, content_range, is_encoded, parse_decimal};
 pub use headers::{
     RedactedHeaders, keep_credentials, retain_headers, strip_credentials, strip_hop_by_hop,

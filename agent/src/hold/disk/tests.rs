@@ -16,6 +16,7 @@ impl Rig {
             root.path().to_owned(),
             DiskSpace::Bytes(0),
             Box::new(|_, _| {}),
+            MountTable(Some(root.path().join("mountinfo"))),
         );
         Self { root, disk }
     }
@@ -47,6 +48,34 @@ impl Rig {
         Ok(self.root.path().join(name).canonicalize()?)
     }
 
+    /// Configures an entry with these further keys.
+    fn configure(&self, name: &str, keys: &str) {
+        let text = format!("hold: {{{name}: {{source: 'hf://a/b', folder: true, {keys}}}}}");
+        let config = darter_config::Config::parse("f.yaml", &text, std::iter::empty());
+        self.disk.activate(&config.unwrap().hold[0]).unwrap();
+    }
+
+    /// Writes a mount table that has these revisions.
+    fn mount(&self, revisions: &[&Path]) {
+        let line = |path: &&Path| {
+            format!(
+                "9 1 8:1 {} /pods/1/volumes/kubernetes.io~local-volume/m ro - ext4 /dev/a rw\n",
+                path.display()
+            )
+        };
+        let lines = [Path::new("/")]
+            .iter()
+            .chain(revisions)
+            .map(line)
+            .collect::<String>();
+        fs::write(self.root.path().join("mountinfo"), lines).unwrap();
+    }
+
+    fn remove(&self, name: &str) -> FolderSpace {
+        self.disk.retire(name).unwrap();
+        self.disk.sweep().unwrap()
+    }
+
     fn keys(&self) -> Vec<String> {
         let files = list(&self.disk.files()).unwrap().into_iter();
         let files = files.filter(|path| path.extension().is_none());
@@ -67,15 +96,18 @@ fn an_old_revision_stays_until_the_node_restarts() {
         .unwrap();
     let inode = |revision: &Path| revision.join("a/same").metadata().unwrap().ino();
     assert_eq!(inode(&old), inode(&new));
-    for keep_old in [None, Some(Duration::from_secs(3600))] {
-        rig.disk.remove_old("m", keep_old).unwrap();
+    for keys in ["", "keep_old: 1h", "namespaces: [a]"] {
+        rig.configure("m", keys);
+        let space = rig.disk.sweep().unwrap();
+        assert_eq!((space.bytes, space.old_bytes), (10, 3));
+        assert!(space.to_string().contains("cannot see whether those of m"));
         assert_eq!(fs::read_to_string(old.join("b")).unwrap(), "old");
     }
     let mark = list(&rig.disk.entry("m").join("retired"))
         .unwrap()
         .remove(0);
     fs::write(&mark, vec![b'0'; fs::read(&mark).unwrap().len()]).unwrap();
-    rig.disk.remove_old("m", None).unwrap();
+    rig.disk.sweep().unwrap();
     assert!(!old.exists() && new.exists());
     assert_eq!(rig.keys(), ["new", "same"]);
 }
@@ -85,9 +117,10 @@ fn a_revision_that_returns_is_not_old() {
     let rig = Rig::new();
     let first = rig.publish("m", &[("a", "one")]).unwrap();
     rig.publish("m", &[("a", "two")]).unwrap();
-    rig.disk.remove_old("m", None).unwrap();
+    rig.disk.sweep().unwrap();
     assert_eq!(rig.publish("m", &[("a", "one")]).unwrap(), first);
-    rig.disk.remove_old("m", Some(Duration::ZERO)).unwrap();
+    rig.configure("m", "keep_old: 0s");
+    rig.disk.sweep().unwrap();
     assert_eq!(rig.keys(), ["one"]);
 }
 
@@ -102,13 +135,14 @@ fn only_what_the_agent_has_made_is_removed() {
             rig.publish(name, &[("a", "x")]),
             Err(DiskError::Foreign(_))
         ));
-        rig.disk.remove(name).unwrap();
+        rig.remove(name);
         assert!(rig.root.path().join(name).exists());
     }
     rig.publish("one", &[("a", "shared"), ("b", "own")])
         .unwrap();
     rig.publish("two", &[("a", "shared")]).unwrap();
-    rig.disk.remove("one").unwrap();
+    rig.configure("one", "keep_old: 0s");
+    rig.remove("one");
     assert!(!rig.root.path().join("one").is_symlink());
     assert_eq!(rig.keys(), ["shared"]);
 }
@@ -148,4 +182,41 @@ fn a_revision_takes_its_space_first_and_a_failed_attempt_returns_it() {
     assert!(matches!(beyond, Err(DiskError::Space { .. })));
     rig.disk.release_reservation("model").unwrap();
     assert!(rig.keys().len() == 1 && !rig.disk.reserve("model").exists());
+}
+
+#[test]
+fn a_mounted_revision_outlasts_its_replacement_and_its_entry() {
+    let rig = Rig::new();
+    let first = rig.publish("m", &[("a", "one")]).unwrap();
+    rig.configure("m", "namespaces: [a], keep_old: 0s");
+    rig.mount(&[&first.join("a")]);
+    for key in ["two", "three"] {
+        rig.publish("m", &[("a", key)]).unwrap();
+    }
+    for keys in [&["one", "three", "two"][..], &["one", "three"]] {
+        rig.disk.sweep().unwrap();
+        assert_eq!(rig.keys(), keys);
+    }
+
+    rig.remove("m");
+    let space = rig.disk.sweep().unwrap();
+    assert_eq!(rig.keys(), ["one"]);
+    assert!(space.mounted.contains("m") && !rig.root.path().join("m").is_symlink());
+    rig.mount(&[]);
+    assert_eq!(rig.disk.sweep().unwrap(), FolderSpace::default());
+    assert!(rig.disk.names().unwrap().is_empty());
+}
+
+#[test]
+fn an_unused_revision_gives_way_to_a_new_one_within_its_grace_period() {
+    let rig = Rig::new();
+    rig.mount(&[]);
+    for key in ["one", "two"] {
+        rig.publish("m", &[("a", key)]).unwrap();
+    }
+    rig.configure("m", "namespaces: [a]");
+    rig.disk.sweep().unwrap();
+    assert_eq!(rig.keys(), ["one", "two"]);
+    assert!(rig.disk.begin("other", u64::MAX).is_err());
+    assert_eq!(rig.keys(), ["two"]);
 }

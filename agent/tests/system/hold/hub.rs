@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use darter_testing::{FakeHub, ScriptedReply, ScriptedServer, SeenRequest, reply, said, serve};
 use darter_tools::demo::image::DemoBlob;
+use tokio::time::Instant;
 
 use crate::stage::{KIB, MIB, Stage};
 
@@ -14,6 +16,9 @@ pub(super) const STRANGER: &str = "hf_stranger";
 pub(super) const EXPIRED: &str = "hf_expired";
 pub(super) const SOURCE: &str = "hf://org/model";
 pub(super) const WEIGHTS: &str = "model.safetensors";
+
+pub(super) const EXPLANATION: &str = "Ask the authors for access.";
+pub(super) const QUOTA_WINDOW: Duration = Duration::from_secs(300);
 
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
@@ -26,15 +31,44 @@ struct Repository {
     content: FakeHub,
     is_down: bool,
     is_blocked: bool,
+    quota: Option<Quota>,
+}
+
+/// A limit on the requests for files, in fixed windows as at the public hub.
+struct Quota {
+    requests_max: usize,
+    window_ends: Instant,
+    requests: usize,
+    refusals: usize,
+}
+
+impl Quota {
+    /// Counts a request, and returns the 429 for it if the window is used up.
+    fn refuse(&mut self) -> Option<Vec<u8>> {
+        while self.window_ends <= Instant::now() {
+            self.window_ends += QUOTA_WINDOW;
+            self.requests = 0;
+        }
+        self.requests += 1;
+        if self.requests <= self.requests_max {
+            return None;
+        }
+        self.refusals += 1;
+        let seconds = (self.window_ends - Instant::now()).as_secs();
+        let limit = format!("\"resolvers\";r=0;t={seconds}");
+        Some(reply(429, &[("ratelimit", &limit)], b""))
+    }
 }
 
 impl Repository {
-    fn answer(&self, seen: &SeenRequest) -> ScriptedReply {
+    fn answer(&mut self, seen: &SeenRequest) -> ScriptedReply {
         let has_token = |token| seen.header("authorization") == Some(&format!("Bearer {token}"));
         // The listing is public, and only the files are gated.
         let is_gated = seen.path.starts_with("/org/model/resolve/");
         let response = if self.is_down {
             reply(503, &[], b"")
+        } else if is_gated && let Some(refusal) = self.quota.as_mut().and_then(Quota::refuse) {
+            refusal
         } else if !is_gated || has_token(TOKEN) {
             self.content.respond(seen)
         } else if has_token(STRANGER) {
@@ -44,7 +78,8 @@ impl Repository {
             let storage = self.content.storage.as_ref().unwrap();
             reply(302, &[("location", &format!("{storage}login"))], b"")
         } else {
-            reply(403, &[("x-error-code", "GatedRepo")], b"")
+            let explanation = ("x-error-message", EXPLANATION);
+            reply(403, &[("x-error-code", "GatedRepo"), explanation], b"")
         };
         ScriptedReply::Say(said(seen, response))
     }
@@ -105,6 +140,36 @@ impl ModelHub {
     /// Moves `main` back by one revision.
     pub(super) fn pop(&self) {
         self.repository.lock().unwrap().content.pop();
+    }
+
+    pub(super) fn set_page_entries(&self, entries: usize) {
+        self.repository.lock().unwrap().content.page_entries = Some(entries);
+    }
+
+    pub(super) fn set_quota(&self, requests_max: usize) {
+        self.repository.lock().unwrap().quota = Some(Quota {
+            requests_max,
+            window_ends: Instant::now() + QUOTA_WINDOW,
+            requests: 0,
+            refusals: 0,
+        });
+    }
+
+    /// Returns the number of requests that the quota has refused.
+    pub(super) fn refusals(&self) -> usize {
+        self.repository
+            .lock()
+            .unwrap()
+            .quota
+            .as_ref()
+            .unwrap()
+            .refusals
+    }
+
+    /// Returns the paths of the calls to the API.
+    pub(super) fn api_calls(&self) -> Vec<String> {
+        let paths = self.server.seen().into_iter().map(|seen| seen.path);
+        paths.filter(|path| path.starts_with("/api/")).collect()
     }
 
     pub(super) fn block_storage(&self) {

@@ -38,7 +38,7 @@ async fn a_sign_in_page_opens_no_file_of_another_entry() {
     stage
         .restart_all(|it| it["hold"]["other"] = entry.clone())
         .await;
-    says(&stage, "other", "differs from what its hub lists").await;
+    says(&stage, "other", "does not have the size or the digest").await;
     assert!(!folder(&stage, 0, "other").exists());
 }
 

@@ -26,7 +26,14 @@ impl Pulls {
         });
     }
 
-    async fn store_and_register(&self, task: TaskId, bytes: Bytes) -> Result<(), PullError> {
+    /// Like [`Self::keep`], but waits until the blob is cached.
+    ///
+    /// # Errors
+    /// Fails if the cache has no room, or its disk fails.
+    pub async fn store_and_register(&self, task: TaskId, bytes: Bytes) -> Result<(), PullError> {
+        if self.find_complete(&task).is_some() {
+            return Ok(());
+        }
         let geometry = self.geometry(&task, bytes.len() as u64)?;
         let blob = self.create_blob(task, geometry).await?;
         if self.fill(&blob, geometry.pieces(), bytes).await? {

@@ -21,7 +21,7 @@ use super::running::{self, Demand};
 
 /// The scrub rate in bytes per second. It covers a full cache of the usual size within an hour, at
 /// a hundredth of a CPU core.
-const READ_RATE: u64 = 8 << 20;
+pub const SCRUB_RATE: u64 = 8 << 20;
 
 /// The delay between two pulls of a task from peers.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Scrubs each cached blob once per `scrub_interval`, if set, and repairs corrupt pieces. Never
 /// returns.
 pub async fn run(pulls: Arc<Pulls>, scrub_interval: Option<Duration>) {
-    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(READ_RATE)));
+    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_RATE)));
     let store = pulls.context.store.clone();
     loop {
         for (task, length) in store.take_damaged() {

@@ -34,6 +34,22 @@ impl Adapters {
         }
     }
 
+    /// Returns the hub's adapter, if the request is for the hub.
+    pub(super) fn for_hub<'a>(
+        &'a self,
+        client_request: &'a ClientRequest,
+    ) -> Option<HubRequest<'a>> {
+        let Item::Hub(hub) = &client_request.item else {
+            return None;
+        };
+        Some(HubRequest::new(
+            &self.services,
+            &self.hub,
+            hub,
+            client_request,
+        ))
+    }
+
     /// Returns the adapter for a request.
     pub(super) fn for_request<'a>(
         &'a self,

@@ -14,6 +14,8 @@ pub enum ExpectedChecksum {
     Digest(Digest),
     /// MD5, for old scripts. It detects corruption but not tampering.
     Md5([u8; 16]),
+    /// The length, which is all that a hub's listing says about a small file.
+    Length(u64),
 }
 
 impl ExpectedChecksum {
@@ -54,6 +56,7 @@ impl fmt::Display for ExpectedChecksum {
         match self {
             Self::Digest(digest) => write!(f, "{digest}"),
             Self::Md5(value) => write!(f, "md5:{:032x}", u128::from_be_bytes(*value)),
+            Self::Length(bytes) => write!(f, "{bytes} bytes"),
         }
     }
 }
@@ -69,6 +72,7 @@ pub(crate) struct ChecksumMismatch {
 enum ChecksumHasher {
     Digest(DigestHasher),
     Md5(Md5),
+    Length,
 }
 
 /// Hashes a file while it is written.
@@ -87,6 +91,7 @@ impl ChecksumVerifier {
                     ChecksumHasher::Digest(DigestHasher::for_digest(&digest))
                 }
                 ExpectedChecksum::Md5(_) => ChecksumHasher::Md5(Md5::new()),
+                ExpectedChecksum::Length(_) => ChecksumHasher::Length,
             };
             (expected, hash)
         });
@@ -112,6 +117,7 @@ impl ChecksumVerifier {
             match hash {
                 ChecksumHasher::Digest(hash) => hash.update(bytes),
                 ChecksumHasher::Md5(hash) => hash.update(bytes),
+                ChecksumHasher::Length => {}
             }
         }
     }
@@ -122,6 +128,7 @@ impl ChecksumVerifier {
             let got = match hash {
                 ChecksumHasher::Digest(hash) => ExpectedChecksum::Digest(hash.clone().finish()),
                 ChecksumHasher::Md5(hash) => ExpectedChecksum::Md5(hash.clone().finalize().into()),
+                ChecksumHasher::Length => ExpectedChecksum::Length(self.hashed),
             };
             if got != *expected {
                 return Err(ChecksumMismatch {

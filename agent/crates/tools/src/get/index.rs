@@ -62,6 +62,29 @@ pub(super) struct FileCounts {
     pub(super) failed: usize,
 }
 
+impl FileCounts {
+    /// Prints and counts the outcome of one file's download.
+    pub(super) fn report(
+        &mut self,
+        url: &Url,
+        result: &Result<String, String>,
+        display_mode: DisplayMode,
+    ) {
+        match result {
+            Ok(line) => {
+                self.fetched += 1;
+                if display_mode != DisplayMode::Silent {
+                    let _ = terminal::print(line);
+                }
+            }
+            Err(error) => {
+                self.failed += 1;
+                terminal::print_error(&format!("{}: {error}", redact(url)));
+            }
+        }
+    }
+}
+
 /// Runs `darter get --recursive`, and returns its exit code.
 pub(super) async fn run(
     mut context: GetContext<'_>,
@@ -200,7 +223,7 @@ async fn download_if_changed(
 }
 
 /// Downloads one of many files, and prints and counts the outcome. Returns whether it succeeded.
-pub(super) async fn download_and_count(
+async fn download_and_count(
     context: &mut GetContext<'_>,
     url: &Url,
     path: &Path,
@@ -219,18 +242,7 @@ pub(super) async fn download_and_count(
         .map_err(|error| error_chain(&error)),
         Err(error) => Err(error_chain(&error)),
     };
-    match &result {
-        Ok(line) => {
-            counts.fetched += 1;
-            if display_mode != DisplayMode::Silent {
-                let _ = terminal::print(line);
-            }
-        }
-        Err(error) => {
-            counts.failed += 1;
-            terminal::print_error(&format!("{}: {error}", redact(url)));
-        }
-    }
+    counts.report(url, &result, display_mode);
     result.is_ok()
 }
 

@@ -1,4 +1,4 @@
-//! Downloads a model's files from its hub, and verifies them against the hub's digests.
+//! Downloads the files of a model's revision, and verifies them against the hub's listing.
 //!
 //! The hub lists SHA-256 digests only for the large files that it stores in Git LFS. Such a file is
 //! skipped if it exists with the right digest.
@@ -9,100 +9,300 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{anyhow, bail};
 use darter_common::hash::DigestHasher;
-use darter_common::model::{LIST_BYTES_MAX, Model, ModelListing};
+use darter_common::model::{FilePatterns, Model};
+use darter_common::readable::error_chain;
 use darter_common::url::redact;
 use darter_tracker::Digest;
-use http::Method;
+use darter_upstream::rate_limit_reset;
+use http::header::AUTHORIZATION;
+use http::{Method, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Limited};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use url::Url;
 
 use super::check::ExpectedChecksum;
 use super::index::{self, FileCounts};
-use super::request::explain;
-use super::{GetContext, name, run_interruptibly};
+use super::output::OutputPath;
+use super::progress::{BatchProgress, ProgressReporter, TransferMeter};
+use super::request::{AttemptError, explain};
+use super::transfer::TransferError;
+use super::{GetContext, fetch_and_describe, run_interruptibly};
 use crate::demo::progress::DisplayMode;
-use crate::hub::TOKEN;
+use crate::hub::{self, TOKEN};
+use crate::revision::{
+    ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, RateLimitWaits, RateLimited, Revision,
+    RevisionFile,
+};
 
-/// The timeout for the file list.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for the body of a response of the hub's API.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The buffer size for hashing a file.
 const READ_BYTES: usize = 1 << 20;
+
+/// Sends the command's requests to the hub's API.
+struct ApiClient<'a> {
+    context: &'a GetContext<'a>,
+    model: &'a Model,
+    progress: &'a ProgressReporter<'a>,
+}
+
+/// A failed request to the hub's API.
+struct ApiError {
+    message: String,
+    /// The time until a rate limit ends.
+    reset: Option<Duration>,
+}
+
+/// The download of a revision's files into a folder.
+struct FolderDownload<'a> {
+    folder: &'a Path,
+    display_mode: DisplayMode,
+    progress: &'a ProgressReporter<'a>,
+    counts: &'a mut FileCounts,
+}
 
 /// Runs `darter get hf://ORG/MODEL[/FOLDER/]`. Files keep their paths in the repository.
 pub(super) async fn run(
     mut context: GetContext<'_>,
     hub: &Url,
     model: &Model,
+    patterns: &FilePatterns,
     display_mode: DisplayMode,
 ) -> ExitCode {
     let name = model.to_string();
+    let default_folder = || PathBuf::from(name.rsplit('/').next().unwrap_or("."));
     let folder = context
         .options
         .output
         .clone()
-        .unwrap_or_else(|| PathBuf::from(name.rsplit('/').next().unwrap_or(".")));
+        .unwrap_or_else(default_folder);
     let timeout = context.options.timeout;
+    let meter = TransferMeter::default();
+    let progress = &ProgressReporter::new(display_mode, &meter);
     let mut counts = FileCounts::default();
-    let outcome = run_interruptibly(
-        fetch_all(
-            &mut context,
-            hub.as_str(),
+    let work = async {
+        let repository = HubRepository {
+            api: &ApiClient {
+                context: &context,
+                model,
+                progress,
+            },
+            hub: hub.as_str(),
             model,
-            &folder,
+        };
+        let revision = repository
+            .revision(repository.commit().await?, patterns)
+            .await?;
+        if let Some(advice) = repository.format_advice(&revision, patterns) {
+            progress.println(&format!("{model}: {advice}. See --include and --exclude."));
+        }
+        let mut download = FolderDownload {
+            folder: &folder,
             display_mode,
-            &mut counts,
-        ),
-        timeout,
-    )
-    .await;
+            progress,
+            counts: &mut counts,
+        };
+        download.all(&mut context, &revision).await
+    };
+    let outcome = progress.draw_during(run_interruptibly(work, timeout)).await;
     index::print_summary(&folder, outcome, &counts, display_mode)
 }
 
-async fn fetch_all(
-    context: &mut GetContext<'_>,
-    hub: &str,
-    model: &Model,
-    folder: &Path,
-    display_mode: DisplayMode,
-    counts: &mut FileCounts,
-) -> anyhow::Result<()> {
-    let mut list = fetch_listing(context, model, hub).await?;
-    // `siblings` is the hub's name for the files of a repository.
-    list.siblings.retain(|file| model.includes(&file.path));
-    if list.siblings.is_empty() {
-        bail!("the hub lists no files for {model}, or none in that folder");
+impl FolderDownload<'_> {
+    /// Downloads the files one after the other. A failure does not stop the others, unless the hub
+    /// would refuse them too.
+    async fn all(
+        &mut self,
+        context: &mut GetContext<'_>,
+        revision: &Revision,
+    ) -> anyhow::Result<()> {
+        let mut batch = BatchProgress {
+            done: 0,
+            total: revision.bytes(),
+        };
+        for file in revision.files() {
+            self.progress.meter().next_file(batch);
+            self.file(context, file).await?;
+            batch.done = batch.done.saturating_add(file.size.unwrap_or(0));
+        }
+        Ok(())
     }
-    for file in &list.siblings {
-        // The listing's commit pins all files to one revision, even if the branch moves.
-        let url = model
-            .file_url(hub, list.sha.as_deref(), &file.path)
-            .and_then(|url| url.to_string().parse().ok());
-        let url: Url = url.with_context(|| format!("{model} has a file without a valid URL"))?;
-        // The path comes from the hub, and must not lead out of the folder.
-        let valid = |part| name::is_name(part).then_some(part);
-        let parts: Option<PathBuf> = file.path.split('/').map(valid).collect();
-        let path = folder
-            .join(parts.with_context(|| format!("{} has no valid local file name", redact(&url)))?);
-        let digest = file
-            .lfs
-            .as_ref()
-            .map(|lfs| ExpectedChecksum::digest(&lfs.sha256))
-            .transpose()
-            .map_err(|error| anyhow!(error))?;
-        if let Some(ExpectedChecksum::Digest(Digest::Sha256(wanted))) = digest
+
+    async fn file(
+        &mut self,
+        context: &mut GetContext<'_>,
+        file: &RevisionFile,
+    ) -> anyhow::Result<()> {
+        let path = self.folder.join(&file.path);
+        if let Some(Digest::Sha256(wanted)) = file.digest
             && is_downloaded(&path, file.size, wanted).await
         {
-            counts.skipped += 1;
-            continue;
+            self.counts.skipped += 1;
+            return Ok(());
         }
-        context.expected = digest.into_iter().collect();
-        index::download_and_count(context, &url, &path, display_mode, counts).await;
+        let url: Url = file.url.to_string().parse()?;
+        let length = file.size.map(ExpectedChecksum::Length);
+        let digest = file.digest.map(ExpectedChecksum::Digest);
+        context.expected = digest.or(length).into_iter().collect();
+        let result = self.transfer(context, &url, &path).await;
+        let is_refused = result.as_ref().is_err_and(is_refusal);
+        let is_rate_limited = result
+            .as_ref()
+            .is_err_and(|error| status(error) == Some(StatusCode::TOO_MANY_REQUESTS));
+        let result = result.map_err(|error| error_chain(&error));
+        self.progress
+            .suspend(|| self.counts.report(&url, &result, self.display_mode));
+        if is_refused {
+            bail!(token_advice(context));
+        }
+        if is_rate_limited {
+            bail!("the hub's rate limit has not ended. Run the same command later to resume");
+        }
+        Ok(())
     }
-    Ok(())
+
+    async fn transfer(
+        &self,
+        context: &mut GetContext<'_>,
+        url: &Url,
+        path: &Path,
+    ) -> Result<String, TransferError> {
+        let target = OutputPath::new(path)?;
+        let mut waits = RateLimitWaits::default();
+        loop {
+            let result = fetch_and_describe(context, url, &target, self.progress).await;
+            match waits.pause_after(&result) {
+                Some(pause) => wait_for_reset(self.progress, pause).await,
+                None => return result,
+            }
+        }
+    }
+}
+
+impl HubApi for ApiClient<'_> {
+    type Error = anyhow::Error;
+
+    async fn get(&self, url: &Uri) -> anyhow::Result<ApiResponse> {
+        let mut waits = RateLimitWaits::default();
+        loop {
+            let result = self.get_once(url).await;
+            match waits.pause_after(&result) {
+                Some(pause) => wait_for_reset(self.progress, pause).await,
+                None => return result.map_err(|error| anyhow!(error.message)),
+            }
+        }
+    }
+}
+
+impl ApiClient<'_> {
+    async fn get_once(&self, url: &Uri) -> Result<ApiResponse, ApiError> {
+        let failed = |message| ApiError {
+            message,
+            reset: None,
+        };
+        let headers = self.context.headers.clone();
+        let sent = self.context.upstream.get(&Method::GET, url, headers).await;
+        let response = sent.map_err(|error| failed(explain(&error)))?.response;
+        if !response.status().is_success() {
+            return Err(ApiError {
+                message: self.describe(response.status(), hub::explanation(response.headers())),
+                reset: rate_limit_reset(&response),
+            });
+        }
+        let (head, body) = response.into_parts();
+        match timeout(
+            RESPONSE_TIMEOUT,
+            Limited::new(body, RESPONSE_BYTES_MAX).collect(),
+        )
+        .await
+        {
+            Ok(Ok(body)) => Ok(ApiResponse {
+                headers: head.headers,
+                body: body.to_bytes(),
+            }),
+            _ => Err(failed(format!(
+                "{} broke off, took too long, or is too long",
+                redact(url)
+            ))),
+        }
+    }
+
+    /// Describes an error response. The hub sends the same one for a missing and for a private model.
+    fn describe(&self, status: StatusCode, explanation: Option<String>) -> String {
+        let model = self.model;
+        let explanation = explanation
+            .map(|text| format!(": {text}"))
+            .unwrap_or_default();
+        let answer = format!("the hub answered {status}{explanation}");
+        match status.as_u16() {
+            401 | 403 | 404 => format!(
+                "{model} does not exist, has no revision {}, or is private: {answer}\n{}",
+                model.revision(),
+                token_advice(self.context)
+            ),
+            _ => format!("{model}: {answer}"),
+        }
+    }
+}
+
+impl RateLimited for ApiError {
+    fn reset(&self) -> Option<Duration> {
+        self.reset
+    }
+}
+
+impl RateLimited for TransferError {
+    fn reset(&self) -> Option<Duration> {
+        match self {
+            Self::Upstream {
+                cause: AttemptError::Status { reset, .. },
+                ..
+            } => *reset,
+            _ => None,
+        }
+    }
+}
+
+async fn wait_for_reset(progress: &ProgressReporter<'_>, pause: Duration) {
+    let seconds = pause.as_secs();
+    progress.println(&format!(
+        "the hub's rate limit is reached; continuing in {seconds} s"
+    ));
+    sleep(pause).await;
+}
+
+/// Returns the status with which the hub has ended a download.
+fn status(error: &TransferError) -> Option<StatusCode> {
+    match error {
+        TransferError::Upstream {
+            cause: AttemptError::Status { status, .. },
+            ..
+        } => Some(*status),
+        _ => None,
+    }
+}
+
+/// Returns whether the hub has refused the user's token, or asks for one.
+pub(super) fn is_refusal(error: &TransferError) -> bool {
+    matches!(
+        status(error),
+        Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+    )
+}
+
+/// Tells the user how to get access.
+pub(super) fn token_advice(context: &GetContext<'_>) -> String {
+    let state = if context.headers.contains_key(AUTHORIZATION) {
+        "Your token may have no access."
+    } else {
+        "No token was sent."
+    };
+    format!(
+        "{state} Set {TOKEN}, or run `hf auth login`. A gated model also needs an approval on its page."
+    )
 }
 
 /// Returns whether a file exists with the right contents.
@@ -128,35 +328,4 @@ async fn is_downloaded(path: &Path, size: Option<u64>, sha256: [u8; 32]) -> bool
         .ok()
         .flatten()
         .unwrap_or(false)
-}
-
-/// Requests the hub's list of the model's files.
-async fn fetch_listing(
-    context: &GetContext<'_>,
-    model: &Model,
-    hub: &str,
-) -> anyhow::Result<ModelListing> {
-    let url = model.listing_url(hub).context("invalid hub URL")?;
-    let result = context
-        .upstream
-        .get(&Method::GET, &url, context.headers.clone())
-        .await;
-    let (head, body) = result
-        .map_err(|error| anyhow!(explain(&error)))?
-        .response
-        .into_parts();
-    let url = redact(url);
-    let status = head.status;
-    match status.as_u16() {
-        200..300 => {}
-        401 | 403 | 404 => {
-            bail!("{url} answered {status}: {model} does not exist, or {TOKEN} has no access to it")
-        }
-        _ => bail!("{url} answered {status}"),
-    }
-    match timeout(LIST_TIMEOUT, Limited::new(body, LIST_BYTES_MAX).collect()).await {
-        Ok(Ok(list)) => serde_json::from_slice(&list.to_bytes())
-            .with_context(|| format!("{url} did not return a list of files")),
-        _ => bail!("{url} broke off, took too long, or is too long"),
-    }
 }

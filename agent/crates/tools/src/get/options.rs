@@ -22,6 +22,7 @@ use super::check::ExpectedChecksum;
 use super::headers::{self, Header};
 use super::netrc;
 use crate::hub::{self, UserHub};
+use crate::revision::PatternArgs;
 
 /// The default address of an agent's proxy.
 const DEFAULT_AGENT: &str = "127.0.0.1:65001";
@@ -41,6 +42,9 @@ pub struct GetArgs {
     /// date are skipped.
     #[arg(short, long, conflicts_with_all = ["digest", "md5"])]
     pub recursive: bool,
+    /// The files of a model.
+    #[command(flatten)]
+    pub patterns: PatternArgs,
     /// Print only errors.
     #[arg(short, long)]
     pub quiet: bool,
@@ -208,8 +212,8 @@ impl FromStr for AgentChoice {
 #[derive(Clone)]
 pub struct SourceUrl {
     pub(super) url: Url,
-    /// For a model, the hub's URL and the model's name. `url` is then the model's listing, or the
-    /// one file that it names.
+    /// For a model, the hub's URL and the model's name. `url` is then the model's description, or
+    /// the one file that it names.
     pub(super) model: Option<(Url, Model)>,
     /// The user name from the URL, whose password may be in a netrc file.
     user: Option<String>,
@@ -262,7 +266,7 @@ impl SourceUrl {
         let base = hub.url.as_str();
         let url = match model.file() {
             Some(file) => model.file_url(base, None, file),
-            None => model.listing_url(base),
+            None => model.description_url(base, model.revision(), false),
         };
         let url = url
             .and_then(|url| url.to_string().parse().ok())

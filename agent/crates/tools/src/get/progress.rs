@@ -38,6 +38,17 @@ pub(super) struct TransferMeter {
     resumable: AtomicBool,
     /// The agent's last report, and its time.
     received: Mutex<Option<(ReceivedBytes, Instant)>>,
+    /// Set if the file is one of several, whose progress is shown together.
+    batch: Mutex<Option<BatchProgress>>,
+}
+
+/// The progress of a download of several files, before the current one.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BatchProgress {
+    /// The bytes of the earlier files.
+    pub(super) done: u64,
+    /// The bytes of all files, or 0 if they are unknown.
+    pub(super) total: u64,
 }
 
 /// The agent's report of where a file's bytes came from.
@@ -68,6 +79,24 @@ impl TransferMeter {
         self.done.store(done, Relaxed);
         self.total.store(total, Relaxed);
         self.resets.fetch_add(1, Relaxed);
+    }
+
+    /// Turns to the next file of a batch.
+    pub(super) fn next_file(&self, batch: BatchProgress) {
+        self.done.store(0, Relaxed);
+        *lock(&self.received) = None;
+        *lock(&self.batch) = Some(batch);
+    }
+
+    /// Returns the bytes done and the total that the display shows, and a number that changes
+    /// whenever the display has to start anew. That number is 0 before the first response.
+    fn shown(&self) -> (u64, u64, u32) {
+        let done = self.done.load(Relaxed);
+        let resets = self.resets.load(Relaxed);
+        match *lock(&self.batch) {
+            Some(batch) => (batch.done.saturating_add(done), batch.total, resets.min(1)),
+            None => (done, self.total.load(Relaxed), resets),
+        }
     }
 
     pub(super) fn add(&self, bytes: usize) {
@@ -147,6 +176,18 @@ impl<'a> ProgressReporter<'a> {
         done
     }
 
+    pub(super) fn meter(&self) -> &TransferMeter {
+        self.meter
+    }
+
+    /// Runs `print` while the bar is hidden.
+    pub(super) fn suspend(&self, print: impl FnOnce()) {
+        match &*self.display() {
+            MeterDisplay::Bar { bar, .. } => bar.suspend(print),
+            MeterDisplay::Lines(_) | MeterDisplay::Silent => print(),
+        }
+    }
+
     /// Prints a message, above the bar if there is one.
     pub(super) fn println(&self, line: &str) {
         let write = || {
@@ -165,11 +206,9 @@ impl<'a> ProgressReporter<'a> {
     }
 
     fn draw(&self) {
-        let done = self.meter.done.load(Relaxed);
-        let total = self.meter.total.load(Relaxed);
+        let (done, total, current_resets) = self.meter.shown();
         match &mut *self.display() {
             MeterDisplay::Bar { bar, resets } => {
-                let current_resets = self.meter.resets.load(Relaxed);
                 if current_resets == 0 {
                     // There is nothing to show before the first response.
                     return;
@@ -289,6 +328,20 @@ mod tests {
             at(70, 50 << 20, 0, None).as_deref(),
             Some("50.0 MiB, 0.0 KiB/s")
         );
+    }
+
+    #[test]
+    fn the_files_of_a_batch_share_one_bar() {
+        let meter = TransferMeter::default();
+        for (before, shown) in [(0, 30), (100, 130)] {
+            meter.next_file(BatchProgress {
+                done: before,
+                total: 200,
+            });
+            meter.reset(0, 100, true);
+            meter.add(30);
+            assert_eq!(meter.shown(), (shown, 200, 1));
+        }
     }
 
     #[test]

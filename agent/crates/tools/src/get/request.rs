@@ -5,8 +5,8 @@ use std::time::Duration;
 use darter_common::headers::FILE_MARK;
 use darter_common::proxy_status;
 use darter_common::readable::error_chain;
-use darter_upstream::UpstreamError;
 use darter_upstream::dial::DialError;
+use darter_upstream::{UpstreamError, rate_limit_reset};
 use http::header::{HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, Collected, Empty, Limited};
@@ -17,6 +17,7 @@ use super::options::GetOptions;
 use super::output::OutputError;
 use super::source::DirectClient;
 use crate::client::send_to_proxy;
+use crate::hub;
 
 /// The timeout for the agent's response headers. The agent first contacts the upstream, which may
 /// be far away.
@@ -49,7 +50,7 @@ pub(super) enum AttemptError {
     #[error("{0}")]
     Broken(String),
     /// The response has an error status.
-    #[error("{who} answered {status}")]
+    #[error("{who} answered {status}{}", explanation.as_ref().map(|text| format!(": {text}")).unwrap_or_default())]
     Status {
         /// The server's name for messages.
         who: String,
@@ -57,6 +58,10 @@ pub(super) enum AttemptError {
         /// Whether the status came from the upstream, directly or through the agent. `dfget
         /// --verbose` logs the name of this field.
         by_source: bool,
+        /// What a model hub says about the error.
+        explanation: Option<String>,
+        /// The time until a rate limit ends.
+        reset: Option<Duration>,
     },
     /// The file's version has changed.
     #[error("the file has changed at its source")]
@@ -88,6 +93,8 @@ impl FetchRoute<'_> {
         response: Response<Incoming>,
     ) -> AttemptError {
         let status = response.status();
+        let explanation = hub::explanation(response.headers());
+        let reset = rate_limit_reset(&response);
         let by_source = matches!(self, Self::Upstream(_)) || is_relayed_refusal(response).await;
         AttemptError::Status {
             who: if by_source {
@@ -97,6 +104,8 @@ impl FetchRoute<'_> {
             },
             status,
             by_source,
+            explanation,
+            reset,
         }
     }
 
@@ -155,6 +164,8 @@ async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     match response.status() {
         _ if proxy_status::is_own_error(response.headers()) => false,
         StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
+        // Only a hub sends this header, so a direct request would get the same answer.
+        StatusCode::NOT_FOUND => response.headers().contains_key("x-error-code"),
         StatusCode::FORBIDDEN => {
             // The response's head owns the connection, so the body is borrowed and the head kept
             // until the read ends.

@@ -1,0 +1,213 @@
+//! One revision of a model: the complete list of its selected files, with their sizes and digests.
+//!
+//! `hold`, `darter preheat` and `darter get` all download a [`Revision`]. They differ only in how
+//! they send a request, and in where they put the bytes.
+//!
+//! - `listing` reads a revision from a model hub. Nothing else here depends on the kind of upstream.
+//! - `formats` notices if a revision has its weights in several formats.
+//! - `rate_limit` waits for the end of a rate limit.
+
+mod formats;
+mod listing;
+mod rate_limit;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use darter_common::model::{FilePattern, FilePatterns};
+use darter_tracker::Digest;
+use http::Uri;
+
+pub use self::formats::FormatAdvice;
+pub use self::listing::{ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, next_page};
+pub use self::rate_limit::{RateLimitWaits, RateLimited};
+use crate::get::name;
+
+/// The most files that a listing may have, before patterns select from it.
+pub const FILES_MAX: usize = 100_000;
+
+/// The most components in the path of a file.
+const DEPTH_MAX: usize = 64;
+
+/// The files of one version of a model, which are downloaded together.
+#[derive(Debug)]
+pub struct Revision {
+    /// The commit, if the upstream names one.
+    pub commit: Option<String>,
+    /// The files, in the order of their paths. There is at least one.
+    files: Vec<RevisionFile>,
+}
+
+/// A file of a revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RevisionFile {
+    /// Its path in the revision. It cannot lead out of a folder.
+    pub path: String,
+    /// Its URL, which names the revision's commit if there is one.
+    pub url: Uri,
+    /// Its length, if the upstream lists it.
+    pub size: Option<u64>,
+    /// Its SHA-256. A hub lists that only for the large files that it stores in Git LFS.
+    pub digest: Option<Digest>,
+}
+
+/// The reason that an upstream's responses make no revision. A retry does not help.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RevisionError {
+    /// The hub's URL and the model's name make no valid URL.
+    #[error("the hub's URL or the path of a file is invalid, or too long")]
+    InvalidUrl,
+    /// A response is not what the hub's API sends.
+    #[error("{url} did not return a list of files")]
+    Malformed {
+        /// The URL, without its secrets.
+        url: String,
+    },
+    /// The listing exceeds a limit.
+    #[error(
+        "{model} has more than {FILES_MAX} files, or its listing is too long. Name one of its \
+         folders instead, as in hf://ORG/MODEL/FOLDER/"
+    )]
+    TooLarge {
+        /// The model's name.
+        model: String,
+    },
+    /// The name selects no file.
+    #[error("the hub lists no files for {model}, or not the requested one")]
+    NoFiles {
+        /// The model's name.
+        model: String,
+    },
+    /// The patterns select no file.
+    #[error("include and exclude select none of the {files} files of {model}")]
+    NothingSelected {
+        /// The model's name.
+        model: String,
+        /// The number of files that the patterns were tried on.
+        files: usize,
+    },
+    /// A file cannot be stored or verified.
+    #[error("the hub lists {path:?}, which {reason}")]
+    InvalidFile {
+        /// The file's path.
+        path: String,
+        /// What is wrong with it.
+        reason: &'static str,
+    },
+}
+
+/// A download that is not the file which the revision lists.
+#[derive(Debug, thiserror::Error)]
+#[error("the download of {path} does not have the size or the digest that its hub lists")]
+pub struct WrongFile {
+    path: String,
+}
+
+/// The options with which a command selects files of a model.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct PatternArgs {
+    /// Fetch only the files of a model that match, such as '*.safetensors'.
+    ///
+    /// The option can be repeated. Patterns match a file's whole path, as for `hf download`.
+    #[arg(long, value_name = "PATTERN")]
+    pub include: Vec<FilePattern>,
+    /// Skip the files of a model that match, such as 'original/*'.
+    #[arg(long, value_name = "PATTERN")]
+    pub exclude: Vec<FilePattern>,
+}
+
+impl PatternArgs {
+    /// Returns the selection.
+    ///
+    /// # Errors
+    /// Returns a message for the user if there are too many patterns, or if there are any although
+    /// the command does not fetch a model.
+    pub fn patterns(&self, is_model: bool) -> Result<FilePatterns, String> {
+        let patterns = FilePatterns::new(self.include.clone(), self.exclude.clone())?;
+        if !is_model && !patterns.is_empty() {
+            return Err("--include and --exclude are for models, which begin with hf://".into());
+        }
+        Ok(patterns)
+    }
+}
+
+impl Revision {
+    /// Checks that the files can lie in one folder. Their paths come from the upstream, so none may
+    /// leave the folder or name two things.
+    fn new(commit: Option<String>, mut files: Vec<RevisionFile>) -> Result<Self, RevisionError> {
+        files.sort_by(|one, other| one.path.cmp(&other.path));
+        // The pages of a listing may overlap.
+        files.dedup();
+        let mut paths = BTreeSet::new();
+        for RevisionFile { path, .. } in &files {
+            let is_plain =
+                path.split('/').all(name::is_name) && path.split('/').count() <= DEPTH_MAX;
+            // A file sorts before all paths that it is a prefix of.
+            let is_below_file = || {
+                path.match_indices('/')
+                    .any(|(end, _)| paths.contains(&path[..end]))
+            };
+            if !is_plain || is_below_file() || !paths.insert(path.as_str()) {
+                return Err(RevisionError::InvalidFile {
+                    path: path.clone(),
+                    reason: "cannot be a file of a folder",
+                });
+            }
+        }
+        Ok(Self { commit, files })
+    }
+
+    /// Returns a revision whose only file is at `url`. Nothing is known about that file.
+    #[must_use]
+    pub fn from_url(url: &Uri) -> Self {
+        let parsed = url.to_string().parse().ok();
+        let path = parsed.and_then(|url| name::from_url(&url));
+        let file = RevisionFile {
+            path: path.unwrap_or_else(|| "file".to_owned()),
+            url: url.clone(),
+            size: None,
+            digest: None,
+        };
+        Self {
+            commit: None,
+            files: vec![file],
+        }
+    }
+
+    /// Returns the files, in the order of their paths.
+    #[must_use]
+    pub fn files(&self) -> &[RevisionFile] {
+        &self.files
+    }
+
+    /// Returns the sum of the known sizes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let sizes = self.files.iter().filter_map(|file| file.size);
+        sizes.fold(0, u64::saturating_add)
+    }
+}
+
+impl RevisionFile {
+    /// Compares what is known about a download with the listing.
+    ///
+    /// # Errors
+    /// Fails if the download's `length` or `digest` differs from the listed one.
+    pub fn verify(&self, length: Option<u64>, digest: Option<Digest>) -> Result<(), WrongFile> {
+        let has_other_length = self
+            .size
+            .zip(length)
+            .is_some_and(|(listed, got)| listed != got);
+        let has_other_digest = self
+            .digest
+            .zip(digest)
+            .is_some_and(|(listed, got)| listed != got);
+        if has_other_length || has_other_digest {
+            return Err(WrongFile {
+                path: self.path.clone(),
+            });
+        }
+        Ok(())
+    }
+}

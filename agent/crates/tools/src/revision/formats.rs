@@ -1,0 +1,153 @@
+//! Notices if a model has its weights in several formats, and suggests patterns that keep one.
+//!
+//! A suggestion must not drop a file that the model needs. The folders of a diffusion model or of a
+//! sentence transformer have weights of their own, so a folder alone does not mark a copy.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use darter_common::readable::{ByteSize, sanitized};
+
+use super::{Revision, RevisionFile};
+
+/// The format that vLLM and transformers prefer.
+const SAFETENSORS: &str = "safetensors";
+
+/// The format of llama.cpp. A repository often has one such file for each quantisation.
+const GGUF: &str = "gguf";
+
+/// The extensions of the other formats.
+const OTHER_FORMATS: [&str; 11] = [
+    "bin",
+    "ckpt",
+    GGUF,
+    "h5",
+    "msgpack",
+    "onnx",
+    "onnx_data",
+    "ot",
+    "pt",
+    "pth",
+    "tflite",
+];
+
+/// The folders in which publishers put converted or original weights.
+const COPY_FOLDERS: [&str; 6] = ["coreml", "gguf", "metal", "onnx", "openvino", "original"];
+
+/// The start of the name under which Mistral publishes its weights a second time.
+const CONSOLIDATED: &str = "consolidated";
+
+/// A shorter file has no weights, whatever its extension. `training_args.bin` is such a file.
+const WEIGHTS_BYTES_MIN: u64 = 1 << 20;
+
+/// The most patterns in a suggestion, which has to fit into a line of `darter hold`.
+const PATTERNS_MAX: usize = 12;
+
+/// The advice for a revision with several formats.
+#[derive(Debug, PartialEq, Eq)]
+pub enum FormatAdvice {
+    /// The patterns match the copies of weights that are also there as safetensors.
+    Exclude {
+        /// The patterns.
+        patterns: Vec<String>,
+        /// The bytes that they match.
+        bytes: u64,
+    },
+    /// There are several quantisations, of which the user has to choose one.
+    Include {
+        /// The pattern for one of them.
+        example: String,
+    },
+}
+
+impl Revision {
+    /// Returns advice if the files have the same weights in several formats.
+    pub(super) fn format_advice(&self) -> Option<FormatAdvice> {
+        let is_large = |file: &&RevisionFile| file.size >= Some(WEIGHTS_BYTES_MIN);
+        let large = Vec::from_iter(self.files.iter().filter(is_large));
+        copies(&large).or_else(|| quantisations(&large))
+    }
+}
+
+impl fmt::Display for FormatAdvice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match self {
+            Self::Exclude { patterns, bytes } => format!(
+                "it has its weights in several formats. To keep only the safetensors and save {}, \
+                 exclude {patterns:?}",
+                ByteSize(*bytes)
+            ),
+            Self::Include { example } => format!(
+                "it has its weights in several quantisations. To keep only one, include a pattern \
+                 such as {example:?}"
+            ),
+        };
+        f.write_str(&sanitized(&text))
+    }
+}
+
+/// Finds the copies of safetensors.
+fn copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
+    let is_preferred =
+        |path: &&str| extension(path) == SAFETENSORS && !path.starts_with(CONSOLIDATED);
+    let paths = files.iter().map(|file| file.path.as_str());
+    let preferred_folders = BTreeSet::from_iter(paths.filter(is_preferred).map(folder));
+    let has_root_weights = preferred_folders.contains("");
+    let pattern_for_copy = |path: &str| {
+        let extension = extension(path);
+        let top_folder = path.split_once('/').map_or("", |(top, _)| top);
+        if has_root_weights && COPY_FOLDERS.contains(&top_folder) {
+            Some(format!("{top_folder}/*"))
+        } else if has_root_weights && path.starts_with(CONSOLIDATED) {
+            Some(format!("{CONSOLIDATED}*"))
+        } else {
+            let is_copy =
+                OTHER_FORMATS.contains(&extension) && preferred_folders.contains(folder(path));
+            is_copy.then(|| format!("*.{extension}"))
+        }
+    };
+    // A pattern for an extension is not suggested if it also matches a file that is no copy.
+    let originals = files
+        .iter()
+        .filter(|file| pattern_for_copy(&file.path).is_none());
+    let unsafe_patterns =
+        BTreeSet::from_iter(originals.map(|file| format!("*.{}", extension(&file.path))));
+
+    let mut patterns = BTreeSet::new();
+    let mut bytes = 0_u64;
+    for file in files {
+        let Some(mut pattern) = pattern_for_copy(&file.path) else {
+            continue;
+        };
+        if unsafe_patterns.contains(&pattern) {
+            pattern.clone_from(&file.path);
+        }
+        if patterns.len() < PATTERNS_MAX || patterns.contains(&pattern) {
+            patterns.insert(pattern);
+            bytes = bytes.saturating_add(file.size.unwrap_or(0));
+        }
+    }
+    let patterns = Vec::from_iter(patterns);
+    (bytes > 0).then_some(FormatAdvice::Exclude { patterns, bytes })
+}
+
+/// Finds several GGUF models. The shards `NAME-00001-of-00003.gguf` are one model, and `mmproj` marks
+/// the projector that a multimodal model needs beside it.
+fn quantisations(files: &[&RevisionFile]) -> Option<FormatAdvice> {
+    let paths = files.iter().map(|file| file.path.as_str());
+    let models = paths.filter(|path| extension(path) == GGUF && !path.contains("mmproj"));
+    let names = BTreeSet::from_iter(models.map(|path| match path.split_once("-000") {
+        Some((name, _shard)) => format!("{name}-000*"),
+        None => path.to_owned(),
+    }));
+    let example = names.first().filter(|_| names.len() > 1)?.clone();
+    Some(FormatAdvice::Include { example })
+}
+
+fn extension(path: &str) -> &str {
+    path.rsplit_once('.').map_or("", |(_, extension)| extension)
+}
+
+fn folder(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(folder, _)| folder)
+}

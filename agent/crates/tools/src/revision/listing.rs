@@ -1,0 +1,270 @@
+//! Reads a revision from the API of a model hub.
+//!
+//! The files come from the paged listing (`/tree`), as in huggingface_hub 2.9.0. A revision's
+//! description has a list of files too, but the hub cuts that short without a sign.
+//! <https://github.com/huggingface/huggingface_hub/blob/v2.9.0/src/huggingface_hub/_snapshot_download.py>
+
+use bytes::Bytes;
+use darter_common::model::{FilePatterns, Model};
+use darter_common::server::Server;
+use darter_common::url::redact;
+use darter_upstream::resolve;
+use http::header::LINK;
+use http::{HeaderMap, Uri};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::{FILES_MAX, FormatAdvice, Revision, RevisionError, RevisionFile};
+
+/// The longest response of the API. A description with 100,000 files takes 10 MiB.
+pub const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+/// The most bytes in all pages of a listing, which are 1 KiB for each of [`FILES_MAX`] files.
+const LISTING_BYTES_MAX: usize = FILES_MAX << 10;
+
+/// The most pages of a listing. The public hub has 1,000 entries on a page, and a mirror may have as
+/// few as 50.
+const PAGES_MAX: usize = 4000;
+
+/// A description with up to this many files counts as complete. The public hub cuts only much longer
+/// lists.
+const DESCRIBED_FILES_MAX: usize = 1000;
+
+/// Sends requests to the hub's API.
+pub trait HubApi {
+    /// The reason that a request has failed.
+    type Error: From<RevisionError>;
+
+    /// Returns a successful response of up to [`RESPONSE_BYTES_MAX`].
+    fn get(&self, url: &Uri) -> impl Future<Output = Result<ApiResponse, Self::Error>>;
+}
+
+/// A successful response of the hub's API.
+pub struct ApiResponse {
+    /// Its headers.
+    pub headers: HeaderMap,
+    /// Its body.
+    pub body: Bytes,
+}
+
+/// A model on a hub, and the way to that hub's API.
+pub struct HubRepository<'a, Api> {
+    /// Sends the requests.
+    pub api: &'a Api,
+    /// The hub's URL.
+    pub hub: &'a str,
+    /// The model, which may name one file or folder.
+    pub model: &'a Model,
+}
+
+/// The part of a revision's description that names its commit.
+#[derive(Deserialize)]
+struct DescribedCommit {
+    sha: Option<String>,
+}
+
+/// The part of a revision's description that lists files, which the API calls siblings.
+#[derive(Deserialize)]
+struct DescribedFiles {
+    sha: Option<String>,
+    siblings: Vec<ListedEntry>,
+}
+
+/// A file or folder in a listing. The aliases are the names that a description uses.
+#[derive(Deserialize)]
+struct ListedEntry {
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    #[serde(alias = "rfilename")]
+    path: String,
+    size: Option<u64>,
+    lfs: Option<LfsObject>,
+}
+
+/// A large file in Git LFS. Some hubs send its SHA-256 under both names.
+#[derive(Deserialize)]
+struct LfsObject {
+    oid: Option<String>,
+    sha256: Option<String>,
+}
+
+/// The files of a listing, or the reason that the hub has not sent its first page.
+enum Listing<E> {
+    Files(Vec<ListedEntry>),
+    Unavailable(E),
+}
+
+impl<Api: HubApi> HubRepository<'_, Api> {
+    /// Returns the commit that the model's branch or tag has now, if the hub names one.
+    ///
+    /// # Errors
+    /// Fails if the request does, or if the response is no description.
+    pub async fn commit(&self) -> Result<Option<String>, Api::Error> {
+        let url = self
+            .model
+            .description_url(self.hub, self.model.revision(), false);
+        let url = url.ok_or(RevisionError::InvalidUrl)?;
+        let described: DescribedCommit = parse(&url, &self.api.get(&url).await?)?;
+        Ok(described.sha)
+    }
+
+    /// Returns the files of `commit` that the model's name and the `patterns` select.
+    ///
+    /// # Errors
+    /// Fails if a request does, if the listing is invalid or too long, or if no file is selected.
+    pub async fn revision(
+        &self,
+        commit: Option<String>,
+        patterns: &FilePatterns,
+    ) -> Result<Revision, Api::Error> {
+        let model = self.model;
+        let name = commit.as_deref().unwrap_or(model.revision());
+        let mut entries = match self.list_path(name).await? {
+            Listing::Files(entries) => entries,
+            // Some mirrors have no paged listing.
+            Listing::Unavailable(error) => {
+                self.described_files(commit.as_deref()).await.ok_or(error)?
+            }
+        };
+        entries.retain(|entry| model.includes(&entry.path));
+        let listed = entries.len();
+        entries.retain(|entry| patterns.selects(&entry.path));
+        if entries.is_empty() {
+            let model = model.to_string();
+            return Err(match listed {
+                0 => RevisionError::NoFiles { model },
+                files => RevisionError::NothingSelected { model, files },
+            }
+            .into());
+        }
+        let files = entries.into_iter().map(|entry| self.file(name, entry));
+        let files = files.collect::<Result<_, _>>()?;
+        Ok(Revision::new(commit, files)?)
+    }
+
+    /// Returns advice if the user has set no `patterns`, and so gets several formats of the weights.
+    #[must_use]
+    pub fn format_advice(
+        &self,
+        revision: &Revision,
+        patterns: &FilePatterns,
+    ) -> Option<FormatAdvice> {
+        // The files of a dataset have the same extensions, but are no weights.
+        let applies = patterns.is_empty() && self.model.is_model_repository();
+        applies.then(|| revision.format_advice())?
+    }
+
+    /// Lists the folder or file that the model names. The rest of the repository is not listed,
+    /// because a dataset may have millions of files.
+    async fn list_path(&self, revision: &str) -> Result<Listing<Api::Error>, Api::Error> {
+        let path = self.model.path();
+        let listing = self.list_folder(revision, path, true).await?;
+        let has_files = matches!(&listing, Listing::Files(files) if !files.is_empty());
+        if has_files || self.model.file().is_none() {
+            return Ok(listing);
+        }
+        // The hub lists only folders, so a file is looked up in its parent.
+        let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+        self.list_folder(revision, parent, false).await
+    }
+
+    /// Reads all pages of a folder's listing.
+    async fn list_folder(
+        &self,
+        revision: &str,
+        folder: &str,
+        is_recursive: bool,
+    ) -> Result<Listing<Api::Error>, Api::Error> {
+        let first = self
+            .model
+            .tree_url(self.hub, revision, folder, is_recursive);
+        let mut url = first.ok_or(RevisionError::InvalidUrl)?;
+        let mut files = Vec::new();
+        let mut bytes = 0;
+        for page in 0..PAGES_MAX {
+            let (entries, response) = match self.read_page(&url).await {
+                Err(error) if page == 0 => return Ok(Listing::Unavailable(error)),
+                read => read?,
+            };
+            let is_file = |entry: &ListedEntry| entry.kind.as_deref() != Some("directory");
+            files.extend(entries.into_iter().filter(is_file));
+            bytes += response.body.len();
+            if files.len() > FILES_MAX || bytes > LISTING_BYTES_MAX {
+                break;
+            }
+            match next_page(&url, &response.headers)? {
+                Some(next) => url = next,
+                None => return Ok(Listing::Files(files)),
+            }
+        }
+        let model = self.model.to_string();
+        Err(RevisionError::TooLarge { model }.into())
+    }
+
+    async fn read_page(&self, url: &Uri) -> Result<(Vec<ListedEntry>, ApiResponse), Api::Error> {
+        let response = self.api.get(url).await?;
+        Ok((parse(url, &response)?, response))
+    }
+
+    /// Returns the files in the description of the model's branch or tag, if that is still at
+    /// `commit` and certainly has all files.
+    async fn described_files(&self, commit: Option<&str>) -> Option<Vec<ListedEntry>> {
+        let url = self
+            .model
+            .description_url(self.hub, self.model.revision(), true)?;
+        let response = self.api.get(&url).await.ok()?;
+        let DescribedFiles { sha, siblings } = parse(&url, &response).ok()?;
+        let is_same_commit = sha.is_none() || sha.as_deref() == commit;
+        (is_same_commit && siblings.len() <= DESCRIBED_FILES_MAX).then_some(siblings)
+    }
+
+    fn file(&self, revision: &str, entry: ListedEntry) -> Result<RevisionFile, RevisionError> {
+        let url = self.model.file_url(self.hub, Some(revision), &entry.path);
+        let sha256 = entry.lfs.and_then(|lfs| lfs.sha256.or(lfs.oid));
+        // A gated model shows asterisks to a user without access, and then refuses the download.
+        let sha256 = sha256.filter(|hex| !hex.starts_with('*'));
+        let digest = sha256.map(|hex| format!("sha256:{hex}").parse());
+        let Ok(digest) = digest.transpose() else {
+            return Err(RevisionError::InvalidFile {
+                path: entry.path,
+                reason: "has an invalid SHA-256",
+            });
+        };
+        Ok(RevisionFile {
+            url: url.ok_or(RevisionError::InvalidUrl)?,
+            path: entry.path,
+            size: entry.size,
+            digest,
+        })
+    }
+}
+
+fn parse<T: DeserializeOwned>(url: &Uri, response: &ApiResponse) -> Result<T, RevisionError> {
+    serde_json::from_slice(&response.body)
+        .map_err(|_| RevisionError::Malformed { url: redact(url) })
+}
+
+/// Returns the URL of the page after `url`, if there is one. Of a link to another server, only the
+/// query is used. A mirror's link may name the hub behind it, which must not get the credentials.
+///
+/// # Errors
+/// Fails if there is a further page, but its link cannot be used.
+pub fn next_page(url: &Uri, headers: &HeaderMap) -> Result<Option<Uri>, RevisionError> {
+    let values = headers.get_all(LINK).iter();
+    let links = values.flat_map(|value| value.to_str().unwrap_or_default().split('<'));
+    let mut links = links.filter_map(|link| link.split_once('>'));
+    let Some((link, _)) = links.find(|(_, parameters)| parameters.contains("next")) else {
+        return Ok(None);
+    };
+    let with_query = |(_, query)| {
+        let mut parts = url.clone().into_parts();
+        parts.path_and_query = Some(format!("{}?{query}", url.path()).parse().ok()?);
+        Uri::from_parts(parts).ok()
+    };
+    let is_on_server = |next: &Uri| Server::from_url(next) == Server::from_url(url);
+    let on_server = resolve(url, link).ok().filter(is_on_server);
+    match on_server.or_else(|| link.split_once('?').and_then(with_query)) {
+        Some(next) if next != *url => Ok(Some(next)),
+        _ => Err(RevisionError::Malformed { url: redact(url) }),
+    }
+}

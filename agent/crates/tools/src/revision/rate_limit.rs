@@ -1,0 +1,34 @@
+//! Waits for the end of a hub's rate limit, so that a download which needs more requests than one
+//! window allows still finishes.
+
+use std::time::Duration;
+
+/// How often in a row one request waits. Other clients with the same token may use up each window.
+const WAITS_MAX: u32 = 3;
+
+/// The hub rounds the time of the reset to seconds, so a request at that time may be too early.
+const MARGIN: Duration = Duration::from_secs(1);
+
+/// An error that may be a rate limit.
+pub trait RateLimited {
+    /// Returns the time until the limit ends, if this is a 429 that names it.
+    fn reset(&self) -> Option<Duration>;
+
+    /// Returns the pause after which the request can succeed, if this is such a 429.
+    fn pause(&self) -> Option<Duration> {
+        self.reset().map(|reset| reset + MARGIN)
+    }
+}
+
+/// Counts how often one request has waited.
+#[derive(Default)]
+pub struct RateLimitWaits(u32);
+
+impl RateLimitWaits {
+    /// Returns the pause before the request is repeated, or `None` if its result is final.
+    pub fn pause_after<T>(&mut self, result: &Result<T, impl RateLimited>) -> Option<Duration> {
+        let pause = result.as_ref().err()?.pause()?;
+        self.0 += 1;
+        (self.0 <= WAITS_MAX).then_some(pause)
+    }
+}

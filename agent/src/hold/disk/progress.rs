@@ -1,0 +1,45 @@
+//! Records which files of an unfinished revision are complete, so that the next attempt requests only
+//! the others, also after a restart.
+//!
+//! The first line of the file `progress` identifies the revision. Each further line is a `HeldFile`
+//! in JSON. The file is not synced, because a lost line only causes a further request.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+
+use super::{FolderDisk, PUBLIC_DIRECTORY_MODE, make_directory, unless_missing};
+use crate::hold::record::HeldFile;
+
+impl FolderDisk {
+    fn progress(&self, name: &str) -> PathBuf {
+        self.entry(name).join("progress")
+    }
+
+    /// Returns the files of `revision` that earlier attempts have completed. The progress of any
+    /// other revision is discarded.
+    pub(in crate::hold) fn resume(&self, name: &str, revision: &str) -> io::Result<Vec<HeldFile>> {
+        let text = fs::read_to_string(self.progress(name)).unwrap_or_default();
+        let mut lines = text.lines();
+        if lines.next() == Some(revision) {
+            return Ok(lines
+                .filter_map(|line| serde_json::from_str(line).ok())
+                .collect());
+        }
+        make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
+        fs::write(self.progress(name), revision)?;
+        Ok(Vec::new())
+    }
+
+    /// Records a complete file of the revision that [`Self::resume`] was called for.
+    pub(in crate::hold) fn record_progress(&self, name: &str, file: &HeldFile) -> io::Result<()> {
+        // The line break comes first, so that it ends a line which a crash has cut short.
+        let line = format!("\n{}", serde_json::to_string(file)?);
+        let mut progress = File::options().append(true).open(self.progress(name))?;
+        progress.write_all(line.as_bytes())
+    }
+
+    pub(super) fn clear_progress(&self, name: &str) -> io::Result<()> {
+        unless_missing(fs::remove_file(self.progress(name)))
+    }
+}

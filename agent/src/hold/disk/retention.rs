@@ -1,0 +1,354 @@
+//! Deletes the *old revisions*: those that a newer one has replaced, and those of removed entries.
+//!
+//! A revision stays while a pod has it mounted. If the agent cannot know that, the revision stays
+//! until the node has restarted, which ends all mounts, or for the entry's `keep_old`.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use darter_common::lock::lock;
+use darter_common::readable::{ByteSize, abbreviated_list};
+use darter_config::hold::HoldEntry;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    FolderDisk, PRIVATE_DIRECTORY_MODE, list, make_directory, remove_tree, unless_missing,
+};
+use crate::hold::mounts::{Mounts, Visibility};
+
+/// A random ID that the kernel chooses at each boot.
+const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
+
+/// How long an unused old revision stays by default. A branch that moves back in that time costs no
+/// download.
+const GRACE_PERIOD: Duration = Duration::from_secs(120);
+
+/// An entry's settings for its old revisions. They are saved, because they outlast the entry.
+#[derive(Default, Serialize, Deserialize)]
+struct Retention {
+    /// Whether pods mount the folder through claims. The host's mount table shows only those mounts.
+    has_claims: bool,
+    keep_old: Option<Duration>,
+}
+
+/// What the agent knows about the use of a revision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Usage {
+    Mounted,
+    Unused,
+    Unknown,
+}
+
+/// The facts that decide whether an old revision is deleted.
+#[derive(Clone, Copy, Debug, Default)]
+struct OldRevision {
+    /// The time since it was replaced.
+    age: Duration,
+    /// Whether this sweep is the first to see it as old.
+    is_new: bool,
+    /// Whether the node has restarted since then.
+    has_restarted: bool,
+    /// Whether its entry has been removed, or no longer selects this node.
+    is_removed: bool,
+}
+
+/// The disk space that this node's folders take. This is the response of `/api/v1/folders`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct FolderSpace {
+    /// The bytes of all files.
+    pub(crate) bytes: u64,
+    /// The bytes that only old revisions have.
+    pub(crate) old_bytes: u64,
+    /// The entries that have an old revision which is mounted.
+    pub(crate) mounted: BTreeSet<String>,
+    /// The entries that have an old revision of which the agent cannot know whether it is in use.
+    pub(crate) unknown: BTreeSet<String>,
+}
+
+impl Retention {
+    fn usage(&self, id: &str, is_removed: bool, mounts: &Mounts) -> Usage {
+        match mounts.visibility {
+            _ if mounts.revisions.contains(id) => Usage::Mounted,
+            Visibility::Claims if self.has_claims => Usage::Unused,
+            // A program outside any container reads a folder without a mount. It may rely on a
+            // replaced revision, but not on an entry that the operator has removed.
+            Visibility::Containers if is_removed => Usage::Unused,
+            _ => Usage::Unknown,
+        }
+    }
+
+    /// Decides whether to delete an old revision. `needs_space` ends the grace period.
+    fn is_due(&self, revision: OldRevision, usage: Usage, needs_space: bool) -> bool {
+        let is_older_than = |limit| revision.age >= limit;
+        match usage {
+            Usage::Mounted => false,
+            _ if revision.has_restarted => true,
+            // The kubelet may have resolved the link just before it moved.
+            Usage::Unused if revision.is_new && self.has_claims => false,
+            Usage::Unused if revision.is_removed || needs_space => true,
+            Usage::Unused => is_older_than(self.keep_old.unwrap_or(GRACE_PERIOD)),
+            Usage::Unknown => self.keep_old.is_some_and(is_older_than),
+        }
+    }
+}
+
+impl FolderSpace {
+    /// Says how much the old revisions take, and why they stay. Returns `None` if they take nothing.
+    pub(crate) fn describe_old(&self) -> Option<String> {
+        if self.old_bytes == 0 {
+            return None;
+        }
+        let mut text = format!("Old revisions take {}.", ByteSize(self.old_bytes));
+        if !self.mounted.is_empty() {
+            let names = abbreviated_list(&self.mounted);
+            text += &format!(" Those of {names} stay while they are mounted.");
+        }
+        if !self.unknown.is_empty() {
+            let names = abbreviated_list(&self.unknown);
+            text += &format!(
+                " The agent cannot see whether those of {names} are in use, so they stay until the \
+                 node restarts, or for keep_old."
+            );
+        }
+        Some(text)
+    }
+}
+
+impl fmt::Display for FolderSpace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "The folders of hold take {} on this node.",
+            ByteSize(self.bytes)
+        )?;
+        match self.describe_old() {
+            Some(old) => write!(f, " {old}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl FolderDisk {
+    /// Marks an entry as one that this node holds, and saves its settings for old revisions.
+    pub(in crate::hold) fn activate(&self, entry: &HoldEntry) -> io::Result<()> {
+        let _revisions = lock(&self.revisions);
+        let directory = self.entry(&entry.name);
+        unless_missing(fs::remove_file(directory.join("removed")))?;
+        let retention = serde_json::to_vec(&Retention {
+            has_claims: !entry.namespaces.is_empty(),
+            keep_old: entry.keep_old,
+        })?;
+        let path = directory.join("retention");
+        if !entry.folder || fs::read(&path).is_ok_and(|saved| saved == retention) {
+            return Ok(());
+        }
+        unless_missing(fs::write(path, retention))
+    }
+
+    /// Marks an entry as removed, so that no new pod gets it and all its revisions are old.
+    pub(in crate::hold) fn retire(&self, name: &str) -> io::Result<()> {
+        self.unpublish(name)?;
+        self.unstage(name)?;
+        unless_missing(fs::write(self.entry(name).join("removed"), ""))
+    }
+
+    /// Deletes the old revisions that are due, and returns the space that the folders take then.
+    pub(in crate::hold) fn sweep(&self) -> io::Result<FolderSpace> {
+        let needs_space = self.room().is_ok_and(|room| room == 0);
+        let mut space = self.delete_due_revisions(needs_space)?;
+        let files = list(&self.files())?.into_iter();
+        let files = files.filter(|path| path.extension().is_none());
+        space.bytes = files
+            .filter_map(|path| Some(path.metadata().ok()?.len()))
+            .sum();
+        space.old_bytes = self.old_bytes()?;
+        Ok(space)
+    }
+
+    /// Deletes the old revisions that are known to be unused, whatever their age.
+    pub(super) fn delete_unused_revisions(&self) -> io::Result<()> {
+        self.delete_due_revisions(true).map(drop)
+    }
+
+    /// Deletes old revisions. Returns the reasons why the others stay, without their sizes.
+    fn delete_due_revisions(&self, needs_space: bool) -> io::Result<FolderSpace> {
+        let _revisions = lock(&self.revisions);
+        let mounts = LazyCell::new(|| self.mount_table.read());
+        let mut kept = FolderSpace::default();
+        for name in self.names()? {
+            let directory = self.entry(&name);
+            let saved = fs::read(directory.join("retention")).unwrap_or_default();
+            let retention: Retention = serde_json::from_slice(&saved).unwrap_or_default();
+            let is_removed = directory.join("removed").exists();
+            let trash = directory.join("trash");
+            remove_tree(&trash)?;
+            for path in self.old_revisions(&name)? {
+                let id = path.file_name().unwrap_or_default().to_string_lossy();
+                let marker = directory.join("retired").join(&*id);
+                let usage = retention.usage(&id, is_removed, &mounts);
+                if retention.is_due(old_revision(&marker, is_removed), usage, needs_space) {
+                    // The revision is renamed first, so that a crash leaves no partial revision
+                    // under its name.
+                    fs::rename(&path, &trash)?;
+                    remove_tree(&trash)?;
+                    unless_missing(fs::remove_file(&marker))?;
+                } else if usage == Usage::Mounted {
+                    kept.mounted.insert(name.clone());
+                } else if usage == Usage::Unknown {
+                    kept.unknown.insert(name.clone());
+                }
+            }
+            if is_removed && list(&directory.join("revisions"))?.is_empty() {
+                remove_tree(&directory)?;
+            }
+        }
+        self.remove_unlinked()?;
+        Ok(kept)
+    }
+
+    /// Returns the directory of an entry's current revision.
+    fn current_directory(&self, name: &str) -> Option<PathBuf> {
+        Some(self.root.join(self.current(name).ok()??))
+    }
+
+    fn old_revisions(&self, name: &str) -> io::Result<Vec<PathBuf>> {
+        let current = match self.current(name) {
+            Ok(current) => current.map(|revision| self.root.join(revision)),
+            Err(super::DiskError::Io(error)) => return Err(error),
+            Err(_) => None,
+        };
+        let mut revisions = list(&self.entry(name).join("revisions"))?;
+        revisions.retain(|revision| Some(revision) != current.as_ref());
+        Ok(revisions)
+    }
+
+    /// Returns the bytes of the files that old revisions have, and no current one.
+    fn old_bytes(&self) -> io::Result<u64> {
+        let names = self.names()?;
+        let mut old = BTreeMap::new();
+        for name in &names {
+            for revision in self.old_revisions(name)? {
+                old.extend(lengths_by_inode(&revision)?);
+            }
+        }
+        if old.is_empty() {
+            return Ok(0);
+        }
+        for current in names.iter().filter_map(|name| self.current_directory(name)) {
+            for (inode, _) in lengths_by_inode(&current)? {
+                old.remove(&inode);
+            }
+        }
+        Ok(old.values().sum())
+    }
+}
+
+/// Reads when a revision was replaced. If `marker` does not say that yet, it was just now.
+fn old_revision(marker: &Path, is_removed: bool) -> OldRevision {
+    let boot = fs::read(BOOT_ID_FILE).unwrap_or_default();
+    let mut is_new = false;
+    if !marker.exists()
+        && let Some(retired) = marker.parent()
+    {
+        // This fails on a full disk, where deleting the revision is all the more urgent.
+        let written =
+            make_directory(retired, PRIVATE_DIRECTORY_MODE).and_then(|()| fs::write(marker, &boot));
+        is_new = written.is_ok();
+    }
+    let replaced_in = fs::read(marker).unwrap_or_default();
+    let replaced_at = marker.metadata().and_then(|metadata| metadata.modified());
+    OldRevision {
+        age: replaced_at
+            .ok()
+            .and_then(|at| at.elapsed().ok())
+            .unwrap_or_default(),
+        has_restarted: !boot.is_empty() && replaced_in.len() == boot.len() && replaced_in != boot,
+        is_new,
+        is_removed,
+    }
+}
+
+/// Returns the inode and the length of each file below a directory.
+fn lengths_by_inode(directory: &Path) -> io::Result<Vec<(u64, u64)>> {
+    let mut files = Vec::new();
+    for path in list(directory)? {
+        match path.symlink_metadata() {
+            Ok(metadata) if metadata.is_dir() => files.extend(lengths_by_inode(&path)?),
+            Ok(metadata) => files.push((metadata.ino(), metadata.len())),
+            // The revision has just been deleted.
+            Err(_) => {}
+        }
+    }
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revision_counts_as_unused_only_if_its_users_would_be_visible() {
+        use Usage::{Mounted, Unknown, Unused};
+        use Visibility::{Claims, Containers, Nothing};
+        for (id, visibility, has_claims, is_removed, expected) in [
+            ("mounted", Nothing, false, true, Mounted),
+            ("mounted", Claims, true, false, Mounted),
+            ("other", Claims, true, false, Unused),
+            ("other", Claims, false, true, Unknown),
+            ("other", Containers, false, true, Unused),
+            ("other", Containers, false, false, Unknown),
+            ("other", Nothing, true, true, Unknown),
+        ] {
+            let mounts = Mounts {
+                revisions: ["mounted".to_owned()].into(),
+                visibility,
+            };
+            let retention = Retention {
+                has_claims,
+                keep_old: None,
+            };
+            let usage = retention.usage(id, is_removed, &mounts);
+            assert_eq!(
+                usage, expected,
+                "{id} {visibility:?} {has_claims} {is_removed}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_old_revision_is_deleted_when_nobody_can_need_it() {
+        use Usage::{Mounted, Unknown, Unused};
+        for (usage, age, keep_old, event, expected) in [
+            (Mounted, 9999, Some(0), "needs space", false),
+            (Mounted, 9999, None, "removed", false),
+            (Unused, 0, Some(0), "just replaced", false),
+            (Unused, 119, None, "", false),
+            (Unused, 120, None, "", true),
+            (Unused, 120, Some(3600), "", false),
+            (Unused, 0, Some(3600), "needs space", true),
+            (Unused, 0, None, "removed", true),
+            (Unknown, 9999, None, "needs space", false),
+            (Unknown, 9999, None, "removed", false),
+            (Unknown, 3600, Some(3600), "", true),
+            (Unknown, 0, None, "restarted", true),
+        ] {
+            let retention = Retention {
+                has_claims: true,
+                keep_old: keep_old.map(Duration::from_secs),
+            };
+            let revision = OldRevision {
+                age: Duration::from_secs(age),
+                is_new: event == "just replaced",
+                has_restarted: event == "restarted",
+                is_removed: event == "removed",
+            };
+            let is_due = retention.is_due(revision, usage, event == "needs space");
+            assert_eq!(is_due, expected, "{usage:?} {age} {keep_old:?} {event}");
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Fetches the current revision of an entry that is a model: its files, and the hub's documents that
+//! clients need to load it in an outage.
+
+use darter_tools::revision::{Revision, RevisionFile};
+
+use super::context::{HoldContext, HoldError};
+use super::download::Download;
+use super::record::{HeldFile, HoldRecord};
+use super::resume::{Destination, Resumption};
+use super::{cached, folder};
+use crate::preheat::client::{PreheatClient, PreheatProgress};
+use crate::preheat::model::HubModel;
+
+/// One attempt to fetch a model.
+pub(super) struct ModelFetch<'a> {
+    pub(super) context: &'a HoldContext,
+    /// The entry's name.
+    pub(super) name: &'a str,
+    pub(super) client: &'a PreheatClient,
+    pub(super) model: &'a HubModel<'a>,
+    /// The entry's last complete revision.
+    pub(super) previous: &'a HoldRecord,
+    pub(super) progress: &'a PreheatProgress,
+}
+
+impl ModelFetch<'_> {
+    /// Writes a revision to the entry's folder, and describes it in `record`.
+    pub(super) async fn into_folder(
+        self,
+        revision: &Revision,
+        record: &mut HoldRecord,
+    ) -> Result<(), HoldError> {
+        let Self {
+            context,
+            name,
+            client,
+            previous,
+            progress,
+            ..
+        } = self;
+        let resumption = Resumption::load(context, name, progress, previous, record).await?;
+        let mut download = Download::new(context, name, client, progress).await?;
+        download.document_names = self.model.document_names();
+        download.set_previous(previous, record);
+        record.files = folder::fetch(&download, revision, &resumption).await?;
+        record.documents =
+            folder::store_documents(context, name, self.model.take_documents()).await?;
+        // The proxy also caches each small file, in the background. The folder takes those over.
+        for file in &record.files {
+            super::download::serve_from_file(context, file, false).await?;
+        }
+        Ok(())
+    }
+
+    /// Pins a revision in the cache, and describes it in `record`.
+    pub(super) async fn into_cache(
+        self,
+        revision: &Revision,
+        record: &mut HoldRecord,
+    ) -> Result<(), HoldError> {
+        let Self {
+            context,
+            name,
+            previous,
+            progress,
+            ..
+        } = self;
+        self.client.add_to_total(revision.bytes(), progress)?;
+        let resumption = Resumption::load(context, name, progress, previous, record).await?;
+        record.files = resumption.complete(revision, &self).await?;
+        let files = record
+            .files
+            .iter()
+            .filter_map(|file| Some((file.task?, file.length)));
+        let mut downloads = Vec::from_iter(files);
+        if downloads.is_empty() {
+            return Err(cached::unshared());
+        }
+        downloads.extend(self.model.cache_documents().await?);
+        context.preheats.ensure_cached(&downloads).await?;
+        record.cached = cached::keep(context, name, downloads).await?;
+        Ok(())
+    }
+}
+
+impl Destination for ModelFetch<'_> {
+    async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
+        let pulls = &self.context.preheats.pulls;
+        let is_cached = |task| pulls.cached_tasks(task, file.length).is_some();
+        Ok(!file.is_stored() && file.task.is_none_or(is_cached))
+    }
+
+    async fn fetch(&self, file: &RevisionFile) -> Result<HeldFile, HoldError> {
+        let (task, length) = self.model.cache_file(file, self.progress).await?.unzip();
+        Ok(HeldFile {
+            path: file.path.clone(),
+            key: String::new(),
+            length: length.or(file.size).unwrap_or(0),
+            sha256: None,
+            task,
+            has_version: true,
+        })
+    }
+}

@@ -1,0 +1,137 @@
+//! Finds the revisions of folders that are mounted, in the kernel's mount tables. Blocking.
+//!
+//! The fourth field of a line is the mounted directory, as a path within its file system
+//! (<https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html>). The kernel has resolved the
+//! entry's link by then, so that path names a revision.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// What every path of a revision contains, whichever directory the host has the folders in.
+const ENTRIES: &str = "/.darter/entries/";
+
+/// What the mount point of every volume of a pod contains.
+const POD_VOLUME: &str = "/volumes/kubernetes.io~";
+
+/// The place where the agent looks for mounts: the file `cache.mount_table`, or else the tables of
+/// all processes that it can see.
+pub(super) struct MountTable(pub(super) Option<PathBuf>);
+
+/// The mounted revisions.
+pub(super) struct Mounts {
+    /// Their IDs.
+    pub(super) revisions: BTreeSet<String>,
+    pub(super) visibility: Visibility,
+}
+
+/// The mounts of which the agent has seen all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Visibility {
+    /// The claims of pods. The kubelet mounts those on the host, unlike a `hostPath` volume.
+    Claims,
+    /// The volumes of all running containers.
+    Containers,
+    /// The agent may have missed any mount.
+    Nothing,
+}
+
+impl MountTable {
+    pub(super) fn read(&self) -> Mounts {
+        let Self(Some(path)) = self else {
+            return Mounts::of_processes();
+        };
+        let table = read_table(path).unwrap_or_default();
+        // The agent's own pod has volumes. If they are missing, the kubelet runs in another mount
+        // namespace, as on OpenShift. The format of /proc/mounts lacks the mounted directories.
+        let shows_claims =
+            table.contains(POD_VOLUME) && table.lines().all(|line| line.contains(" - "));
+        Mounts {
+            revisions: mounted_revisions(&table),
+            visibility: if shows_claims {
+                Visibility::Claims
+            } else {
+                Visibility::Nothing
+            },
+        }
+    }
+}
+
+impl Mounts {
+    fn of_processes() -> Self {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let tables = entries.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
+        // In a container, the first process is the agent itself. systemd's `ProtectProc` hides it.
+        let first = fs::read("/proc/1/comm");
+        let sees_host =
+            first.is_ok_and(|first| fs::read("/proc/self/comm").is_ok_and(|own| own != first));
+        Self {
+            revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),
+            visibility: if sees_host {
+                Visibility::Containers
+            } else {
+                Visibility::Nothing
+            },
+        }
+    }
+}
+
+/// Returns the lines of a mount table. It is read twice, because the kernel makes it in pieces, and
+/// before Linux 5.8 may skip a line if another mount ends between them.
+fn read_table(path: &Path) -> Option<String> {
+    let twice = [fs::read(path).ok()?, fs::read(path).ok()?].concat();
+    Some(String::from_utf8_lossy(&twice).into_owned())
+}
+
+fn mounted_revisions(table: &str) -> BTreeSet<String> {
+    let mut revisions = BTreeSet::new();
+    for directory in table.lines().filter_map(|line| line.split(' ').nth(3)) {
+        for (at, _) in directory.match_indices(ENTRIES) {
+            let mut segments = directory[at + ENTRIES.len()..].split('/');
+            if let (Some("revisions"), Some(id)) = (segments.nth(1), segments.next()) {
+                revisions.insert(id.to_owned());
+            }
+        }
+    }
+    revisions
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mount_of_a_revision_or_of_a_part_of_it_counts() {
+        let table = "\
+21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
+90 21 8:1 /var/lib/darter/folders/.darter/entries/llama/revisions/aa /var/lib/kubelet/pods/1 ro - ext4 /dev/sda1 rw
+91 21 8:2 /.darter/entries/llama/revisions/bb/two\\040words /model ro shared:2 - xfs /dev/sdb rw
+92 21 8:2 /other /srv/.darter/entries/llama/revisions/cc rw - xfs /dev/sdb rw
+";
+        let expected = ["aa", "bb"].map(str::to_owned);
+        assert_eq!(mounted_revisions(table), expected.into());
+    }
+
+    #[test]
+    fn only_a_table_with_the_kubelets_mounts_shows_claims() {
+        let token = "/var/lib/kubelet/pods/1/volumes/kubernetes.io~projected/token";
+        for (text, expected) in [
+            (
+                format!("330 21 0:76 / {token} rw - tmpfs tmpfs rw\n"),
+                Visibility::Claims,
+            ),
+            (
+                "21 1 8:1 / / rw - ext4 /dev/sda1 rw\n".to_owned(),
+                Visibility::Nothing,
+            ),
+            (format!("tmpfs {token} tmpfs rw 0 0\n"), Visibility::Nothing),
+            (String::new(), Visibility::Nothing),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, &text).unwrap();
+            let mounts = MountTable(Some(file.path().to_owned())).read();
+            assert_eq!(mounts.visibility, expected, "{text}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The periodic work on all folders of a node: deleting old revisions, and scrubbing.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use darter_common::rate::RateLimit;
+use darter_exchange::pull::repair::SCRUB_RATE;
+use tokio::time::sleep;
+
+use super::context::HoldContext;
+use super::disk::DiskError;
+use super::record::HeldFile;
+
+/// How often the agent looks for old revisions whose last pod has gone.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The bytes that the scrub reads at a time.
+const READ_BYTES: u64 = 1 << 20;
+
+/// Deletes the old revisions that are due, and updates the space in the node's status.
+pub(super) async fn sweep(context: &HoldContext) {
+    let space = match context.on_disk(|disk| Ok(disk.sweep()?)).await {
+        Ok(space) => space,
+        Err(error) => return tracing::warn!(%error, "old revisions cannot be deleted"),
+    };
+    let before = context.status.replace_space(space.clone());
+    if space.bytes < before.bytes {
+        // The cache forgets the blobs that it served from the deleted files.
+        context.preheats.store.sweep().await;
+    }
+    if (&space.mounted, &space.unknown) != (&before.mounted, &before.unknown) {
+        tracing::info!("{space}");
+    }
+}
+
+/// Sweeps at intervals. Never returns.
+pub(super) async fn keep_sweeping(context: &HoldContext) {
+    loop {
+        sweep(context).await;
+        sleep(SWEEP_INTERVAL).await;
+    }
+}
+
+/// Rereads each file of the folders once per `interval`, because pods read them without the agent.
+/// The entry of a damaged file fetches it again at its next check. Never returns.
+pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Duration>) {
+    let Some(interval) = interval else {
+        return std::future::pending().await;
+    };
+    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_RATE)));
+    loop {
+        sleep(interval).await;
+        if let Err(error) = scrub(context, &limit).await {
+            tracing::warn!(%error, "the folders cannot be scrubbed");
+        }
+    }
+}
+
+async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError> {
+    let by_key = context.on_disk(|disk| {
+        let mut by_key = BTreeMap::<String, Vec<HeldFile>>::new();
+        for record in disk.names()?.iter().filter_map(|name| disk.record(name)) {
+            for file in record.stored_files() {
+                by_key
+                    .entry(file.key.clone())
+                    .or_default()
+                    .push(file.clone());
+            }
+        }
+        Ok(by_key)
+    });
+    for (key, files) in by_key.await? {
+        if hash_matches(context, &key, limit).await.unwrap_or(false) {
+            continue;
+        }
+        let pulls = context.preheats.pulls.clone();
+        let discard = context.on_disk(move |disk| {
+            // The file may have been deleted or written anew while it was read.
+            if !disk.is_complete(&key) || disk.is_intact(&key) {
+                return Ok(());
+            }
+            for file in &files {
+                tracing::warn!(
+                    file = file.path,
+                    "a file of a folder is damaged, and is fetched again"
+                );
+                if let Some(task) = file.task {
+                    pulls.stop_serving_from_file(task, file.length);
+                }
+            }
+            Ok(disk.forget(&key)?)
+        });
+        discard.await?;
+    }
+    Ok(())
+}
+
+/// Reads a file within `limit`, and returns whether it has the hash that it was written with.
+async fn hash_matches(
+    context: &HoldContext,
+    key: &str,
+    limit: &RateLimit,
+) -> Result<bool, DiskError> {
+    let path = context.disk.file(key);
+    let mut file = context.on_disk(move |_| Ok(File::open(path)?)).await?;
+    let mut hasher = blake3::Hasher::new();
+    loop {
+        limit.wait_for_capacity().await;
+        let step = context.on_disk(move |_| {
+            let read = io::copy(&mut (&file).take(READ_BYTES), &mut hasher)?;
+            Ok((file, hasher, read))
+        });
+        let read;
+        (file, hasher, read) = step.await?;
+        limit.count(read);
+        if read < READ_BYTES {
+            let key = key.to_owned();
+            return context
+                .on_disk(move |disk| Ok(disk.has_hash(&key, &hasher.finalize())))
+                .await;
+        }
+    }
+}

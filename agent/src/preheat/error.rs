@@ -1,0 +1,127 @@
+//! The errors of a preheat, which the entries of `hold` have too.
+
+use std::time::Duration;
+
+use darter_common::readable::ByteSize;
+use darter_common::url::{redact, redact_urls_in};
+use darter_exchange::pull::PullError;
+use darter_tools::revision::{RateLimited, RevisionError, WrongFile};
+use http::{StatusCode, Uri};
+
+/// The reason that a fetch failed. The request can be retried.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FetchError {
+    /// The response has an error status.
+    #[error("{path} returned {status}{}{excerpt}", if excerpt.is_empty() { "" } else { ": " })]
+    Status {
+        path: String,
+        status: StatusCode,
+        excerpt: String,
+        /// The time until a rate limit ends.
+        reset: Option<Duration>,
+    },
+    /// The response ended early.
+    #[error("{path} broke off")]
+    Broken { path: String },
+    /// The response exceeds a limit.
+    #[error("{path} is longer than the limit of {}", ByteSize(*bytes_max))]
+    TooLong { path: String, bytes_max: u64 },
+    /// The response is successful, but is not the listed file.
+    #[error("{path} returned {status}, but not the file")]
+    OtherContent { path: String, status: StatusCode },
+    /// The target of a redirect has failed, or is not followed.
+    #[error("{path} redirects to {}, where the agent cannot read it", redact(next))]
+    Redirected { path: String, next: Uri },
+    /// The redirects do not end.
+    #[error("{path} redirects too often")]
+    Redirects { path: String },
+    /// The manifest cannot be parsed.
+    #[error("{path} is not a supported manifest")]
+    Manifest { path: String },
+    /// The hub's listing cannot be used.
+    #[error(transparent)]
+    Revision(#[from] RevisionError),
+    /// A download differs from the hub's listing.
+    #[error(transparent)]
+    WrongFile(#[from] WrongFile),
+    /// The cache cannot store a small file or a listing.
+    #[error(transparent)]
+    Cache(#[from] PullError),
+    /// The content bypasses the swarm, so other members cannot fetch it.
+    #[error(
+        "{path} is too short for the swarm, or its source reports no length or does not allow \
+         sharing: only this node fetched it"
+    )]
+    Unshared { path: String },
+    /// The content bypasses the swarm, so it is not cached.
+    #[error("{path} is not cached: {reason}")]
+    Missed { path: String, reason: String },
+    /// The cache has evicted some of the content to make room for the rest.
+    #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
+    Evicted { cached: u64, all: u64 },
+    /// The content is larger than the part of the cache that may be pinned for it.
+    #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
+    TooLarge { bytes: u64, room: u64 },
+    /// The content is cached here, but not on all target nodes.
+    #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
+    Nodes {
+        done: usize,
+        wanted: usize,
+        missing: String,
+    },
+    /// The image is cached here, but could not be kept as requested.
+    #[error(transparent)]
+    Keep(#[from] darter_images::KeepError),
+    /// The image is cached, but some nodes have failed to unpack it.
+    #[error("it is cached, but not unpacked on {0}")]
+    Unpack(String),
+    /// The index has no image for the platform.
+    #[error("{path} has no image for {platform}")]
+    Platform { path: String, platform: String },
+}
+
+impl FetchError {
+    /// Returns whether the upstream is down or rate-limited, so that a later request may succeed.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::Status { status, .. } => {
+                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
+            }
+            error => matches!(error, Self::Broken { .. }),
+        }
+    }
+}
+
+impl RateLimited for FetchError {
+    fn reset(&self) -> Option<Duration> {
+        match self {
+            Self::Status { reset, .. } => *reset,
+            _ => None,
+        }
+    }
+}
+
+/// Returns the start of an error's text, or of its code and message if it has a registry's form.
+pub(super) fn excerpt(body: &[u8]) -> String {
+    let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let field = |name: &str| document["errors"][0][name].as_str();
+    let text = match (field("code"), field("message")) {
+        (Some(code), Some(message)) => format!("{code}: {message}").into(),
+        _ => String::from_utf8_lossy(body),
+    };
+    let start: String = text.chars().take(200).collect();
+    // An error page may repeat the URL.
+    redact_urls_in(start.trim()).escape_debug().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::excerpt;
+
+    #[test]
+    fn a_registrys_error_is_shown_without_its_json() {
+        let error = br#"{"errors":[{"code":"DENIED","message":"no\naccess"}]}"#;
+        assert_eq!(excerpt(error), r"DENIED: no\naccess");
+        assert_eq!(excerpt(b"[1]\n"), "[1]");
+    }
+}

@@ -1,0 +1,93 @@
+//! The body of a file that a preheat or an entry of `hold` downloads.
+//!
+//! A gateway may answer expired credentials with its sign-in page and status 200. If no listing says
+//! what the file must be, the body itself is checked, so that such a page never counts as the file.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use darter_common::headers::list_elements;
+use darter_common::url::redact;
+use darter_proxy::{Reply, ResponseBody, ServedFrom};
+use darter_upstream::FileVersion;
+use futures_util::TryStreamExt as _;
+use http::header::CONTENT_TYPE;
+use http::{Response, StatusCode, Uri};
+use http_body_util::{BodyDataStream, BodyExt as _};
+use hyper::body::Body as _;
+
+use super::client::PreheatProgress;
+use super::error::FetchError;
+
+/// The extensions of files that may be HTML.
+const HTML_EXTENSIONS: [&str; 3] = ["htm", "html", "xhtml"];
+
+/// A successful response for a file, whose bytes have not been read.
+pub(crate) struct FileBody {
+    /// The file's length, if the response has one.
+    pub(crate) length: Option<u64>,
+    pub(crate) served_from: ServedFrom,
+    /// Whether the response has an entity tag or a date that identifies its version.
+    pub(crate) has_validator: bool,
+    url: Uri,
+    chunks: BodyDataStream<ResponseBody>,
+    /// Whether the next bytes decide if this is a sign-in page.
+    may_be_sign_in_page: bool,
+}
+
+impl FileBody {
+    /// `is_listed` says that the caller knows the file's length from elsewhere, and checks it.
+    pub(super) fn new(url: &Uri, reply: Reply, is_listed: bool) -> Self {
+        let response = reply.response;
+        let is_whole = response.status() == StatusCode::OK;
+        Self {
+            length: response.size_hint().exact().filter(|_| is_whole),
+            served_from: reply.served_from,
+            has_validator: FileVersion::from_response(response.headers()).is_some(),
+            url: url.clone(),
+            may_be_sign_in_page: !is_listed && is_html_page(&response) && !may_name_html(url),
+            chunks: response.into_body().into_data_stream(),
+        }
+    }
+
+    /// Returns the next bytes, and counts them in `progress`.
+    pub(crate) async fn next(
+        &mut self,
+        progress: &PreheatProgress,
+    ) -> Result<Option<Bytes>, FetchError> {
+        let path = || redact(&self.url);
+        let chunk = self.chunks.try_next().await;
+        let Some(chunk) = chunk.map_err(|_| FetchError::Broken { path: path() })? else {
+            return Ok(None);
+        };
+        // Some servers label every unknown file as HTML, so the content type alone proves nothing.
+        let text = chunk.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&chunk);
+        if let Some(first) = text.trim_ascii_start().first()
+            && std::mem::take(&mut self.may_be_sign_in_page)
+            && *first == b'<'
+        {
+            return Err(FetchError::OtherContent {
+                path: path(),
+                status: StatusCode::OK,
+            });
+        }
+        progress
+            .done
+            .fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        Ok(Some(chunk))
+    }
+}
+
+/// Returns whether a response is a successful one with HTML.
+pub(super) fn is_html_page(response: &Response<ResponseBody>) -> bool {
+    response.status().is_success()
+        && list_elements(response.headers(), &CONTENT_TYPE).any(|value| value.contains("html"))
+}
+
+/// Returns whether the URL's file name has no extension, or one of HTML.
+fn may_name_html(url: &Uri) -> bool {
+    let name = url.path().rsplit('/').next().unwrap_or_default();
+    name.rsplit_once('.').is_none_or(|(_, extension)| {
+        HTML_EXTENSIONS.contains(&extension.to_ascii_lowercase().as_str())
+    })
+}

@@ -1,0 +1,130 @@
+//! Calls the hub's API once for the whole cluster.
+//!
+//! The listing and the descriptions of a commit never change, and the proxy saves them as documents
+//! that all nodes can read. When many nodes need one at the same time, a note at its home names the
+//! node that fetches it. A lost note only causes a further call.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use darter_common::hash::sha256;
+use darter_common::lock::lock;
+use darter_exchange::pull::Pulls;
+use darter_tools::revision::{ApiResponse, HubApi};
+use darter_tracker::TaskId;
+use http::Uri;
+use tokio::time::{Instant, sleep};
+
+use crate::preheat::client::PreheatClient;
+use crate::preheat::error::FetchError;
+
+/// How long a node waits for others to fetch a document, before it calls the hub itself.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// How often a waiting node reads the note. This is also the time that a fetched document gets to
+/// reach its homes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The time in which the notes of nodes that have found none overwrite each other. The last stays.
+const SETTLE_TIME: Duration = Duration::from_millis(50);
+
+/// The hub's API, with the cluster's saved responses in front of it.
+pub(super) struct SharedApi<'a> {
+    pub(super) client: &'a PreheatClient,
+    pub(super) pulls: &'a Pulls,
+    /// The documents that have been read.
+    pub(super) documents: Mutex<BTreeMap<TaskId, Bytes>>,
+    has_met_outage: AtomicBool,
+}
+
+impl<'a> SharedApi<'a> {
+    pub(super) fn new(client: &'a PreheatClient, pulls: &'a Pulls) -> Self {
+        Self {
+            client,
+            pulls,
+            documents: Mutex::default(),
+            has_met_outage: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns whether a document could not be read, because the hub was down or rate-limited.
+    pub(super) fn has_met_outage(&self) -> bool {
+        self.has_met_outage.load(Ordering::Relaxed)
+    }
+
+    /// Reads a document from the cluster, or fetches it for the cluster.
+    async fn document(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
+        let note = TaskId::blob(sha256(format!("darter: who fetches {url}").as_bytes()));
+        let deadline = Instant::now() + WAIT_MAX;
+        loop {
+            if let Some(saved) = self.client.saved_hub_response(url).await {
+                return Ok(saved);
+            }
+            if Instant::now() >= deadline {
+                return self.client.call_hub(url).await;
+            }
+            if self.claim(note).await {
+                // The document, or this node's grant for it, may have been recorded meanwhile.
+                let response = match self.client.saved_hub_response(url).await {
+                    Some(saved) => Ok(saved),
+                    None => self.client.call_hub(url).await,
+                };
+                self.pulls.note(note, Some(Vec::new())).await;
+                return response;
+            }
+            while Instant::now() < deadline && self.is_claimed(note).await {
+                sleep(POLL_INTERVAL).await;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether a node is fetching the document. An old note is that of a node that has died.
+    async fn is_claimed(&self, note: TaskId) -> bool {
+        let (text, age) = self.pulls.note(note, None).await;
+        !text.is_empty() && age < WAIT_MAX
+    }
+
+    /// Returns whether this node is to fetch the document.
+    async fn claim(&self, note: TaskId) -> bool {
+        if self.is_claimed(note).await {
+            return false;
+        }
+        let own = rand::random::<[u8; 16]>().to_vec();
+        self.pulls.note(note, Some(own.clone())).await;
+        sleep(SETTLE_TIME).await;
+        let (last, _age) = self.pulls.note(note, None).await;
+        // The note is empty if its home does not respond.
+        last == own || last.is_empty()
+    }
+}
+
+impl HubApi for SharedApi<'_> {
+    type Error = FetchError;
+
+    async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
+        let is_at_commit = url.path().split('/').any(is_commit);
+        // The later pages of a renamed repository's listing are saved under its new name.
+        let names = self.client.hub_documents(url.clone());
+        let Some(names) = names.filter(|_| is_at_commit) else {
+            return self.client.call_hub(url).await;
+        };
+        let response = self.document(url).await.inspect_err(|error| {
+            self.has_met_outage
+                .fetch_or(error.is_outage(), Ordering::Relaxed);
+        })?;
+        let body = &response.body;
+        if let Some(task) = names.task(sha256(body), body.len() as u64) {
+            lock(&self.documents).insert(task, body.clone());
+        }
+        Ok(response)
+    }
+}
+
+/// Returns whether a revision is a full commit hash, as opposed to a branch or a tag.
+pub(super) fn is_commit(revision: &str) -> bool {
+    revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
