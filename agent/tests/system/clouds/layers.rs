@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{Cloud, layer, replace, start_agents};
 use crate::stage::{KIB, MIB, Stage, ask, run};
-use crate::{wait, wire};
+use crate::wait;
 
 /// Has node 0 pull `api`, and pushes `web`, which has the same base layer. Returns that layer.
 async fn pull_base(stage: &Stage, cloud: &Cloud) -> Vec<u8> {
@@ -236,17 +236,34 @@ async fn a_held_image_is_pinned_with_its_manifest() {
     let cloud = Cloud::start(&stage).await;
     cloud.registry().push("app", &[&layer("app", MIB)]);
     let entry = json!({"app": {"source": format!("{}/app:1", cloud.server.address)}});
-    let hold = |config: &mut Value| config["hold"] = entry.clone();
+    let hold = |config: &mut Value| {
+        config["hold"] = entry.clone();
+        config["cache"]["idle"] = json!("1m");
+    };
     stage.restart_all(hold).await;
     wait::until("the entry is ready", async || {
         let entries: Value = ask(stage.agent(0), "/api/v1/hold").await;
         entries[0]["is_ready"] == true
     })
     .await;
-    let manifest = cloud.registry().content.tagged("app", "1");
-    let path = format!("/api/v1/tasks/{}", sha256(manifest));
-    let removal = wire::send(&stage.admin_port(0), Method::DELETE, &path, &[]).await;
-    assert_eq!(removal.status, 409);
+    let lengths = async || {
+        let tasks: Vec<Value> = ask(stage.agent(0), "/api/v1/tasks").await;
+        Vec::from_iter(tasks.iter().map(|task| task["bytes"].as_u64().unwrap()))
+    };
+    let held = lengths().await;
+    let manifest = cloud.registry().content.tagged("app", "1").len() as u64;
+    assert!(held.contains(&manifest), "{held:?}");
+
+    cloud.registry().push("other", &[&layer("other", 2 * MIB)]);
+    cloud.pull(&stage, 0, "other").run().await.unwrap();
+    let is_evicted = async || (!lengths().await.contains(&(2 * MIB))).then_some(());
+    wait::within(
+        Duration::from_secs(900),
+        "the other image expires",
+        is_evicted,
+    )
+    .await;
+    assert!(lengths().await.contains(&manifest));
 }
 
 #[tokio::test(start_paused = true)]
