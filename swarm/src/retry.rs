@@ -224,6 +224,11 @@ impl RetryPolicy {
         self.paused_since = None;
     }
 
+    /// Returns whether a request has failed since the last piece.
+    pub(crate) fn is_retrying(&self) -> bool {
+        self.attempts > 0
+    }
+
     pub(crate) fn is_refused(&self) -> bool {
         self.is_refused
     }

@@ -545,12 +545,36 @@ impl Downloader {
         self.upstream.policy.is_failing() && !self.have().contains(piece) && !self.is_offered(piece)
     }
 
+    /// Whether a backoff, or a pause that the home has reported, delays requests to the upstream.
+    #[must_use]
+    pub fn is_upstream_paused(&self, now: Instant) -> bool {
+        self.upstream.policy.retry_at().is_some_and(|at| now < at)
+    }
+
+    /// Whether a request to the upstream has failed since its last piece.
+    #[must_use]
+    pub fn is_retrying_upstream(&self) -> bool {
+        self.upstream.policy.is_retrying()
+    }
+
+    /// Whether this node has a request open at the upstream, for this task or for another.
+    #[must_use]
+    pub fn is_upstream_in_use(&self) -> bool {
+        self.upstream.open_count() + self.upstream.fetching_elsewhere > 0
+    }
+
+    /// Whether the home has yet to name the holders.
+    #[must_use]
+    pub fn awaits_holders(&self) -> bool {
+        !self.link.has_named_holders()
+    }
+
     /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
     /// That is so if this node has no other request there, and no peer takes part in the pull.
     #[must_use]
     pub fn is_rate_limited_alone(&self, now: Instant) -> bool {
         self.upstream.policy.waits_for_rate_limit(now)
-            && self.upstream.open_count() + self.upstream.fetching_elsewhere == 0
+            && !self.is_upstream_in_use()
             && self.neighbours.is_empty()
             && self.link.has_named_holders()
     }

@@ -78,6 +78,12 @@ impl RateLimit {
         }
     }
 
+    /// Returns whether more bytes have been counted than the limit has allowed so far.
+    fn is_exceeded(&self) -> bool {
+        self.rate()
+            .is_some_and(|rate| self.update_debt(rate, 0) > 0.0)
+    }
+
     /// Returns the bytes per second, or `None` if there is no limit.
     fn rate(&self) -> Option<f64> {
         match self.rate.load(Ordering::Relaxed) {
@@ -150,6 +156,11 @@ impl TaskLimit {
     /// Returns whether any limit applies.
     pub fn is_set(&self) -> bool {
         self.own.is_set() || self.node.download.is_set()
+    }
+
+    /// Returns whether a limit is slowing the download at this moment.
+    pub fn is_exceeded(&self) -> bool {
+        self.own.is_exceeded() || self.node.download.is_exceeded()
     }
 
     /// Counts received bytes.

@@ -24,6 +24,7 @@
 //!   with one request, and `arriving` streams the upstream's bytes as they arrive.
 //! - `origins` chooses the URL and headers to fetch with, and `piece_ranges` the pieces.
 //! - `account` counts its bytes, `ended` reports them, and `error` lists the reasons for a failure.
+//! - `waits` lists what it can spend its time waiting for.
 //! - `live` is its view for the status pages, `history` records finished pulls, and `names` maps
 //!   blobs to images.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::prefetch`] decides.
@@ -86,6 +87,7 @@ mod split_tasks;
 mod successor;
 mod task_read;
 mod uncached;
+mod waits;
 mod withhold;
 
 pub use self::account::{EndedPull, ReceivedBytes};
@@ -103,4 +105,5 @@ pub use self::request::{BlobRequest, BlobStream, ClientIdentity, Intent, Takeove
 pub use self::running::RunningPulls;
 pub use self::runtime_blobs::RuntimeBlobSharer;
 pub use self::successor::Successor;
+pub use self::waits::{Wait, Waits};
 pub use self::withhold::verify_digest;

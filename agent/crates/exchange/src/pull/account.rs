@@ -1,5 +1,5 @@
-//! Counts the bytes that a pull receives from peers and from the upstream, and produces its final
-//! log line.
+//! Counts the bytes that a pull receives from peers and from the upstream and the time that it
+//! waits, and produces its final log line.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,14 +7,17 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
+use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_common::rate::{RateLimits, TaskLimit};
 use darter_common::readable::ByteSize;
+use darter_swarm::times;
 use darter_tracker::{NodeId, TaskId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::error::PullError;
+use super::waits::{Wait, Waits};
 use crate::traces::{FinishedSpan, SpanKind};
 
 /// The state of one download. The pulls of a file's parts or segments all share one.
@@ -58,6 +61,9 @@ struct ByteCounts {
     /// The members that have sent pieces.
     peers: BTreeSet<NodeId>,
     reason: Option<UpstreamReason>,
+    waits: Waits,
+    /// The time up to which `waits` is complete.
+    sampled_at: Option<std::time::Instant>,
 }
 
 /// The reason that the upstream was used although other members may have the blob. If several
@@ -83,7 +89,7 @@ impl fmt::Display for UpstreamReason {
         f.write_str(match self {
             Self::DiskSlow => "the cache's disk was slow",
             Self::PeersSlow => "peers were slow",
-            Self::HomeSilent => "its home was silent",
+            Self::HomeSilent => "the node that coordinates the download did not answer",
             Self::Isolated => "no member answers this node",
             Self::OtherPieceSize => "other members use a different piece_size",
             Self::Distrusted => "earlier data from peers did not match its digest",
@@ -125,6 +131,25 @@ impl ByteAccount {
         counts.reason = counts.reason.max(Some(reason));
     }
 
+    /// Adds the time since the last sample to `wait`. The pulls of a file's parts take turns at
+    /// this, so no time counts twice.
+    pub(super) fn record_wait(
+        &self,
+        wait: Wait,
+        pull_started_at: std::time::Instant,
+        now: std::time::Instant,
+    ) {
+        let mut counts = lock(&self.counts);
+        let since = counts.sampled_at.replace(now).unwrap_or(pull_started_at);
+        // Samples come twice per pulse. A longer gap is time in which no piece was needed.
+        let elapsed = now.saturating_duration_since(since).min(times::PULSE);
+        counts.waits.add(wait, elapsed.as_millis() as u64);
+    }
+
+    pub(super) fn waits(&self) -> Waits {
+        lock(&self.counts).waits.clone()
+    }
+
     /// Copies the counts of the pull of a `truncated` blob, whose rest is read in parts (see
     /// `task::slow_disk`).
     pub(super) fn resume(&self, truncated: &Self) {
@@ -142,7 +167,7 @@ impl ByteAccount {
         EndedPull {
             name,
             what,
-            ended: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            waited_ms: counts.waits.clone(),
             bytes: length,
             ms: took.as_micros().div_ceil(1000) as u64,
             from_peers: counts.received.from_peers,
@@ -152,7 +177,7 @@ impl ByteAccount {
                 .reason
                 .filter(|_| counts.received.from_source > 0)
                 .map(|reason| reason.to_string()),
-            ..EndedPull::default()
+            ..EndedPull::ending_now()
         }
     }
 }
@@ -169,6 +194,8 @@ pub struct EndedPull {
     pub name: String,
     /// The end time (RFC 3339).
     pub ended: String,
+    /// The end time in milliseconds since 1970. It is 0 in the records of release 0.4.0 and before.
+    pub ended_unix_ms: u64,
     /// The length of the blob or file.
     pub bytes: u64,
     /// The duration in milliseconds.
@@ -183,9 +210,24 @@ pub struct EndedPull {
     pub reason: Option<String>,
     /// The reason it ended early.
     pub error: Option<String>,
+    /// What the pull has waited for.
+    pub waited_ms: Waits,
 }
 
 impl EndedPull {
+    /// Returns a record that has only its end time.
+    pub(super) fn ending_now() -> Self {
+        let now = SystemTime::from(WallTime::now());
+        let since_1970 = now
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        Self {
+            ended: humantime::format_rfc3339_seconds(now).to_string(),
+            ended_unix_ms: since_1970.as_millis() as u64,
+            ..Self::default()
+        }
+    }
+
     /// Converts the record to a trace span.
     pub(super) fn to_span(&self) -> FinishedSpan {
         let mut attributes = vec![
@@ -318,7 +360,7 @@ mod tests {
                 &[],
                 40 * MIB,
                 Some(UpstreamReason::HomeSilent),
-                "100 % from the registry (its home was silent)",
+                "100 % from the registry (the node that coordinates the download did not answer)",
             ),
             (&[], 0, None, "this pull fetched nothing"),
         ] {

@@ -1,10 +1,13 @@
 //! Reports the pulls that have ended to the log and to a trace collector, and answers questions
 //! about their outcomes.
 
+use std::collections::BTreeSet;
+
 use darter_tracker::TaskId;
 
 use super::account::{EndedPull, ReceivedBytes};
 use super::error::PullError;
+use super::excerpt::is_excerpt;
 use super::live::PullSnapshot;
 use super::names::TaskNames;
 use super::parts::tasks_of;
@@ -37,6 +40,8 @@ pub(super) fn report(
     }
     summary.log(task, outcome);
     traces.record_pull(task, node.id(), || summary.to_span());
+    // An excerpt is not meant to be complete, so its map would look like that of a failed pull.
+    let snapshot = snapshot.filter(|_| !is_excerpt(task));
     pulls.history.record(summary, snapshot);
 }
 
@@ -65,6 +70,26 @@ impl Pulls {
     #[must_use]
     pub fn ended(&self) -> Vec<EndedPull> {
         self.history.summaries()
+    }
+
+    /// Returns the records that the running pulls would have if they ended now, without a length.
+    pub async fn unfinished(&self) -> Vec<EndedPull> {
+        let mut snapshots = self.running.snapshots().await;
+        // Each part of a file has the counts of all parts.
+        let mut files = BTreeSet::new();
+        snapshots.retain(|pull| !pull.belongs_to_file || files.insert(pull.name.clone()));
+        let record = |pull: PullSnapshot| EndedPull {
+            task: pull.task,
+            what: pull.what,
+            name: pull.name,
+            // A file is older than its current part.
+            ms: pull.ms.max(pull.waits.total_ms()),
+            from_peers: pull.from_peers,
+            from_source: pull.from_source,
+            waited_ms: pull.waits,
+            ..EndedPull::ending_now()
+        };
+        snapshots.into_iter().map(record).collect()
     }
 
     /// Returns the bytes that a task's current or last pull has received.

@@ -12,6 +12,8 @@ use darter_common::lock::lock;
 use darter_tracker::{Bitmap, NodeId, PieceIndex};
 use serde::Serialize;
 
+use super::waits::Waits;
+
 /// The limit on the pieces that [`PieceHolder::map`] shows. They are spread evenly over the blob. A
 /// phone screen can display this many.
 const CELLS_MAX: u32 = 128;
@@ -36,6 +38,12 @@ pub struct PullSnapshot {
     pub(super) holders: Vec<PieceHolder>,
     /// The reason it ended early.
     pub(super) error: Option<String>,
+    /// What the pull has waited for.
+    #[serde(skip)]
+    pub(super) waits: Waits,
+    /// Whether this is a part or a segment. Its byte counts and waits are those of its whole file.
+    #[serde(skip)]
+    pub(super) belongs_to_file: bool,
 }
 
 /// A member and its pieces.
@@ -68,6 +76,11 @@ impl PieceLog {
     /// Records the arrival of a piece that `fetcher` fetched from the upstream.
     pub(super) fn record_arrival(&self, piece: PieceIndex, fetcher: NodeId) {
         lock(&self.state).fetchers.entry(piece).or_insert(fetcher);
+    }
+
+    /// Returns whether a piece has arrived. It may not be stored yet.
+    pub(super) fn has_arrived(&self, piece: PieceIndex) -> bool {
+        lock(&self.state).fetchers.contains_key(&piece)
     }
 
     /// Records the upload of a piece to `peer`. `pieces` is the blob's piece count.

@@ -9,6 +9,7 @@
 //! | `readers` | tells the node which pieces clients wait for |
 //! | `outcome`, `report` | decide when the pull is over, and report that |
 //! | `slow_disk` | stops storing the blob if the disk is too slow |
+//! | `waiting` | samples what the pull is waiting for |
 //! | `state` | holds the readers, the open responses and the progress |
 //!
 //! The pull's jobs and reports run in the tracing span `pull`.
@@ -22,6 +23,7 @@ mod registry;
 mod report;
 mod slow_disk;
 mod state;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -296,6 +298,7 @@ impl PullIo {
     pub(crate) fn maintain(&mut self, node: &mut Node) {
         self.turns.drop_idle_streams();
         self.publish_unavailable_pieces(node);
+        self.sample_wait(node, clock::now());
         let may_be_last = self.clients.may_be_last(WallTime::now().into());
         let download = &self.pull_handle().download;
         node.with_downloader(&self.id().task, clock::now(), |downloader| {

@@ -67,6 +67,8 @@ impl PullIo {
             from_peers: received.from_peers,
             holders: std::iter::once(me).chain(others).collect(),
             error: error.map(ToString::to_string),
+            waits: self.account().waits(),
+            belongs_to_file: self.pull_handle().belongs_to_file,
         }
     }
 

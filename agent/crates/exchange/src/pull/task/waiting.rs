@@ -1,0 +1,62 @@
+//! Samples what a pull is waiting for; see [`Wait`].
+
+use std::time::Instant;
+
+use darter_swarm::node::Node;
+use darter_swarm::task::Downloader;
+use darter_tracker::PieceIndex;
+
+use super::PullIo;
+use crate::pull::waits::Wait;
+
+impl PullIo {
+    /// Attributes the time since the last sample to whatever delays the next piece.
+    pub(super) fn sample_wait(&self, node: &Node, now: Instant) {
+        let Some(pull) = node.pull(&self.id().task) else {
+            return;
+        };
+        if let Some(piece) = self.next_needed_piece(&pull.task) {
+            let wait = self.wait_for(piece, &pull.task, now);
+            self.account()
+                .record_wait(wait, self.status.started_at, now);
+        }
+    }
+
+    /// Returns the piece that a client waits for, or else the one that a client would need next.
+    fn next_needed_piece(&self, downloader: &Downloader) -> Option<PieceIndex> {
+        let held = downloader.have();
+        let mut positions = self.readers.positions.values().copied();
+        let awaited = positions.find(|piece| !held.contains(*piece));
+        if awaited.is_some() || downloader.is_partial_read() {
+            return awaited;
+        }
+        held.missing().next()
+    }
+
+    fn wait_for(&self, piece: PieceIndex, downloader: &Downloader, now: Instant) -> Wait {
+        let handle = self.pull_handle();
+        let is_paused = downloader.is_upstream_paused(now);
+        let has_neighbours = downloader.neighbours().next().is_some();
+        if handle.download.limit.is_exceeded() {
+            Wait::Limit
+        } else if handle.piece_log.has_arrived(piece) {
+            Wait::Storing
+        } else if self.runs.values().any(|run| run.pieces.contains(piece)) {
+            Wait::Upstream
+        } else if downloader.is_offered(piece) {
+            Wait::Peers
+        } else if is_paused && downloader.is_retrying_upstream() {
+            Wait::UpstreamRetry
+        } else if downloader.awaits_holders() {
+            Wait::Home
+        } else if is_paused || downloader.is_upstream_in_use() {
+            // The home also reports a pause while the upstream prepares another node's response.
+            Wait::Upstream
+        } else if has_neighbours {
+            Wait::OtherDownloads
+        } else {
+            // The home has named holders, and this node is still connecting to them.
+            Wait::Peers
+        }
+    }
+}
