@@ -4,6 +4,7 @@
 //! Label values come from fixed sets, so clients cannot increase the number of series.
 //! `docs/operations.md` explains each metric, and a test checks that none is missing.
 
+mod challenges;
 mod files;
 mod labels;
 mod mirror_challenges;
@@ -22,6 +23,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
+pub use self::challenges::{Challenge, ChallengeLog};
 pub use self::files::{FileFailure, FileMetrics};
 use self::labels::{CheckLabel, SourceLabel, TransportLabel};
 pub use self::labels::{
@@ -29,7 +31,9 @@ pub use self::labels::{
     TcpFallbackLabel, TransportKind,
 };
 pub use self::mirror_challenges::MirrorChallenges;
-pub use self::missed::{BypassCounter, MissLog, MissReason, MissRecord, RequestedItem};
+pub use self::missed::{
+    BypassCounter, MissLog, MissReason, MissRecord, NamedMisses, RequestedItem,
+};
 pub use self::outages::{DownUpstream, OutageLog, StaleReason, StaleRecord};
 pub use self::runtime_bypass::RuntimeBypassLog;
 pub use self::tcp_unreachable::TcpUnreachable;

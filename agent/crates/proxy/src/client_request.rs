@@ -91,6 +91,8 @@ pub(crate) struct RequestNotes {
     pub(crate) is_stale_denied: AtomicBool,
     /// Whether the client got no stale response because the registry has blocked the image.
     pub(crate) is_blocked: AtomicBool,
+    /// The explanation of either case for `darter why`, once the request has failed.
+    pub(crate) why_withheld: OnceLock<&'static str>,
     /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
     /// slow does not count.
     pub(crate) has_failed: AtomicBool,

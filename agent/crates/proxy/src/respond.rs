@@ -54,21 +54,18 @@ pub(crate) fn record(
     let mut reply = match outcome {
         Ok(reply) => reply,
         Err(failure) => {
-            if let Failure::Answered {
-                status, response, ..
-            } = &failure
-            {
-                let is_outage = failure.is_outage();
-                record_error_response(
-                    client_request,
-                    requested,
-                    *status,
-                    response,
-                    is_outage,
-                    metrics,
-                );
-            } else {
-                record_failure(requested, &failure, metrics);
+            let why_withheld = client_request.notes.why_withheld.get();
+            match (&failure, why_withheld) {
+                (_, Some(why)) if failure.is_outage() => {
+                    record_withheld(requested, &failure, why, metrics);
+                }
+                (
+                    Failure::Answered {
+                        status, response, ..
+                    },
+                    _,
+                ) => record_error_response(client_request, requested, *status, response, metrics),
+                _ => record_failure(requested, &failure, metrics),
             }
             return Err(failure);
         }
@@ -87,9 +84,11 @@ pub(crate) fn record(
             metrics.bypasses.record_served(*digest);
             is_shared_layer = matches!(reply.served_from, ServedFrom::Swarm(_));
         }
-        metrics
-            .misses
-            .record_success(&requested.host, is_shared_layer);
+        let misses = &metrics.misses;
+        misses.record_success(&requested.host, is_shared_layer);
+        misses
+            .challenges
+            .record_accepted(&requested.host, &requested.name);
     }
     if let ServedFrom::Missed(reason, detail) = &reply.served_from {
         let bytes = metrics.misses.record_miss(requested, *reason, detail);
@@ -99,6 +98,17 @@ pub(crate) fn record(
     Ok(reply)
 }
 
+/// Records a request in an outage whose image the cluster has withheld on purpose. `why` names the
+/// outage policy or the earlier block, which says more than the upstream's status.
+fn record_withheld(requested: &RequestedItem, failure: &Failure, why: &str, metrics: &Metrics) {
+    let (reason, detail) = match describe_failure(requested, failure) {
+        // A registry that sends no response may be out of reach for this node alone.
+        Some((reason, cause)) => (reason, format!("{why}. {cause}")),
+        None => (MissReason::Denied, why.to_owned()),
+    };
+    metrics.misses.record_miss(requested, reason, &detail);
+}
+
 /// Records an upstream's response that is not the content. `status` is the status at the end of any
 /// redirects, and `response` is what the client gets.
 fn record_error_response(
@@ -106,18 +116,13 @@ fn record_error_response(
     requested: &RequestedItem,
     status: StatusCode,
     response: &Response<ResponseBody>,
-    is_outage: bool,
     metrics: &Metrics,
 ) {
+    let challenges = &metrics.misses.challenges;
     if status == StatusCode::UNAUTHORIZED && requested.is_image {
-        metrics.misses.record_challenge(&requested.host);
-    }
-    // The reason is then the outage policy or an earlier block, and not the upstream's status.
-    let notes = &client_request.notes;
-    let is_withheld =
-        notes.is_stale_denied.load(Ordering::Relaxed) || notes.is_blocked.load(Ordering::Relaxed);
-    if is_outage && is_withheld {
-        return;
+        challenges.record(&requested.host, &requested.name);
+    } else if status == StatusCode::NOT_FOUND && requested.is_image {
+        challenges.record_accepted(&requested.host, &requested.name);
     }
     if is_redirect(response.status()) {
         let detail = format!("the source redirects to a server that gives the agent {status}");
@@ -131,7 +136,7 @@ fn record_error_response(
     if !is_image_read || is_routine_error(client_request, status) {
         return;
     }
-    let detail = format!("the registry answered {status}");
+    let detail = format!("the registry answered {status}{}", advice_for(status));
     // A client also gets these statuses when it looks for an image that it is about to push.
     let may_precede_push = matches!(status, StatusCode::NOT_FOUND | StatusCode::UNAUTHORIZED);
     match client_request.named_repository() {
@@ -143,6 +148,17 @@ fn record_error_response(
                 .misses
                 .record_miss(requested, MissReason::Denied, &detail);
         }
+    }
+}
+
+/// Returns the sentence that follows a registry's status in `darter why`, if there is any advice.
+fn advice_for(status: StatusCode) -> &'static str {
+    match status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            ". Check the image's name, and the pod's pull secret or the client's login"
+        }
+        StatusCode::NOT_FOUND => ". Check the image's name and tag",
+        _ => "",
     }
 }
 
@@ -246,7 +262,14 @@ pub(crate) fn record_stale_response(
 
 /// Records a request that has failed in the agent, unless only its client can fix that.
 pub(crate) fn record_failure(requested: &RequestedItem, failure: &Failure, metrics: &Metrics) {
-    let (reason, detail) = match failure {
+    if let Some((reason, detail)) = describe_failure(requested, failure) {
+        metrics.misses.record_miss(requested, reason, &detail);
+    }
+}
+
+/// Returns the reason and the text of a failure in the agent, unless only its client can fix it.
+fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(MissReason, String)> {
+    let description = match failure {
         Failure::Refused(
             refusal @ (Refusal::NoRegistry
             | Refusal::UnknownHostName
@@ -275,9 +298,9 @@ pub(crate) fn record_failure(requested: &RequestedItem, failure: &Failure, metri
             );
             (reason, detail)
         }
-        Failure::Refused(_) | Failure::Answered { .. } => return,
+        Failure::Refused(_) | Failure::Answered { .. } => return None,
     };
-    metrics.misses.record_miss(requested, reason, &detail);
+    Some(description)
 }
 
 /// Writes the response to a request. `admin` is where clients can follow a file's progress.

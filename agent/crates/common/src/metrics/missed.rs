@@ -1,7 +1,7 @@
 //! Records misses, by host and reason, for `darter status` and `darter why`. A miss is a request
 //! that the swarm did not serve: it bypassed the swarm, or it failed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,6 +11,7 @@ use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 
+use super::challenges::ChallengeLog;
 use super::mirror_challenges::MirrorChallenges;
 use crate::lock::lock;
 
@@ -105,22 +106,22 @@ impl fmt::Display for MissReason {
                  for the URLs of these files"
             }
             Self::Direct => {
-                "the configuration sends it to its source (`direct`, or a Dragonfly v1 file \
-                 without `proxies`)"
+                "the configuration says not to share it (`direct`, or a Dragonfly v1 file without \
+                 `proxies`)"
             }
-            Self::Unusual => "only the source can answer this kind of request",
+            Self::Unusual => "only its server can answer this kind of request",
             Self::Unsuited => {
-                "the source reports no length or no version (an ETag, or a date over a second ago), \
+                "its server reports no length or no version (an ETag, or a date over a second ago), \
                  compresses it, or forbids caching it"
             }
-            Self::Small => "it is small",
+            Self::Small => "it is too small to be worth sharing",
             Self::Uncached => "no pull could begin",
-            Self::Failed => "the source sent no usable response",
-            Self::Denied => "the source refuses it",
+            Self::Failed => "its server sent no usable response",
+            Self::Denied => "its server refuses it",
             Self::Refused => "the agent refuses it",
             Self::Distrusted => {
-                "the client does not trust `hijack.cert`: `docs/runtimes.md` explains where to \
-                 install it"
+                "the client does not trust darter's CA for this host. For docker, run `darter node \
+                 configure --runtime docker`. Give any other client the CA of `hijack.cert`"
             }
         })
     }
@@ -156,8 +157,10 @@ pub struct MissRecord {
     pub last_at: SystemTime,
     /// Recent image or file names, oldest first.
     pub names: VecDeque<String>,
+    /// The figures of each of `names`. Requests that name no image or file have the empty name.
+    pub by_name: BTreeMap<String, NamedMisses>,
     /// Whether a later request to the host has succeeded. See [`MissLog::record_success`].
-    is_resolved: bool,
+    pub is_resolved: bool,
     /// The repository, if these are denials that a client also gets while it prepares a push. An
     /// accepted push to that repository removes the record.
     push_repository: Option<String>,
@@ -165,7 +168,47 @@ pub struct MissRecord {
     bytes: Arc<AtomicU64>,
 }
 
+/// The part of a [`MissRecord`] that is about one image or file.
+#[derive(Clone, Debug)]
+pub struct NamedMisses {
+    /// The reason as text, with details of the latest request.
+    pub message: String,
+    /// The number of requests.
+    pub requests: u64,
+    /// The time of the latest request.
+    pub last_at: SystemTime,
+    bytes: Arc<AtomicU64>,
+}
+
+impl NamedMisses {
+    /// Returns the bytes that clients received from the upstream.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+}
+
 impl MissRecord {
+    /// Counts the latest request under its name, and returns the counter of that name's bytes.
+    fn count_by_name(&mut self, name: &str) -> Arc<AtomicU64> {
+        if !name.is_empty() {
+            self.names.retain(|known| known != name);
+            push_bounded(&mut self.names, name.to_owned(), NAMES_MAX);
+        }
+        let earlier = self.by_name.remove(name);
+        self.by_name
+            .retain(|known, _| known.is_empty() || self.names.contains(known));
+        let misses = NamedMisses {
+            message: self.message.clone(),
+            requests: earlier.as_ref().map_or(0, |earlier| earlier.requests) + 1,
+            last_at: self.last_at,
+            bytes: earlier.map(|earlier| earlier.bytes).unwrap_or_default(),
+        };
+        let bytes = Arc::clone(&misses.bytes);
+        self.by_name.insert(name.to_owned(), misses);
+        bytes
+    }
+
     /// Returns the bytes that clients received from the upstream.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -192,17 +235,17 @@ pub struct MissLog {
     bytes: Arc<AtomicU64>,
     /// Whether any client has sent a request.
     has_requests: AtomicBool,
-    /// The registry that has last asked a client for credentials, until it accepts a client.
-    challenger: Mutex<Option<String>>,
+    /// The requests for which a registry has demanded credentials.
+    pub challenges: ChallengeLog,
     counts: Family<MissLabel, Counter>,
     /// The registries that have rejected a client of their mirror.
     pub mirror_challenges: MirrorChallenges,
 }
 
-/// Counts the bytes of one response that bypasses the swarm, in its [`MissRecord`] and in the
-/// total.
+/// Counts the bytes of one response that bypasses the swarm, in its [`MissRecord`], under its name
+/// and in the total.
 #[derive(Clone, Debug)]
-pub struct BypassCounter([Arc<AtomicU64>; 2]);
+pub struct BypassCounter([Arc<AtomicU64>; 3]);
 
 impl BypassCounter {
     /// Adds to the count.
@@ -289,6 +332,7 @@ impl MissLog {
                 first_at: SystemTime::now(),
                 last_at: SystemTime::UNIX_EPOCH,
                 names: VecDeque::new(),
+                by_name: BTreeMap::new(),
                 is_resolved: false,
                 push_repository,
                 bytes: Arc::default(),
@@ -298,12 +342,12 @@ impl MissLog {
         record.requests += 1;
         record.is_resolved = false;
         record.last_at = SystemTime::now();
-        if !item.name.is_empty() {
-            record.names.retain(|name| *name != item.name);
-            push_bounded(&mut record.names, item.name.clone(), NAMES_MAX);
-        }
         record.item = item.clone();
-        let bytes = BypassCounter([Arc::clone(&record.bytes), Arc::clone(&self.bytes)]);
+        let bytes = BypassCounter([
+            record.count_by_name(&item.name),
+            Arc::clone(&record.bytes),
+            Arc::clone(&self.bytes),
+        ]);
         push_bounded(&mut records, record, RECORDS_MAX);
         bytes
     }
@@ -312,7 +356,6 @@ impl MissLog {
     /// resolved. `is_shared_layer` means that the swarm has served a layer, which also resolves the
     /// host's bypasses.
     pub fn record_success(&self, host: &str, is_shared_layer: bool) {
-        lock(&self.challenger).take_if(|challenger| challenger == host);
         let mut records = lock(&self.records);
         // A refusal that names no image or file belongs to no real host, so any success resolves
         // it.
@@ -326,16 +369,11 @@ impl MissLog {
         }
     }
 
-    /// Records that the registry `host` has asked a client for credentials.
-    pub fn record_challenge(&self, host: &str) {
-        *lock(&self.challenger) = Some(host.to_owned());
-    }
-
     /// Returns the registry that has last asked for credentials, unless it has accepted a client
     /// since.
     #[must_use]
     pub fn last_challenger(&self) -> Option<String> {
-        lock(&self.challenger).clone()
+        self.challenges.last_host()
     }
 
     /// Returns all entries, most recent first.
@@ -432,6 +470,7 @@ mod tests {
             (all.len(), all[0].requests, all[0].names.len()),
             (RECORDS_MAX, 2 + 10 * RECORDS_MAX as u64, NAMES_MAX)
         );
+        assert_eq!(all[0].by_name.len(), NAMES_MAX);
         assert_eq!(misses.bytes(), 12 + 10 * RECORDS_MAX as u64);
     }
 

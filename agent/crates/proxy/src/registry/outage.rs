@@ -13,7 +13,6 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::hash::sha256;
 use darter_common::headers::list_elements;
-use darter_common::metrics::MissReason;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
@@ -112,10 +111,8 @@ pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
         .client_request
         .requested_item(services.blobs.names());
     tracing::info!(image = subject.name, "a client is not served: {detail}");
-    services
-        .metrics
-        .misses
-        .record_miss(&subject, MissReason::Denied, detail);
+    let notes = &request.client_request.notes;
+    notes.why_withheld.get_or_init(|| detail);
 }
 
 fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str> {

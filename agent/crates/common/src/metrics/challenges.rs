@@ -1,0 +1,97 @@
+//! Records the requests for which a registry has demanded credentials, for `darter why`.
+//!
+//! A challenge is a normal step of a pull, so it is no miss. But a client without credentials
+//! simply gives up, and the challenge is then the only trace of its pull.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::SystemTime;
+
+use crate::lock::lock;
+
+/// The most challenges to keep. Clients choose the names, so beyond this the oldest is dropped.
+const CHALLENGES_MAX: usize = 128;
+
+/// The latest challenge for one image.
+#[derive(Clone, Debug)]
+pub struct Challenge {
+    /// The registry or its token service.
+    pub host: String,
+    /// The image. It is empty if the request names none, as with docker's first request.
+    pub name: String,
+    /// The time of the request.
+    pub at: SystemTime,
+    /// Whether the host has accepted a request for any image since.
+    is_host_open: bool,
+    /// Whether the host has accepted a request for this image since.
+    is_image_open: bool,
+}
+
+/// The recent challenges, oldest first.
+#[derive(Debug, Default)]
+pub struct ChallengeLog(Mutex<VecDeque<Challenge>>);
+
+impl ChallengeLog {
+    /// Records that `host` has demanded credentials for the image `name`.
+    pub fn record(&self, host: &str, name: &str) {
+        let mut challenges = lock(&self.0);
+        challenges.retain(|known| known.host != host || known.name != name);
+        if challenges.len() >= CHALLENGES_MAX {
+            challenges.pop_front();
+        }
+        challenges.push_back(Challenge {
+            host: host.to_owned(),
+            name: name.to_owned(),
+            at: SystemTime::now(),
+            is_host_open: false,
+            is_image_open: false,
+        });
+    }
+
+    /// Records that `host` has accepted a client's credentials for the image `name`.
+    pub fn record_accepted(&self, host: &str, name: &str) {
+        let mut challenges = lock(&self.0);
+        for challenge in challenges.iter_mut().filter(|known| known.host == host) {
+            challenge.is_host_open = true;
+            challenge.is_image_open |= challenge.name.is_empty() || challenge.name == name;
+        }
+    }
+
+    /// Returns the challenges that no accepted request has followed, newest first.
+    #[must_use]
+    pub fn unanswered(&self) -> Vec<Challenge> {
+        let challenges = lock(&self.0);
+        let unanswered = challenges.iter().filter(|known| !known.is_image_open);
+        unanswered.rev().cloned().collect()
+    }
+
+    /// Returns the host of the latest challenge, unless it has accepted a client since.
+    pub(super) fn last_host(&self) -> Option<String> {
+        let challenges = lock(&self.0);
+        let last = challenges.back().filter(|last| !last.is_host_open)?;
+        Some(last.host.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pull_of_another_image_does_not_answer_a_challenge() {
+        let log = ChallengeLog::default();
+        for name in ["", "r/a:1", "r/b:1"] {
+            log.record("r", name);
+        }
+        assert_eq!(log.last_host().as_deref(), Some("r"));
+        log.record_accepted("r", "r/a:1");
+        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.name));
+        assert_eq!(names, ["r/b:1"]);
+        assert_eq!(log.last_host(), None);
+
+        for number in 0..2 * CHALLENGES_MAX {
+            log.record("r", &number.to_string());
+        }
+        assert_eq!(log.unanswered().len(), CHALLENGES_MAX);
+    }
+}
