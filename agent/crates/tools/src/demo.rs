@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -54,6 +55,13 @@ const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The disk space needed beyond the caches, for journals, logs and file system overhead.
 const OVERHEAD_BYTES: u64 = 64 << 20;
 
+/// With `--stay`, the time that the user has to open the page before the pulls begin.
+const OPEN_PAGE_DELAY: Duration = Duration::from_secs(5);
+
+/// With `--stay`, the registry sends each layer at the image's size per this many seconds. The
+/// largest layer then takes about twenty seconds, which is long enough to watch.
+const WATCHED_IMAGE_SECONDS: u64 = 32;
+
 /// The error for a panicked task, which is a bug.
 const TASK_PANICKED: &str = "a task of the demo panicked";
 
@@ -66,7 +74,7 @@ pub struct DemoOptions {
     pub size_bytes: u64,
     /// Print only one JSON object and any errors.
     pub json: bool,
-    /// Leave the agents running until Ctrl-C, so that their web pages can be viewed.
+    /// Pull slowly and leave the agents running until Ctrl-C, so that their web pages can be viewed.
     pub stay: bool,
 }
 
@@ -99,31 +107,23 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
             report = start_and_measure(options, display_mode, &mut cluster) => report,
             () = &mut interrupted => Err(anyhow!("interrupted")),
         };
-        if let Some(cluster) = cluster {
-            // An error already includes the failing agent's log. A failed check could be any
-            // agent's fault, so all logs are shown.
-            if report.as_ref().is_ok_and(|report| !report.ok()) {
-                for agent in cluster.agents() {
-                    let _ = writeln!(
-                        std::io::stderr(),
-                        "last log lines of {}:\n{}",
-                        agent.name(),
-                        agent.log_tail()
-                    );
-                }
-            }
-            if let Some(agent) = cluster.agents().first()
-                && options.stay
-                && report.is_ok()
-            {
-                print_status(
-                    display_mode,
-                    &format!(
-                        "the page of {} is at http://{}/; Ctrl-C ends the demo",
-                        agent.name(),
-                        agent.addresses().admin
-                    ),
+        // An error already includes the failing agent's log. A failed check could be any agent's
+        // fault, so all logs are shown.
+        if report.as_ref().is_ok_and(|report| !report.ok()) {
+            for agent in cluster.iter().flat_map(LocalCluster::agents) {
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "last log lines of {}:\n{}",
+                    agent.name(),
+                    agent.log_tail()
                 );
+            }
+        }
+        let is_ok = report.and_then(|report| print_report(&report, options.json));
+        if let Some(cluster) = cluster {
+            if options.stay && is_ok.is_ok() {
+                print_page_address(&cluster, display_mode);
+                print_status(display_mode, "The agents keep running until Ctrl-C.");
                 interrupted.await;
             }
             cluster
@@ -131,22 +131,35 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
                 .await
                 .context("cannot remove the agents' files")?;
         }
-        let report = report?;
-        if options.json {
-            for problem in report.problems() {
-                let _ = writeln!(std::io::stderr(), "WRONG: {problem}");
-            }
-        }
-        let text = if options.json {
-            report.json() + "\n"
-        } else {
-            report.to_string()
-        };
-        std::io::stdout()
-            .write_all(text.as_bytes())
-            .context("cannot write the report")?;
-        Ok(report.ok())
+        Ok(is_ok?)
     })
+}
+
+/// Prints the table or the JSON object, and returns whether all checks passed.
+fn print_report(report: &DemoReport, is_json: bool) -> anyhow::Result<bool> {
+    let text = if is_json {
+        for problem in report.problems() {
+            let _ = writeln!(std::io::stderr(), "WRONG: {problem}");
+        }
+        report.json() + "\n"
+    } else {
+        report.to_string()
+    };
+    std::io::stdout()
+        .write_all(text.as_bytes())
+        .context("cannot write the report")?;
+    Ok(report.ok())
+}
+
+/// Prints the address of the first agent's page. It ends its line, so that a terminal does not take
+/// punctuation for a part of the link.
+fn print_page_address(cluster: &LocalCluster, display_mode: DisplayMode) {
+    if let Some(agent) = cluster.agents().first() {
+        let name = agent.name();
+        let admin = agent.addresses().admin;
+        let text = format!("\nThe live page of {name}: http://{admin}/");
+        print_status(display_mode, &text);
+    }
 }
 
 /// Starts the registry and the agents, and measures their pulls. The cluster is stored in
@@ -168,6 +181,8 @@ async fn start_and_measure(
     let registry_options = registry::RegistryOptions {
         listen: SocketAddr::new(subnet.registry(), 0),
         tls: Some(authority.server_config(&host)?),
+        blob_rate: NonZeroU64::new(options.size_bytes / WATCHED_IMAGE_SECONDS)
+            .filter(|_| options.stay),
         ..registry::RegistryOptions::default()
     };
     let registry = DemoRegistry::start(std::slice::from_ref(&image), registry_options).await?;
@@ -191,6 +206,15 @@ async fn start_and_measure(
     };
     let cluster = running.insert(LocalCluster::start(&cluster_options, &subnet)?);
     cluster.wait_until_ready(READY_TIMEOUT).await?;
+    if options.stay {
+        print_page_address(cluster, display_mode);
+        let seconds = OPEN_PAGE_DELAY.as_secs();
+        let text = format!(
+            "Open it now. The pulls begin in {seconds} s, from a registry that is slow on purpose.\n"
+        );
+        print_status(display_mode, &text);
+        tokio::time::sleep(OPEN_PAGE_DELAY).await;
+    }
     let report = measure_pulls(cluster, &registry, &image, display_mode).await;
     registry.stop().await;
     report
