@@ -20,11 +20,13 @@ mod outages;
 mod page;
 mod preheats;
 mod process;
+pub(crate) mod pull_summary;
 mod response;
 mod runtime;
 pub mod server;
 mod state;
 mod tasks;
+pub(crate) mod why;
 
 pub use self::access::AdminAccess;
 pub use self::certificates::Certificates;

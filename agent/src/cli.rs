@@ -7,14 +7,19 @@
 pub mod args;
 pub mod config;
 pub mod forget;
+pub mod help;
 pub mod hold;
 pub mod images;
 pub mod manual;
 pub mod pod;
 pub mod preheat;
+mod query;
 pub mod reload;
+#[cfg(test)]
+mod snapshot;
 pub mod status;
 pub mod why;
+mod words;
 
 pub use args::{AgentArgs, Args, CliCommand, DemoArgs};
 pub use config::ConfigCommand;
@@ -22,5 +27,6 @@ pub use darter_common::terminal::{EXIT_FAILED, fail, fail_with_usage, print};
 pub use forget::ForgetArgs;
 pub use pod::PodCommand;
 pub use preheat::PreheatArgs;
-pub use status::{ListArgs, StatusArgs};
+pub use query::ListArgs;
+pub use status::StatusArgs;
 pub use why::WhyArgs;

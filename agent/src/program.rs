@@ -31,7 +31,7 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
             Err(code) => code,
         };
     }
-    let command = Args::command().version(&*version::build_info().leak());
+    let command = cli::help::with_help(Args::command()).version(&*version::build_info().leak());
     let args =
         Args::from_arg_matches(&command.clone().get_matches()).unwrap_or_else(|error| error.exit());
     match args.command {

@@ -84,6 +84,9 @@ pub enum Open {
     /// Asks for the receiver's progress with these entries of the `hold` list. The response is a
     /// [`HoldReport`].
     Hold(Vec<HoldQuery>),
+    /// Asks what the receiver has recorded about an image, a file or a model, for `darter why`. The
+    /// response is a `String` of JSON, so that a later release can add fields.
+    Why(String),
 }
 
 /// A note's text and its age. An empty text means that there is no note.

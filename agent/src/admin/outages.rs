@@ -20,7 +20,7 @@ pub(crate) struct OutagesView {
 }
 
 /// An upstream that is down.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct DownView {
     /// The upstream's name.
     pub(crate) source: String,
@@ -59,6 +59,21 @@ impl OutagesView {
         }
     }
 
+    /// Returns the views of several nodes as one. An outage has its earliest start.
+    pub(crate) fn merged<'a>(views: impl Iterator<Item = &'a Self>) -> Self {
+        let mut all = Self::default();
+        for view in views {
+            all.sources_down.extend_from_slice(&view.sources_down);
+            all.stale_responses.extend_from_slice(&view.stale_responses);
+        }
+        let down = &mut all.sources_down;
+        down.sort_by_cached_key(|down| (down.source.clone(), down.since.clone()));
+        down.dedup_by(|one, other| one.source == other.source);
+        all.stale_responses
+            .sort_by(|one, other| other.last.cmp(&one.last));
+        all
+    }
+
     /// Returns a line for each upstream that is down, and one for the stale responses of each host
     /// and reason.
     pub(crate) fn lines(&self) -> Vec<String> {
@@ -70,7 +85,7 @@ impl OutagesView {
                 sums.push(next.clone());
                 continue;
             };
-            sum.requests += next.requests;
+            sum.requests = sum.requests.saturating_add(next.requests);
             if next.oldest_seconds > sum.oldest_seconds {
                 sum.oldest_seconds = next.oldest_seconds;
                 sum.name.clone_from(&next.name);
@@ -100,7 +115,7 @@ impl fmt::Display for StaleResponseView {
         let plural = if requests == 1 { "" } else { "s" };
         write!(
             f,
-            "{last} {host} {state}: the cluster stood in for {requests} request{plural}"
+            "{last} {host} {state}: the cluster answered {requests} request{plural} in its place"
         )?;
         if let Some(seconds) = self.oldest_seconds {
             let age = humantime::format_duration(Duration::from_secs(seconds));

@@ -347,6 +347,7 @@ impl AdminState {
             KEPT_IMAGE_PREFIX if method == Method::DELETE => return self.release(item).await,
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
             "/api/v1/hold" => json(&self.hold_entries(request.uri().query()).await),
+            "/api/v1/why" => self.why(request.uri().query()).await,
             "/api/v1/cluster" => json(&self.nodes().await),
             // A successor's startup probe may reach this agent on the shared port, and must not
             // succeed here.

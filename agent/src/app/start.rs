@@ -19,7 +19,7 @@ use darter_exchange::pull::{PullContext, Pulls, RuntimeBlobSharer, repair};
 use darter_exchange::reports::MemberReports;
 use darter_exchange::traces::{self, TraceExporter, Traces};
 use darter_exchange::upload::requests::PeerRequests;
-use darter_exchange::upload::{ReportHold, ServeImages, Uploader};
+use darter_exchange::upload::{AnswerWhy, ReportHold, ServeImages, Uploader};
 use darter_images::Images;
 use darter_kubelet::CredentialProviders;
 use darter_proxy::{ListenerKind, Proxy, settings as proxy_settings};
@@ -465,6 +465,11 @@ impl Backend {
             let hold_state = hold_state.clone();
             Box::pin(async move { hold_state.report(&queries).await })
         });
+        let why_state = admin.clone();
+        let why: AnswerWhy = Box::new(move |what| {
+            let admin = why_state.clone();
+            Box::pin(async move { admin.answer_member(&what).await })
+        });
         let uploader = Uploader::new(
             self.pulls.clone(),
             node,
@@ -472,6 +477,7 @@ impl Backend {
             images,
             Box::new(move || admin.report()),
             hold,
+            why,
         );
         peer_tasks.spawn(uploader.run(transport.clone(), stop_peers.clone(), UPLOAD_DRAIN));
     }

@@ -16,8 +16,9 @@ use super::hold::HoldArgs;
 use super::images::ImagesArgs;
 use super::pod::PodCommand;
 use super::preheat::PreheatArgs;
+use super::query::ListArgs;
 use super::reload::ReloadArgs;
-use super::status::{ListArgs, StatusArgs};
+use super::status::StatusArgs;
 use super::why::WhyArgs;
 
 /// The minimum number of agents in a demo. Sharing takes at least two.
@@ -41,50 +42,49 @@ pub struct Args {
 /// The top-level commands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum CliCommand {
-    /// Run the node agent in the foreground, logging to stderr.
+    /// Run this node's agent in the foreground, logging to stderr.
     Agent(AgentArgs),
-    /// Replace a running agent without failing a transfer, as `systemctl reload darter` does.
+    /// Replace a running agent without failing a transfer.
     Reload(ReloadArgs),
-    /// Download a file over HTTP, through the local agent if there is one.
+    /// Download a file or a model, through the local agent if there is one.
     Get(Box<GetArgs>),
-    /// Start a registry and some agents on loopback, pull through each, and show where the data
-    /// came from.
+    /// Pull an image through a few agents on this machine, and show the result.
     Demo(DemoArgs),
-    /// Create the CA that signs certificates for hijacked hosts.
+    /// Create the CA with which the agent intercepts TLS, as docker needs.
     GenCa(GenCaArgs),
-    /// Print a new cluster secret: one line, 32 random bytes in base64.
+    /// Print a new cluster secret, which all nodes must share.
     Secret,
-    /// Print the default configuration, check a file, or import one from Dragonfly v1.
+    /// Print the default configuration, check one, or import Dragonfly v1's.
     Config {
         /// The subcommand to run.
         #[command(subcommand)]
         command: ConfigCommand,
     },
-    /// Configure this node's container runtime to pull through the agent.
+    /// Make this node's container runtime pull through the agent.
     Node {
         /// The subcommand to run.
         #[command(subcommand)]
         command: NodeCommand,
     },
-    /// Run helper commands for pods, whose image contains no other program.
+    /// Run the steps of the Helm chart's containers.
     Pod {
         /// The subcommand to run.
         #[command(subcommand)]
         command: PodCommand,
     },
-    /// Show the agent's health, the registry traffic it saved, and recent pulls.
+    /// Show whether darter works, what it has saved, and recent pulls.
     Status(StatusArgs),
     /// List the cluster's members and the bytes received from each.
     Peers(ListArgs),
     /// List the contents of this node's cache and where they came from.
     Tasks(ListArgs),
-    /// Explain where an image's bytes came from and why the registry was used.
+    /// Explain why a pull on any node was slow, failed or was not shared.
     Why(WhyArgs),
-    /// Fetch an image or a file into the cache ahead of time.
+    /// Fetch an image, a model or a file into the cache ahead of time.
     Preheat(PreheatArgs),
-    /// Show on how many nodes the declared images, models and files are ready, or wait for them.
+    /// Show or wait for the images and models that nodes must always have.
     Hold(HoldArgs),
-    /// List the images that are cached or kept, and who could start them in an outage.
+    /// List the cluster's images, and who could start them in an outage.
     Images(ImagesArgs),
     /// Make the cluster resolve an image's tag at the registry again.
     Forget(ForgetArgs),
@@ -134,7 +134,8 @@ pub struct DemoArgs {
     /// Print one JSON object as the last line.
     #[arg(long)]
     pub json: bool,
-    /// Leave the agents running until Ctrl-C, and print the address of an agent's web page.
+    /// Print the address of an agent's web page, pull slowly enough to watch, and leave the agents
+    /// running until Ctrl-C.
     #[arg(long, conflicts_with = "json")]
     pub stay: bool,
 }

@@ -12,7 +12,8 @@ use http::Method;
 use serde_json::Value;
 
 use super::preheat::image_reference;
-use super::status::{ListArgs, abbreviate, json_name, parse, short_name, table};
+use super::query::{ListArgs, parse};
+use super::words::{abbreviate, json_name, short_name, table};
 
 /// The advice for an empty list.
 const NO_IMAGES: &str = "No node has pulled an image through its agent. `darter status` says \
@@ -87,6 +88,11 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
             abbreviated_list(silent)
         ));
     }
+    Ok(print(&text(&images, agent_image.as_ref())))
+}
+
+/// Returns the table of images, followed by its legend.
+fn text(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
     let row = |image: &ListedImage| {
         [
             short_name(&image.name.to_string()),
@@ -111,9 +117,9 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
     if images.is_empty() {
         lines.push(NO_IMAGES.to_owned());
     }
-    lines.extend(legend(&images));
-    lines.extend(agent_image.as_ref().map(agent_image_warning));
-    Ok(print(lines.join("\n").trim_end()))
+    lines.extend(legend(images));
+    lines.extend(agent_image.map(agent_image_warning));
+    lines.join("\n").trim_end().to_owned()
 }
 
 /// Returns the column "IN AN OUTAGE": who could start the image on a new node, and in brackets why
@@ -198,5 +204,39 @@ fn platforms(image: &ListedImage) -> String {
         "-".to_owned()
     } else {
         image.platforms.join(",")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::cli::snapshot;
+
+    #[test]
+    fn the_legend_explains_who_could_start_an_image() {
+        let image = |name: &str, digest: &str, mib: u64, audience: &str| {
+            json!({
+                "name": name, "digest": digest, "bytes": mib << 20, "nodes": 3, "kept": 0,
+                "outage": {"by_name": audience, "by_digest": audience, "except_platforms": []},
+            })
+        };
+        let images: Vec<ListedImage> = parse(&json!([
+            image(
+                "docker.io/library/nginx:1.27",
+                "sha256:0a399eb16751",
+                68,
+                "anybody"
+            ),
+            image(
+                "registry.example.org/team/app:1.2",
+                "sha256:7c4f1d92be03",
+                120,
+                "login"
+            ),
+        ]))
+        .unwrap();
+        snapshot::assert_matches("images", &text(&images, None));
     }
 }

@@ -33,7 +33,7 @@ pub struct ReloadArgs {
 pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     let process = PathBuf::from(format!("/proc/{}", args.process));
     let owner = fs::metadata(&process)
-        .context("no such process runs")?
+        .with_context(|| format!("no process has the PID {}", args.process))?
         .uid();
     ensure!(
         owner == geteuid().as_raw(),
@@ -48,7 +48,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     ensure!(
         words.get(1).is_some_and(|word| *word == "agent")
             && HotRestart::has_socket(&args.handover_dir),
-        "the process is no agent with this --handover-dir"
+        "this process is not a darter agent, or it has another --handover-dir"
     );
     let credentials = std::env::var_os("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     if credentials.is_some_and(|directory| directory.join("secret").exists()) {
@@ -80,5 +80,5 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     if let Some(mut running) = HotRestart::connect(&args.handover_dir).await? {
         running.fail(reason).await;
     }
-    bail!("{reason}, and the running one goes on")
+    bail!("{reason}, so the old one keeps running")
 }

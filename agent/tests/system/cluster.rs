@@ -60,7 +60,7 @@ async fn every_node_is_shown_with_its_gain_and_its_problems() {
     shows(&stage, "[-]agent-2: clients the container runtime", false).await;
     let expected = "[-]agent-2: runtime config_path is empty. To fix it, write:\n    [a]\n";
     let text = shows(&stage, expected, false).await;
-    assert!(text.contains("2.0 MiB outside the swarm"), "{text}");
+    assert!(text.contains("2.0 MiB bypassed darter"), "{text}");
     for check in ["clients", "runtime"] {
         assert!(is_failing(&stage, 1, check).await && !is_failing(&stage, 0, check).await);
     }
@@ -190,10 +190,11 @@ async fn a_copy_for_others_saves_nothing_until_a_client_reads_it() {
             metric(stage.agent(1), "darter_peer_received_bytes_total").await >= MIB
         })
         .await;
-        shows(&stage, ": 0 % saved", true).await;
+        shows(&stage, "\n0 % saved", true).await;
         let own = String::from_utf8(run(stage.agent(1), &["status"]).await.stdout).unwrap();
-        assert!(own.contains(": 0 % saved\ncopied another 1.0 MiB"), "{own}");
+        assert!(!own.contains("100 % saved"), "{own}");
+        assert!(own.contains("copied 1.0 MiB for other nodes"), "{own}");
         stage.pull([1]).await;
-        shows(&stage, "received 1.0 MiB from members", true).await;
+        shows(&stage, "1.0 MiB came from peers", true).await;
     }
 }

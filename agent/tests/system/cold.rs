@@ -224,6 +224,9 @@ async fn a_layer_larger_than_the_cache_leaves_the_registry_once() {
     assert!(stage.sum("darter_cache_bytes").await <= 2 * 38 * MIB);
     let why = run(stage.agent(0), &["why", "demo/app:latest"]).await;
     let why = String::from_utf8_lossy(&why.stdout);
-    let is_layer = |line: &str| line.contains("demo/app:latest") && line.contains("64.4 MiB");
-    assert!(why.lines().any(is_layer), "{why}");
+    assert!(
+        why.contains("demo/app:latest: 2 nodes pulled 128.8 MiB"),
+        "{why}"
+    );
+    assert!(why.contains("waited mainly for"), "{why}");
 }

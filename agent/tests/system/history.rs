@@ -34,7 +34,10 @@ async fn savings_and_pulls_survive_a_hand_over_and_a_restart_and_metrics_start_a
     stage.settled().await;
     let before = figures(&stage).await;
     assert!(before[0].as_u64() >= Some(4 * MIB), "{before:?}");
-    assert!(before[4].to_string().contains("from 1 peer"), "{before:?}");
+    assert!(
+        before[4].to_string().contains("2 nodes pulled"),
+        "{before:?}"
+    );
 
     stage.hand_over(1, |_| {}).await.unwrap();
     stage.ready().await;

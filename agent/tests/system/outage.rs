@@ -402,7 +402,7 @@ async fn an_outage_takes_no_tag_back_to_the_older_image_of_its_cache() {
     assert_eq!([status("moved").await, status("other").await], [503, 200]);
     let why = run(stage.agent(0), &["why", &format!("{host}/app:other")]).await;
     assert!(
-        String::from_utf8_lossy(&why.stdout).contains("stood in"),
+        String::from_utf8_lossy(&why.stdout).contains("in its place"),
         "{why:?}"
     );
 }

@@ -239,7 +239,7 @@ async fn maps_fill_during_a_cold_pull_and_a_killed_agent_is_marked() {
         let counts = browser
             .run("return document.getElementById('counts').textContent")
             .await;
-        counts == "5 agents here"
+        counts == "5 agents alive"
     })
     .await;
     let watch = async {
@@ -418,30 +418,27 @@ async fn a_restarted_sender_keeps_its_row() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_layer_that_is_read_again_counts_once_and_ranges_add_up() {
-    const ROWS: &str = r#"
-        const read = (what, name, error) => ({what, name, error, task: what, bytes: 1 << 20,
-            ended: "2026-01-01T00:00:00Z", ms: 1, from_peers: 0, from_source: 1, peers: 0});
-        import(new URL("pulls.js", document.querySelector("script").src)).then((page) => {
-            const range = read("h/file", "h/file");
-            const chunk = {...read("lazy", "r/lazy"), from_source: 1 << 20};
-            const whole = {...read("app", "r/app"), from_source: 1 << 20};
-            const retried = [read("app", "r/app"), whole, {...whole, error: "it broke"}];
-            page.showRecent([...retried, range, range, chunk, chunk, chunk]);
-            const sizes = [...document.querySelectorAll("li > .size")];
-            arguments[0](sizes.map((it) =>
-                [parseFloat(it.textContent), it.parentNode.querySelectorAll(".error").length]));
-        });"#;
+async fn the_layers_of_an_image_have_one_row() {
+    const ROWS: &str =
+        "return [...document.querySelectorAll('#recent .words')].map((row) => row.textContent)";
     let Some(browser) = Browser::open().await else {
         return;
     };
-    let stage = Stage::start(StagePlan::default()).await;
+    let stage = Stage::start(StagePlan {
+        layers: vec![MIB, 2 * MIB],
+        ..StagePlan::default()
+    })
+    .await;
+    stage.pull([1]).await;
+    stage.pull([0]).await;
+    stage.settled().await;
     browser
         .go(&format!("http://{}/", stage.agent(0).addresses().admin))
         .await;
-    assert_eq!(
-        browser.wait_for(ROWS).await,
-        json!([[1, 0], [2, 0], [3, 0]])
-    );
+    until_shown("the image is listed", async || {
+        let rows: Vec<String> = serde_json::from_value(browser.run(ROWS).await).unwrap();
+        matches!(&rows[..], [row] if row.starts_with("all from peers"))
+    })
+    .await;
     browser.close().await;
 }

@@ -85,12 +85,12 @@ async fn secrets_in_urls_are_shown_nowhere() {
             if name != "gone" {
                 wait::until("the download is recorded", async || {
                     let why = run(agent, &["why", &url]).await;
-                    !String::from_utf8_lossy(&why.stdout).contains("has not fetched")
+                    !String::from_utf8_lossy(&why.stdout).contains("No node has pulled")
                 })
                 .await;
             }
             let why = run(agent, &["why", &url]).await;
-            let is_unknown = String::from_utf8_lossy(&why.stdout).contains("has not fetched");
+            let is_unknown = String::from_utf8_lossy(&why.stdout).contains("No node has pulled");
             assert_eq!(is_unknown, name == "gone", "{url}: {why:?}");
             outputs.push(why);
         }

@@ -38,10 +38,10 @@ async fn commands_show_health_and_why_the_registry_was_used() {
 
     let status = said(&stage, 1, &["status"]).await;
     for expected in [
-        "[+]proxy ok: ",
+        "All checks pass on this node.\n",
         "[+]members ok: 2 besides this node",
         "100 % saved",
-        "100 % from 1 peer\n",
+        ": all from peers",
     ] {
         assert!(status.contains(expected), "{expected} in {status}");
     }
@@ -66,7 +66,7 @@ async fn commands_show_health_and_why_the_registry_was_used() {
     )
     .await;
     assert!(
-        first.contains(&repository) && first.contains(" 0 % from 0 peers"),
+        first.contains(&repository) && first.contains("50 % from the registry"),
         "{first}"
     );
     let json = said(&stage, 0, &["why", &digest, "--json"]).await;
@@ -77,10 +77,10 @@ async fn commands_show_health_and_why_the_registry_was_used() {
         "{json}"
     );
     let other = said(&stage, 0, &["why", &format!("{repository}:older")]).await;
-    assert!(other.contains("has not fetched"), "{other}");
+    assert!(other.starts_with("No node has pulled"), "{other}");
     let nothing = said(&stage, 0, &["why", "elsewhere/b"]).await;
     assert!(
-        nothing.contains("has not fetched elsewhere/b recently"),
+        nothing.starts_with("No node has pulled elsewhere/b through darter"),
         "{nothing}"
     );
 
@@ -192,15 +192,17 @@ async fn commands_explain_why_a_pull_saved_nothing() {
     let status = said(&stage, 0, &["status"]).await;
     let why = said(&stage, 0, &["why", &image]).await;
     for expected in [
-        "MiB outside the swarm: 0 % saved",
+        "\n0 % saved",
+        "MiB bypassed darter.",
         "[+]requests ok",
-        &format!("the last for {image}: none of the `rules` matches"),
+        &format!("{image}: 4.0 MiB bypassed darter, because none of the `rules` matches"),
         "{regex: /blobs/sha256}",
     ] {
         assert!(status.contains(expected), "{expected} in {status}");
     }
     assert!(
-        why.contains("bypassed the swarm with 4.") && why.contains("none of the `rules` matches"),
+        why.contains(": 4.0 MiB bypassed darter on agent-1")
+            && why.contains("none of the `rules` matches"),
         "{why}"
     );
 
@@ -264,6 +266,7 @@ async fn commands_send_the_token_and_other_clients_are_refused() {
         "/page/page.js",
         "/api/v1/tasks?cluster=true",
         "/api/v1/pulls",
+        "/api/v1/why?what=app",
         "/env",
         "/args",
         "/preheats/1",
@@ -316,7 +319,7 @@ async fn commands_send_the_token_and_other_clients_are_refused() {
             .unwrap();
         let says = String::from_utf8_lossy(&found.stdout);
         assert!(
-            found.status.success() && (words != ["status"] || says.contains("[+]proxy ok")),
+            found.status.success() && (words != ["status"] || says.contains("[+]cache ok")),
             "{found:?}"
         );
     }

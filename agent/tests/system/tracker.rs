@@ -75,6 +75,7 @@ impl TrackerNode {
             Box::new(|_, _| Box::pin(async { Ok(()) })),
             Box::new(Default::default),
             Box::new(|_| Box::pin(std::future::pending())),
+            Box::new(|_| Box::pin(std::future::pending())),
         );
         let uploads =
             tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));

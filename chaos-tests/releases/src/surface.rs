@@ -18,7 +18,7 @@ use chaos_support::command::{Invocation, wait_for};
 
 /// The routes of all releases, since a program cannot list its own. Add each new one before
 /// recording a release.
-const ROUTES: [&str; 33] = [
+const ROUTES: [&str; 34] = [
     "GET /",
     "GET /_ping",
     "GET /api/v1/cluster",
@@ -37,6 +37,7 @@ const ROUTES: [&str; 33] = [
     "GET /api/v1/tasks/{digest}",
     "GET /api/v1/tasks?cluster=true",
     "GET /api/v1/tunnels",
+    "GET /api/v1/why?what={image}",
     "GET /args",
     "GET /debug/version",
     "GET /env",
@@ -140,7 +141,9 @@ async fn commands(program: &Path, name: &str, facts: &mut SurfaceFacts) -> Resul
         facts.insert(format!("command {command}"));
         facts.extend(flags(&help).iter().map(|it| format!("flag {command} {it}")));
         let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-        let names = listed.map_while(|line| line.strip_prefix("  ")?.split(' ').next());
+        // The heading of a group of commands is indented less.
+        let listed = listed.take_while(|line| !line.is_empty());
+        let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         let names = names.filter(|name| !["", "help"].contains(name));
         pending.extend(names.map(|name| format!("{command} {name}")));
     }

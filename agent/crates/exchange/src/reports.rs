@@ -1,6 +1,6 @@
 //! Asks all members for their health and traffic, for `darter status --cluster`. The same request
 //! serves as a probe, which shows whether this node reaches any member. `departures` tracks the
-//! members that are being replaced.
+//! members that are being replaced. It also sends the question of `darter why`.
 
 mod departures;
 
@@ -80,6 +80,18 @@ impl MemberReports {
         let replies: Replies = replies.into_iter().flatten().collect();
         *last_round = Some((Instant::now(), replies.clone()));
         replies
+    }
+
+    /// Asks all peers what they have recorded about `what`; see [`Open::Why`].
+    pub async fn ask_why(&self, what: &str) -> Vec<(Member, MemberResponse<String>)> {
+        let roster = self.roster.borrow().clone();
+        let ask = |member: Member| async move {
+            let request = Open::Why(what.to_owned());
+            let reply = members::ask(&self.transport, member, request, REPLY_TIMEOUT).await;
+            (member, reply)
+        };
+        let requests = roster.members.values().copied().map(ask);
+        members::ask_many(requests).collect().await
     }
 
     /// Records each departure until gossip ends.

@@ -43,6 +43,13 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Fetches a route as JSON.
     pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
+        self.get_if_known(path).await?.with_context(|| {
+            format!("the agent does not know {path}; it may run an earlier release")
+        })
+    }
+
+    /// Like [`Self::get`], but returns `None` if the agent's release lacks the route.
+    pub async fn get_if_known(&self, path: &str) -> anyhow::Result<Option<Value>> {
         let (status, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
             .await?;
@@ -53,10 +60,13 @@ impl AdminArgs {
                 sanitized(String::from_utf8_lossy(&response).trim())
             );
         }
+        if status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
         if !status.is_success() {
             bail!("{path} returned {status}; the agent may be an older version");
         }
-        self.parse_json(&response)
+        self.parse_json(&response).map(Some)
     }
 
     fn parse_json(&self, response: &[u8]) -> anyhow::Result<Value> {

@@ -1,4 +1,4 @@
-// The bar chart of the bytes from the registry and from peers, over the last five minutes.
+// The bar chart of the bytes from upstreams and from peers, over the last five minutes.
 
 import { colours, surface } from "./canvas.js";
 import { percent, size, write } from "./words.js";
@@ -48,11 +48,13 @@ export function show(sources) {
   add(now, grown("registry"), grown("members"));
   last = sources;
   for (const at of bars.keys()) if (at <= now - BARS) bars.delete(at);
-  const { passed = 0 } = sources;
-  const all = sources.registry + sources.members + passed;
-  const past = passed > 0 ? `, ${size(passed)} came past the agents` : "";
-  write(savedShare, all > 0 ? percent(sources.members, all) : "–");
-  write(savedDetails, all > 0 ? `of ${size(all)} came from other members. The registry sent ${size(sources.registry)}${past}.` : "Nothing was fetched on this node yet.");
+  const { passed = 0, spare = 0 } = sources;
+  // No registry would have sent the copies that a seed downloads for other nodes.
+  const saved = Math.max(0, sources.members - spare);
+  const all = sources.registry + saved + passed;
+  const past = passed >= 1024 ? `, and ${size(passed)} bypassed darter` : "";
+  write(savedShare, all > 0 ? percent(saved, all) : "–");
+  write(savedDetails, all > 0 ? `saved on this node: ${size(saved)} came from peers, ${size(sources.registry)} from upstreams${past}.` : "Nothing has been downloaded through darter on this node yet.");
 }
 
 // The chart must scroll even while no update arrives.
@@ -63,7 +65,7 @@ function draw(context, width, height) {
   const step = width / BARS;
   const shown = [...bars].filter(([at]) => at > now - BARS);
   const [registry, members] = ["registry", "members"].map((key) => shown.reduce((sum, [, bar]) => sum + bar[key], 0));
-  write(text, registry + members > 0 ? `In the last 5 minutes ${size(members)} came from members and ${size(registry)} from the registry.` : "Nothing came in the last 5 minutes.");
+  write(text, registry + members > 0 ? `In the last 5 minutes ${size(members)} came from peers and ${size(registry)} from upstreams.` : "Nothing was downloaded in the last 5 minutes.");
   const most = Math.max(2 ** 20, ...shown.map(([, bar]) => bar.registry + bar.members));
   const base = height - 16;
   const scale = (base - 18) / most;

@@ -30,7 +30,7 @@ function show(nodes) {
   const sum = (of) => nodes.reduce((bytes, node) => bytes + of(node), 0);
   const well = nodes.filter(({ state }) => state === "well").length;
   const saved = percent(sum((node) => node.from_members), sum(total));
-  write(summary, `${well} of ${count(nodes.length, "node")} well, ${saved} saved`);
+  write(summary, `${well} of ${count(nodes.length, "node")} are well. The cluster has saved ${saved} of its downloads.`);
   rows.replaceChildren(...nodes.map(row));
 }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::readable::sanitized;
+use darter_exchange::pull::EndedPull;
 use futures_util::{Stream, stream};
 use serde::Serialize;
 use serde_json::json;
@@ -21,6 +22,7 @@ use crate::admin::health::NodeHealth;
 use crate::admin::members;
 use crate::admin::outages::down_views;
 use crate::admin::process::VERSION;
+use crate::admin::pull_summary::PullSummary;
 use crate::admin::state::AdminState;
 
 /// The update interval. A slow page gets fewer updates, because nothing is queued for it.
@@ -86,6 +88,7 @@ impl PageFeed {
         self.push_if_changed(&mut text, "down", &down);
         self.push_if_changed(&mut text, "sources", &self.traffic_totals());
         let mut ended = self.admin.recent_pulls();
+        self.push_if_changed(&mut text, "recent", &recent_rows(&ended));
         ended.truncate(PULLS_MAX);
         self.push_if_changed(&mut text, "pulls", &ended);
         self.push_if_changed(&mut text, "ended", &self.admin.pulls.ended_snapshots());
@@ -118,7 +121,7 @@ impl PageFeed {
     fn agent(&self) -> serde_json::Value {
         json!({
             "cluster": self.admin.cluster, "build": VERSION, "proxy": self.admin.proxy_address,
-            "stopping": self.sent_stopping
+            "name": self.admin.name, "stopping": self.sent_stopping
         })
     }
 
@@ -152,8 +155,20 @@ impl PageFeed {
             "registry": traffic.from_registries,
             "passed": traffic.bypassed,
             "members": traffic.from_peers,
+            "spare": traffic.for_other_nodes,
             "given": traffic.to_peers,
             "by": peers.into_iter().collect::<BTreeMap<_, _>>(),
         })
     }
+}
+
+/// Returns the data of the event `recent`: a summary of each image or file, with its text.
+fn recent_rows(ended: &[EndedPull]) -> Vec<serde_json::Value> {
+    let row = |summary: &PullSummary| {
+        let mut row = json!(summary);
+        row["says"] = summary.outcome().into();
+        row
+    };
+    let summaries = PullSummary::group(&[], ended);
+    summaries.iter().take(PULLS_MAX).map(row).collect()
 }

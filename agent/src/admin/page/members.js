@@ -17,7 +17,7 @@ const SIDE_MAX = 44;
 // Smaller tiles get no round corners, which would be invisible and take most of the drawing time.
 const ROUND_MIN = 16;
 
-const STATES = { me: "this agent", alive: "here", silent: "does not answer", gone: "gone" };
+const STATES = { me: "this agent", alive: "alive", silent: "does not answer", gone: "has left" };
 
 // The members by gossip address, and the gossip addresses by node ID.
 const members = new Map();
@@ -82,7 +82,7 @@ export function show({ all: total, shown }) {
   order = [...members.values()];
   const missing = order.filter(({ state }) => state === "silent" || state === "gone");
   const here = all - shown.filter(({ state }) => state === "silent").length;
-  write(counts, here > 0 ? `${count(here, "agent")} here${missing.length > 0 ? `, ${missing.length} missing` : ""}` : "This agent has no secret, and so no peers.");
+  write(counts, here > 0 ? `${count(here, "agent")} alive${missing.length > 0 ? `, ${missing.length} missing` : ""}` : "This agent has no secret, and so no peers.");
   for (const listener of listeners) listener(missing);
   const { side, columns } = layOut();
   canvas.style.height = `${Math.ceil(order.length / columns) * side}px`;
@@ -175,7 +175,7 @@ function describeState(member) {
 canvas.addEventListener("pointermove", ({ offsetX, offsetY }) => {
   const { side, columns } = grid;
   const member = offsetX < columns * side ? order[Math.floor(offsetY / side) * columns + Math.floor(offsetX / side)] : undefined;
-  canvas.title = member ? `${displayName(member)}: ${describeState(member)}${member.gave > 0 ? `, gave ${size(member.gave)}` : ""}` : "";
+  canvas.title = member ? `${displayName(member)}: ${describeState(member)}${member.gave > 0 ? `, has sent ${size(member.gave)}` : ""}` : "";
 });
 
 tableDetails.addEventListener("toggle", updateTable);

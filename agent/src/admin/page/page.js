@@ -24,7 +24,7 @@ const subjects = {
   agent(agent) {
     stopping = agent.stopping;
     document.title = `${agent.cluster} – darter`;
-    write(document.getElementById("agent"), `cluster ${agent.cluster}, version ${agent.build.version}`);
+    write(document.getElementById("agent"), `node ${agent.name}, cluster ${agent.cluster}, version ${agent.build.version}`);
   },
   members: members.show,
   health: problems.showHealth,
@@ -33,10 +33,8 @@ const subjects = {
     chart.show(sources);
     members.showReceived(sources.by);
   },
-  pulls(recent) {
-    chart.remember(recent);
-    pulls.showRecent(recent);
-  },
+  pulls: chart.remember,
+  recent: pulls.showRecent,
   departed: members.showDeparted,
   ended: pulls.showEnded,
   live: pulls.showLive,
@@ -59,7 +57,7 @@ function showConnection(state, words = "") {
 }
 
 function showLost(why) {
-  showConnection("lost", `${why} What is below is as of ${clock(new Date(lastEventAt))}. This page goes on by itself.`);
+  showConnection("lost", `${why} The page shows the state at ${clock(new Date(lastEventAt))}, and reconnects by itself.`);
 }
 
 function listen() {
@@ -76,7 +74,7 @@ function listen() {
 async function failed() {
   source.close();
   if (stopping) showLost("The agent was stopped.");
-  else showLost((await fetchRefusal()) ?? "The connection to the agent is lost: it was stopped, or the way to it is cut.");
+  else showLost((await fetchRefusal()) ?? "The connection to the agent is lost. The agent has stopped, or the port forwarding has ended.");
   setTimeout(listen, RETRY_MS);
 }
 

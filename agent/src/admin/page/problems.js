@@ -5,17 +5,22 @@ import { clock, count, make, marked, named, outage, write } from "./words.js";
 
 // The heading for each failed check.
 const TITLES = {
-  proxy: "The proxy",
-  secret: "The secret is missing or differs",
+  configuration: "The configuration is invalid",
+  "hand-over": "The last reload or upgrade has failed",
+  renewal: "A replaced certificate or secret cannot be used",
+  secret: "The cluster's secret is missing, or differs from that of other nodes",
   members: "No other agent answers",
-  isolation: "This agent is cut off from the others",
-  cache: "Nothing is cached",
-  tunnels: "Images may be passing the agent by",
-  clients: "The container runtime does not ask this agent",
-  runtime: "The container runtime is set up to bypass this agent",
-  requests: "Images fail, or come past the agents",
+  isolation: "This agent cannot download from its peers",
+  tcp: "TCP is blocked between nodes, which costs CPU time",
+  cache: "The cache is unusable",
+  certificates: "A certificate expires soon, or is not valid",
+  clients: "The container runtime does not pull through darter",
+  runtime: "The container runtime is not connected to darter",
+  requests: "Pulls fail, or bypass darter",
+  tunnels: "Images bypass darter through tunnels",
   images: "Images may be missing in an outage",
-  tcp: "Pieces take a way that costs more CPU time",
+  hold: "An image or model that this node must have is missing",
+  credential_provider: "The kubelet's credential provider does not work",
 };
 
 const amiss = document.getElementById("amiss");
@@ -63,6 +68,6 @@ function show() {
   lastRendered = now;
   document.getElementById("problems").dataset.well = String(found.length === 0);
   amiss.replaceChildren(...found.map(({ title, says }) => make("li", "", make("strong", "", title), make("p", "", ...marked(says)))));
-  write(summary, found.length === 0 ? "All is well on this node" : "What was looked at");
+  write(summary, found.length === 0 ? "All checks pass on this node" : "All checks");
   lines.replaceChildren(...health.flatMap(({ name, well, says }) => [make("dt", well ? "well" : "amiss", name), make("dd", "", ...marked(says))]));
 }

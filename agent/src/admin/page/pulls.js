@@ -5,9 +5,6 @@ import { NAMED_ROWS, PieceMap, rowsHeight } from "./maps.js";
 import { nameOf } from "./members.js";
 import { clock, make, origin, percent, seconds, size, write } from "./words.js";
 
-// Layers of one image that are less than this far apart count as one pull.
-const PAUSE_MS = 30_000;
-
 const cards = new Map();
 // The element that groups the cards of each image or file, by its name.
 const images = new Map();
@@ -55,7 +52,7 @@ function show() {
     images.delete(name);
   }
   idle.hidden = now.length > 0;
-  write(idle, shown.size > 0 ? "Nothing is being pulled at this moment. These were the last, as they looked when this node was done." : "Nothing is being pulled. Pull an image on this node, and its pieces appear here.");
+  write(idle, shown.size > 0 ? "Nothing is being pulled now. These are the last layers and files, as they looked when this node had finished them." : "Nothing is being pulled. Pull an image on this node, and its pieces appear here.");
 }
 
 // An agent of an earlier release sends only the repository.
@@ -66,7 +63,8 @@ function nameOfPull(pull) {
 function imageOf(name) {
   let image = images.get(name);
   if (!image) {
-    const title = make("h3", "what", name);
+    // The whole commit of a hub's URL would leave no room for the file's name.
+    const title = make("h3", "what", name.replace(/\/resolve\/([0-9a-f]{7})[0-9a-f]{33}\//, "@$1/"));
     title.title = name;
     image = make("div", "image", title);
     images.set(name, image);
@@ -111,7 +109,7 @@ class Card {
     this.element.dataset.state = state;
     const share = percent(holders[0].held, pieces);
     write(this.state, { running: share, failed: "unfinished", done: "done" }[state]);
-    const error = pull.error ? `. Unfinished, since ${pull.error}` : "";
+    const error = pull.error ? `. It did not finish: ${pull.error}` : "";
     write(this.figures, `${size(bytes)}, ${running ? "for" : "in"} ${seconds(pull.ms)}, ${origin(pull)}${error}`);
     this.#showRows(holders, pieces);
     this.map.show(holders.map((holder) => holder.map));
@@ -138,51 +136,10 @@ class Card {
   }
 }
 
-// Lists the finished pulls, newest first, with one line for the layers of each image.
-export function showRecent(pulls) {
-  none.hidden = pulls.length > 0;
-  const rows = [];
-  for (const pull of pulls) {
-    const isSame = (layers) => nameOfPull(layers[0]) === nameOfPull(pull) && beginOf(layers.at(-1)) - Date.parse(pull.ended) < PAUSE_MS;
-    const row = rows.find(isSame);
-    if (row) row.push(pull);
-    else rows.push([pull]);
-  }
-  list.replaceChildren(...rows.map((layers) => line(mergeLayers(layers))));
-}
-
-function beginOf({ ended, ms }) {
-  return Date.parse(ended) - ms;
-}
-
-// Returns the size of a layer from its reads. They may repeat each other, or be separate ranges.
-function layerSize(reads) {
-  const good = reads.filter(({ error }) => !error);
-  const fetched = good.reduce((sum, read) => sum + Math.min(read.bytes, read.from_peers + read.from_source), 0);
-  return Math.max(fetched, ...reads.map(({ bytes }) => bytes));
-}
-
-// Merges the layers of an image into one pull. A layer that was read several times has its last
-// outcome.
-function mergeLayers(layers) {
-  const [last] = layers;
-  if (layers.length === 1) return last;
-  const sum = (key) => layers.reduce((sum, layer) => sum + layer[key], 0);
-  const tasks = [...new Set(layers.map(({ task }) => task))];
-  // The reads of a file are often ranges, which add up.
-  const isFile = last.what === last.name;
-  const reads = isFile ? layers.map((read) => [read]) : tasks.map((task) => layers.filter((layer) => layer.task === task));
-  return {
-    ...last,
-    bytes: reads.reduce((sum, ofLayer) => sum + layerSize(ofLayer), 0),
-    ms: Date.parse(last.ended) - Math.min(...layers.map(beginOf)),
-    from_peers: sum("from_peers"),
-    from_source: sum("from_source"),
-    peers: Math.max(...layers.map(({ peers }) => peers)),
-    reason: layers.find(({ reason }) => reason)?.reason,
-    error: reads.map(([{ error }]) => error).find(Boolean),
-    task: tasks.join("\n"),
-  };
+// Lists the finished pulls. The agent has summed up the layers of each image, and written its text.
+export function showRecent(summaries) {
+  none.hidden = summaries.length > 0;
+  list.replaceChildren(...summaries.map(line));
 }
 
 function line(pull) {
@@ -196,10 +153,9 @@ function line(pull) {
     members.style.width = `${(pull.from_peers * 100) / came}%`;
     bar.append(members);
   }
-  const reason = pull.reason ? `${pull.from_peers > 0 ? "; the registry was used" : ""}, at least partly because ${pull.reason}` : "";
-  const words = make("span", "words", origin(pull) + reason);
-  if (pull.error) words.append(make("span", "error", `; unfinished, since ${pull.error}`));
-  const what = make("span", "what", nameOfPull(pull));
-  what.title = pull.task;
+  const words = make("span", "words", pull.says);
+  if (pull.error) words.append(make("span", "error", `; did not finish: ${pull.error}`));
+  const what = make("span", "what", pull.name);
+  what.title = pull.name;
   return make("li", "", when, what, make("span", "size", `${size(pull.bytes)} in ${seconds(pull.ms)}`), bar, words);
 }

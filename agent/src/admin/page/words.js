@@ -24,13 +24,13 @@ export function count(number, one, many = `${one}s`) {
   return `${number.toLocaleString("en")} ${number === 1 ? one : many}`;
 }
 
-// Describes where the bytes of a pull came from.
-export function origin(pull) {
-  const { from_peers: members, from_source: source } = pull;
-  if (members + source === 0) return "this pull fetched nothing";
-  if (members === 0) return "all from the registry";
-  const from = pull.peers ? count(pull.peers, "member") : "members";
-  return source === 0 ? `all from ${from}` : `${percent(members, members + source)} from ${from}`;
+// Describes where the bytes of a layer or a file came from.
+export function origin({ what, name, from_peers: peers, from_source: source }) {
+  // Only an image has a short name that differs from its full one.
+  const upstream = what === name && name.includes("/") ? name.split("/")[0] : "the registry";
+  if (peers + source === 0) return "nothing downloaded";
+  if (peers === 0) return `all from ${upstream}`;
+  return source === 0 ? "all from peers" : `${percent(peers, peers + source)} from peers`;
 }
 
 // Formats a time of day with 24 hours, as in the agent's log.

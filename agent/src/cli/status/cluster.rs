@@ -1,4 +1,4 @@
-//! `darter status --cluster`: a row for each node, and then the problems.
+//! `darter status --cluster`: the problems and the savings of all nodes, and a row for each.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,9 +12,12 @@ use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
 use super::pods::{self, PodProblems};
-use super::{StatusView, json_name, parse, percent, table};
+use super::{StatusArgs, StatusView, savings};
+use crate::admin::pull_summary::percent;
 use crate::admin::{DownView, NodeCondition, NodeView};
 use crate::cli::images;
+use crate::cli::query::parse;
+use crate::cli::words::{json_name, table};
 use crate::rollout::problems::PodProblem;
 
 /// The problem that is shown for a node that does not answer.
@@ -23,12 +26,14 @@ const SILENT: &str = "no answer. If the agent runs, `darter status` on that node
 /// How long the status waits for the list of images. The agent waits as long for a node's report.
 const IMAGES_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Returns the status of the cluster. With `lists_images`, its text says what an outage would do.
-pub(super) async fn view(
-    agent: &AdminArgs,
-    pods: &PodProblems,
-    lists_images: bool,
-) -> anyhow::Result<StatusView> {
+/// The nodes that the table has without `--verbose`. Those with problems come first.
+const ROWS_MAX: usize = 20;
+
+/// Returns the status of the cluster.
+pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
+    let agent = &args.agent;
+    // Listing the images costs each member several requests.
+    let lists_images = !args.json && !args.watch;
     let (json, images) = tokio::join!(
         agent.get("/api/v1/cluster"),
         OptionFuture::from(lists_images.then(|| image_summary(agent)))
@@ -39,9 +44,9 @@ pub(super) async fn view(
         add_pod_problems(&mut nodes, &pods.by_node);
         json = serde_json::to_value(&nodes)?;
     }
-    let mut text = overview(&nodes);
+    let mut text = overview(&nodes, args.verbose);
     if let Some(summary) = images.flatten() {
-        let _ = writeln!(text, "{summary}");
+        let _ = writeln!(text, "\n{summary}");
     }
     Ok(StatusView {
         text,
@@ -92,37 +97,58 @@ fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodPr
     nodes.sort_by_cached_key(|node| (node.state, node.report.name.clone()));
 }
 
-/// Returns the table of nodes, followed by the totals, the problems and the outages.
-fn overview(nodes: &[NodeView]) -> String {
-    let row = |node: &NodeView| {
-        let [saved, members, registries, outside] = if node.report.version.is_empty() {
-            ["-"; 4].map(str::to_owned)
-        } else {
-            figures(std::slice::from_ref(node))
-        };
-        let state = json_name(node.state);
-        [name(node), state, saved, members, registries, outside]
-    };
-    let head = ["NODE", "STATE", "SAVED", "MEMBERS", "REGISTRIES", "OUTSIDE"];
-    let mut text = table(head, nodes.iter().map(row));
+/// Returns the verdict, the problems, the outages, the savings, and the table of nodes.
+fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
     let healthy = nodes
         .iter()
         .filter(|node| node.state == NodeCondition::Healthy)
         .count();
-    let [saved, members, registries, outside] = figures(nodes);
-    let _ = writeln!(
-        text,
-        "\n{healthy} of {} nodes are well; received {members} from members, {registries} from \
-         registries, and {outside} outside the swarm: {saved} saved",
-        nodes.len()
-    );
+    let mut text = format!("{healthy} of {} nodes are well.\n", nodes.len());
     for (problem, names) in problems(nodes) {
         let _ = writeln!(text, "[-]{}: {problem}", abbreviated_list(names));
     }
     for (down, names) in outages(nodes).into_values() {
         let _ = writeln!(text, "{down} (seen by {})", abbreviated_list(names));
     }
+    let [from_peers, from_upstreams, bypassed] = traffic(nodes);
+    let _ = writeln!(text, "{}\n", savings(from_peers, from_upstreams, bypassed));
+    let head = [
+        "NODE",
+        "STATE",
+        "SAVED",
+        "FROM PEERS",
+        "FROM UPSTREAMS",
+        "BYPASSED",
+    ];
+    let shown = if is_verbose { usize::MAX } else { ROWS_MAX };
+    text += &table(head, nodes.iter().take(shown).map(row));
+    if nodes.len() > shown {
+        let _ = writeln!(
+            text,
+            "and {} more, which --verbose lists",
+            nodes.len() - shown
+        );
+    }
     text
+}
+
+fn row(node: &NodeView) -> [String; 6] {
+    let bytes = traffic(std::slice::from_ref(node));
+    let saved = percent(bytes[0], bytes.into_iter().fold(0, u64::saturating_add));
+    let [from_peers, from_upstreams, bypassed] = bytes.map(|count| ByteSize(count).to_string());
+    let mut cells = [
+        name(node),
+        json_name(node.state),
+        format!("{saved} %"),
+        from_peers,
+        from_upstreams,
+        bypassed,
+    ];
+    // Only a report has figures.
+    if node.report.version.is_empty() {
+        cells[2..].fill("-".to_owned());
+    }
+    cells
 }
 
 /// Returns the earliest report of each upstream that is down, with all nodes that report it.
@@ -140,20 +166,17 @@ fn outages(nodes: &[NodeView]) -> BTreeMap<&str, (&DownView, Vec<String>)> {
     found
 }
 
-/// Returns the share saved, and the bytes from members, from registries and outside the swarm.
-fn figures(nodes: &[NodeView]) -> [String; 4] {
+/// Returns the bytes from peers, those from upstreams, and those that have bypassed the swarm.
+fn traffic(nodes: &[NodeView]) -> [u64; 3] {
     let sum = |count: fn(&NodeReport) -> u64| {
         let counts = nodes.iter().map(|node| count(&node.report));
         counts.fold(0, u64::saturating_add)
     };
-    let bytes = [
+    [
         sum(|report| report.from_members),
         sum(|report| report.from_registries),
         sum(|report| report.past_swarm),
-    ];
-    let saved = percent(bytes[0], bytes.into_iter().fold(0, u64::saturating_add));
-    let [members, registries, outside] = bytes.map(|count| ByteSize(count).to_string());
-    [format!("{saved} %"), members, registries, outside]
+    ]
 }
 
 /// Returns each problem with the nodes that have it.
@@ -183,6 +206,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use super::*;
+    use crate::cli::snapshot;
 
     #[test]
     fn a_node_whose_pod_fails_is_not_well() {
@@ -208,7 +232,7 @@ mod tests {
             (node.to_owned(), PodProblem { host_ip, text })
         });
         add_pod_problems(&mut nodes, &problems.into());
-        let text = overview(&nodes);
+        let text = overview(&nodes, false);
         assert!(!text.contains(SILENT), "{text}");
         for line in ["1 of 4 nodes", "[-]b, c, d: pod crashes"] {
             assert!(text.contains(line), "{text}");
@@ -243,18 +267,32 @@ mod tests {
             report: NodeReport::default(),
             sources_down: Vec::new(),
         };
-        assert_eq!(
-            overview(&[silent, failing("a"), failing("b")]),
-            format!(
-                "NODE           STATE    SAVED  MEMBERS  REGISTRIES  OUTSIDE\n\
-                 10.0.0.9:8002  silent   -      -        -           -\n\
-                 a              failing  75 %   3.0 MiB  1.0 MiB     0.0 KiB\n\
-                 b              failing  75 %   3.0 MiB  1.0 MiB     0.0 KiB\n\n\
-                 0 of 3 nodes are well; received 6.0 MiB from members, 2.0 MiB from registries, \
-                 and 0.0 KiB outside the swarm: 75 % saved\n\
-                 [-]a, b: cache is\n    full\n[-]10.0.0.9:8002: {SILENT}\n\
-                 r.example is down, since 12:00: 503 (seen by a, b)\n"
-            )
+        let text = overview(&[silent, failing("a"), failing("b")], false);
+        let problems = format!(
+            "0 of 3 nodes are well.\n[-]a, b: cache is\n    full\n[-]10.0.0.9:8002: {SILENT}\n\
+             r.example is down, since 12:00: 503 (seen by a, b)\n"
         );
+        assert!(text.starts_with(&problems), "{text}");
+        assert!(text.contains("\n10.0.0.9:8002  silent   -  "), "{text}");
+    }
+
+    #[test]
+    fn a_healthy_cluster_is_a_few_lines_at_any_size() {
+        let node = |number: usize| NodeView {
+            state: NodeCondition::Healthy,
+            gossip: None,
+            sources_down: Vec::new(),
+            report: NodeReport {
+                name: format!("node-{number}"),
+                version: "1".to_owned(),
+                from_members: 800 << 20,
+                from_registries: 400 << 20,
+                ..NodeReport::default()
+            },
+        };
+        let nodes = Vec::from_iter((1..=500).map(node));
+        snapshot::assert_matches("status-cluster", &overview(&nodes[..3], false));
+        assert!(overview(&nodes, false).ends_with("and 480 more, which --verbose lists\n"));
+        assert!(overview(&nodes, true).contains("node-500"));
     }
 }

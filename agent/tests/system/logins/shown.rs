@@ -86,6 +86,22 @@ async fn no_stand_in_is_silent() {
     assert_eq!(header().await, None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_request_that_the_outage_policy_refuses_is_counted_once() {
+    let mut scene = LoginScene::start(json!({"when_registry_down": "deny"})).await;
+    scene.deploy("public", "1", NOBODY).await;
+    let mut client = scene.client(1, Runtime::Containerd, "public", NOBODY);
+    client.pull("1").await.unwrap();
+    scene.server.stop().await;
+    let before = scene.stage.sum("darter_misses_total").await;
+    let reply = client.send("/v2/public/manifests/1").await;
+    assert!(reply.status.is_server_error(), "{}", reply.status);
+    assert_eq!(scene.stage.sum("darter_misses_total").await, before + 1);
+    let (_, text) = scene.command(&["why", "public:1"]).await;
+    assert_eq!(text.matches(" failed on ").count(), 1, "{text}");
+    assert!(text.contains("when_registry_down is deny"), "{text}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_thread_logs_a_password_in_an_outage() {
     let mut scene = LoginScene::start(json!({})).await;

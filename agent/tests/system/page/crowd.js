@@ -30,7 +30,7 @@ function news() {
   tell("live", pulls);
 }
 
-tell("agent", { cluster: "crowd", build: { version: "0" }, stopping: false });
+tell("agent", { name: "first", cluster: "crowd", build: { version: "0" }, stopping: false });
 tell("members", { all: MEMBERS, shown: members });
 tell("health", []);
 tell("pulls", []);

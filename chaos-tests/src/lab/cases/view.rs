@@ -31,7 +31,7 @@ pub(super) async fn hundred(world: &mut World) -> Result<String> {
 /// Checks that an agent shows `silent` members as such and all others as well. Returns the time.
 async fn view(agent: &LabAgent, silent: usize) -> Result<Duration> {
     let began = Instant::now();
-    let (is_well, text) = agent.status(&["--cluster"]).await?;
+    let (is_well, text) = agent.status(&["--cluster", "--verbose"]).await?;
     let took = began.elapsed();
     let rows = |state: &str| {
         let states = text.lines().filter_map(|it| it.split_whitespace().nth(1));

@@ -35,6 +35,9 @@ pub type BuildNodeReport = Box<dyn Fn() -> NodeReport + Send + Sync>;
 /// Returns the response to [`Open::Hold`].
 pub type ReportHold = Box<dyn Fn(Vec<HoldQuery>) -> BoxFuture<'static, HoldReport> + Send + Sync>;
 
+/// Returns the response to [`Open::Why`].
+pub type AnswerWhy = Box<dyn Fn(String) -> BoxFuture<'static, String> + Send + Sync>;
+
 /// Serves peers.
 pub struct Uploader {
     pub(super) pulls: Arc<Pulls>,
@@ -47,6 +50,7 @@ pub struct Uploader {
     images: ServeImages,
     report: BuildNodeReport,
     hold: ReportHold,
+    why: AnswerWhy,
 }
 
 impl Uploader {
@@ -59,6 +63,7 @@ impl Uploader {
         images: ServeImages,
         report: BuildNodeReport,
         hold: ReportHold,
+        why: AnswerWhy,
     ) -> Arc<Self> {
         Arc::new(Self {
             pulls,
@@ -68,6 +73,7 @@ impl Uploader {
             images,
             report,
             hold,
+            why,
         })
     }
 
@@ -144,6 +150,7 @@ impl Uploader {
             Open::Report => stream.send_last(&(self.report)()).await,
             Open::Note(name, text) => stream.send_last(&self.pulls.notes.handle(name, text)).await,
             Open::Hold(queries) => stream.send_last(&(self.hold)(queries).await).await,
+            Open::Why(what) => stream.send_last(&(self.why)(what).await).await,
             Open::Images => (self.images)(peer, stream).await,
             Open::Damage(notice) => {
                 let reply = crate::pull::handle_notice(&self.pulls, &notice).await;

@@ -1,0 +1,354 @@
+//! Sums the pulls of layers and files up into the pull of an image or a model, and puts that into
+//! words. `darter status`, `darter why` and the web page all show these summaries.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::{Duration, SystemTime};
+
+use darter_common::model;
+use darter_exchange::pull::{EndedPull, PullError, Wait, Waits};
+use serde::{Deserialize, Serialize};
+
+/// Pulls of one name belong together unless this much time lies between them. A runtime may unpack
+/// one layer before it asks for the next.
+const PAUSE_MAX_MS: u64 = 30_000;
+
+/// The pull of one image, model or file on one node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PullSummary {
+    pub(crate) name: String,
+    /// The upstream in a sentence: "the registry" for an image, and the host for anything else.
+    pub(crate) upstream: String,
+    /// Whether any layer or file is still being pulled.
+    #[serde(rename = "running")]
+    pub(crate) is_running: bool,
+    /// The end of the last layer or file (RFC 3339).
+    pub(crate) ended: String,
+    /// The time from the start of the first layer or file to the end of the last.
+    pub(crate) ms: u64,
+    /// The bytes that were downloaded, without pieces that have arrived twice.
+    pub(crate) bytes: u64,
+    pub(crate) from_peers: u64,
+    pub(crate) from_source: u64,
+    /// The reason that the upstream was used although peers may have had the bytes.
+    pub(crate) reason: Option<String>,
+    /// The reason that a layer or file is unfinished.
+    pub(crate) error: Option<String>,
+    /// The waits of all layers or files. They run in parallel, so the sum may exceed `ms`.
+    pub(crate) waited_ms: Waits,
+}
+
+/// The pulls that make up one summary, newest first.
+struct Group<'a> {
+    name: String,
+    is_running: bool,
+    /// The time that the pulls span, in milliseconds since 1970.
+    span: Range<u64>,
+    pulls: Vec<&'a EndedPull>,
+}
+
+impl PullSummary {
+    /// Sums up pulls that are `running` and pulls that have `ended`. The latter and the result have
+    /// the newest first.
+    pub(crate) fn group(running: &[EndedPull], ended: &[EndedPull]) -> Vec<Self> {
+        let mut groups: Vec<Group<'_>> = Vec::new();
+        for (index, pull) in running.iter().chain(ended).enumerate() {
+            let name = model_name(pull).unwrap_or_else(|| pull_name(pull).to_owned());
+            let span = span(pull);
+            let belongs_to = |group: &&mut Group<'_>| {
+                group.name == name && group.span.start.saturating_sub(span.end) < PAUSE_MAX_MS
+            };
+            match groups.iter_mut().find(belongs_to) {
+                Some(group) => {
+                    group.span.start = group.span.start.min(span.start);
+                    group.span.end = group.span.end.max(span.end);
+                    group.pulls.push(pull);
+                }
+                None => groups.push(Group {
+                    name,
+                    is_running: index < running.len(),
+                    span,
+                    pulls: vec![pull],
+                }),
+            }
+        }
+        groups.into_iter().map(Self::of_group).collect()
+    }
+
+    fn of_group(group: Group<'_>) -> Self {
+        let ended = SystemTime::UNIX_EPOCH + Duration::from_millis(group.span.end);
+        let mut summary = Self {
+            name: group.name,
+            upstream: upstream_name(group.pulls[0]),
+            is_running: group.is_running,
+            ended: humantime::format_rfc3339_seconds(ended).to_string(),
+            ms: group.span.end - group.span.start,
+            error: lasting_error(&group.pulls),
+            ..Self::default()
+        };
+        for pull in group.pulls {
+            let received = pull.from_peers + pull.from_source;
+            // A pull that is running, or a file of unknown length, has no length.
+            summary.bytes += match pull.bytes {
+                0 => received,
+                length => received.min(length),
+            };
+            summary.from_peers += pull.from_peers;
+            summary.from_source += pull.from_source;
+            summary.reason = summary.reason.or_else(|| pull.reason.clone());
+            for (wait, ms) in pull.waited_ms.longest_first() {
+                summary.waited_ms.add(wait, ms);
+            }
+        }
+        summary
+    }
+
+    /// Says where the bytes came from.
+    pub(crate) fn origin(&self) -> String {
+        origin(self.from_peers, self.from_source, &self.upstream)
+    }
+
+    /// Returns what the pull has waited for longest, unless it has spent most of its time on
+    /// something that is not sampled, such as a client's pauses.
+    pub(crate) fn main_wait(&self) -> Option<Wait> {
+        let (wait, _) = *self.waited_ms.longest_first().first()?;
+        (self.waited_ms.total_ms() >= self.ms / 2).then_some(wait)
+    }
+
+    /// Returns the words that follow "waited for".
+    pub(crate) fn wait_name(&self, wait: Wait) -> String {
+        let upstream = &self.upstream;
+        match wait {
+            Wait::Upstream => upstream.clone(),
+            Wait::UpstreamRetry => format!("retries after errors of {upstream}"),
+            Wait::Peers => "peers".to_owned(),
+            Wait::OtherDownloads => "other nodes to download it".to_owned(),
+            Wait::Home => "the node that coordinates the download".to_owned(),
+            Wait::Limit => "the configured bandwidth limit".to_owned(),
+            Wait::Storing => "its own disk and CPU".to_owned(),
+            Wait::Unknown => "something that this release cannot name".to_owned(),
+        }
+    }
+
+    /// Describes everything but the name, the size and the duration. The text is not sanitised.
+    pub(crate) fn outcome(&self) -> String {
+        let mut text = self.origin();
+        if let Some(reason) = &self.reason {
+            text += &format!(", because {reason}");
+        }
+        let is_obvious = |wait: &Wait| match wait {
+            Wait::Upstream => self.from_peers == 0,
+            Wait::Peers => self.from_source == 0,
+            _ => false,
+        };
+        if let Some(wait) = self.main_wait().filter(|wait| !is_obvious(wait)) {
+            text += &format!("; waited mainly for {}", self.wait_name(wait));
+        }
+        text
+    }
+}
+
+/// Says how bytes are split between peers and `upstream`.
+pub(crate) fn origin(from_peers: u64, from_source: u64, upstream: &str) -> String {
+    match (from_peers, from_source) {
+        (0, 0) => "nothing had to be downloaded".to_owned(),
+        (_, 0) => "all from peers".to_owned(),
+        (0, _) => format!("all from {upstream}"),
+        _ => {
+            let share = percent(from_peers, from_peers.saturating_add(from_source));
+            format!("{share} % from peers and {} % from {upstream}", 100 - share)
+        }
+    }
+}
+
+/// Returns a percentage. It is 0 or 100 only if that is exact.
+pub(crate) fn percent(part: u64, whole: u64) -> u64 {
+    if part == 0 {
+        return 0;
+    }
+    if part == whole {
+        return 100;
+    }
+    let exact = part as f64 * 100.0 / whole.max(1) as f64;
+    (exact.round() as u64).clamp(1, 99)
+}
+
+/// Returns the name of a pull's image or file. An agent of an earlier release sends only the
+/// repository.
+pub(crate) fn pull_name(pull: &EndedPull) -> &str {
+    if pull.name.is_empty() {
+        &pull.what
+    } else {
+        &pull.name
+    }
+}
+
+/// Returns `hf://ORG/MODEL` if the pull is of a file at a hub.
+fn model_name(pull: &EndedPull) -> Option<String> {
+    if pull.what != pull.name {
+        return None;
+    }
+    let segments = Vec::from_iter(pull.name.split('/'));
+    // A hub may have a path prefix, so the pattern can begin at any segment.
+    segments.windows(5).find_map(|window| {
+        let (["resolve-cache", kind, organisation, name, _]
+        | [kind, organisation, name, "resolve", _]) = *window
+        else {
+            return None;
+        };
+        let scheme = model::SCHEME;
+        Some(match kind {
+            "datasets" | "spaces" | "kernels" => format!("{scheme}{kind}/{organisation}/{name}"),
+            _ => format!("{scheme}{organisation}/{name}"),
+        })
+    })
+}
+
+fn upstream_name(pull: &EndedPull) -> String {
+    // Only an image has a short name that differs from its full one.
+    match pull.name.split_once('/') {
+        Some((host, _)) if pull.what == pull.name => host.to_owned(),
+        _ => "the registry".to_owned(),
+    }
+}
+
+/// Returns the time in which a pull was at work, in milliseconds since 1970.
+fn span(pull: &EndedPull) -> Range<u64> {
+    if pull.ended_unix_ms == 0 {
+        let ended = humantime::parse_rfc3339(&pull.ended).unwrap_or(SystemTime::UNIX_EPOCH);
+        let since_1970 = ended.duration_since(SystemTime::UNIX_EPOCH);
+        let end = since_1970.unwrap_or_default().as_millis() as u64;
+        return end.saturating_sub(pull.ms)..end;
+    }
+    let start = pull.ended_unix_ms.saturating_sub(pull.ms);
+    if is_abandoned(pull) {
+        // Such a pull stays open for some seconds, in case its client returns.
+        return start..start + pull.waited_ms.total_ms().min(pull.ms);
+    }
+    start..pull.ended_unix_ms
+}
+
+fn is_abandoned(pull: &EndedPull) -> bool {
+    pull.error == Some(PullError::Abandoned.to_string())
+}
+
+/// Returns the error of a layer or file that no later pull has finished.
+fn lasting_error(newest_first: &[&EndedPull]) -> Option<String> {
+    // Even a pull that succeeds abandons some downloads, such as the prefetch of a layer that the
+    // runtime already has.
+    let has_success = newest_first.iter().any(|pull| pull.error.is_none());
+    let mut tasks = BTreeSet::new();
+    let latest = newest_first.iter().filter(|pull| tasks.insert(&pull.task));
+    latest
+        .filter(|pull| !has_success || !is_abandoned(pull))
+        .find_map(|pull| pull.error.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the pull of a layer of 100 bytes that has taken one second.
+    fn layer(image: &str, task: &str, ended_s: u64) -> EndedPull {
+        EndedPull {
+            task: task.to_owned(),
+            what: "app".to_owned(),
+            name: image.to_owned(),
+            ended_unix_ms: ended_s * 1000,
+            ms: 1000,
+            bytes: 100,
+            from_peers: 100,
+            ..EndedPull::default()
+        }
+    }
+
+    fn file(name: &str) -> EndedPull {
+        EndedPull {
+            what: name.to_owned(),
+            ..layer(name, name, 10)
+        }
+    }
+
+    #[test]
+    fn the_layers_of_an_image_are_one_pull_unless_a_pause_lies_between_them() {
+        let running = [layer("r/app:1", "c", 105)];
+        let ended = [
+            layer("r/app:2", "x", 104),
+            layer("r/app:1", "b", 103),
+            layer("r/app:1", "a", 101),
+            layer("r/app:1", "a", 50),
+        ];
+        let summaries = PullSummary::group(&running, &ended);
+        let figures = summaries
+            .iter()
+            .map(|pull| (&*pull.name, pull.is_running, pull.bytes, pull.ms));
+        assert_eq!(
+            Vec::from_iter(figures),
+            [
+                ("r/app:1", true, 300, 5000),
+                ("r/app:2", false, 100, 1000),
+                ("r/app:1", false, 100, 1000)
+            ]
+        );
+    }
+
+    #[test]
+    fn the_files_of_a_model_are_one_pull_from_its_hub() {
+        let ended = [
+            file("hub.example/org/m/resolve/abc/a.bin"),
+            file("hub.example/api/resolve-cache/models/org/m/abc/config.json"),
+            file("hub.example/datasets/org/m/resolve/abc/a.bin"),
+            file("files.example/a.bin"),
+        ];
+        let summaries = PullSummary::group(&[], &ended);
+        let figures = summaries
+            .iter()
+            .map(|pull| (&*pull.name, &*pull.upstream, pull.bytes));
+        assert_eq!(
+            Vec::from_iter(figures),
+            [
+                ("hf://org/m", "hub.example", 200),
+                ("hf://datasets/org/m", "hub.example", 100),
+                ("files.example/a.bin", "files.example", 100)
+            ]
+        );
+    }
+
+    #[test]
+    fn only_a_lasting_error_makes_a_pull_unfinished() {
+        let failed = |task, error: PullError| EndedPull {
+            error: Some(error.to_string()),
+            ..layer("r/app", task, 1)
+        };
+        let done = |task| layer("r/app", task, 1);
+        for (ended, is_unfinished) in [
+            (vec![done("a"), failed("a", PullError::Poisoned)], false),
+            (vec![done("a"), failed("b", PullError::Poisoned)], true),
+            (vec![failed("a", PullError::Abandoned), done("b")], false),
+            (vec![failed("a", PullError::Abandoned)], true),
+        ] {
+            let summary = &PullSummary::group(&[], &ended)[0];
+            assert_eq!(summary.error.is_some(), is_unfinished, "{ended:?}");
+        }
+    }
+
+    #[test]
+    fn the_idle_end_of_an_abandoned_read_does_not_make_a_pull_slow() {
+        let abandoned = EndedPull {
+            error: Some(PullError::Abandoned.to_string()),
+            ms: 6000,
+            ..layer("r/app", "b", 15)
+        };
+        let summaries = PullSummary::group(&[], &[abandoned, layer("r/app", "a", 10)]);
+        assert_eq!(summaries[0].ms, 1000);
+        assert_eq!(summaries[0].ended, "1970-01-01T00:00:10Z");
+    }
+
+    #[test]
+    fn a_percentage_is_0_or_100_only_if_that_is_exact() {
+        let shares = [(0, 0), (0, 5), (5, 5), (1, 1000), (999, 1000), (2, 3)];
+        let percentages = shares.map(|(part, all)| percent(part, all));
+        assert_eq!(percentages, [0, 0, 100, 1, 99, 67]);
+    }
+}

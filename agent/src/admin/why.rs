@@ -1,0 +1,115 @@
+//! `/api/v1/why`: what every node has recorded about one image, file or model.
+//!
+//! This agent sends the name to all members. Each selects its own records (`activity`) by that name
+//! (`query`), so the records of other names never leave their node. `darter why` writes the text.
+
+mod activity;
+mod query;
+
+use darter_exchange::gossip::Member;
+use darter_exchange::members::MemberResponse;
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::activity::{Miss, NodeActivity};
+pub(crate) use self::query::WhyQuery;
+use super::members;
+use super::response::{AdminResponse, TEXT, json, reply};
+use super::state::AdminState;
+
+/// The longest name that can be asked for. The request goes to every member.
+const NAME_BYTES_MAX: usize = 4096;
+
+/// The largest reply to a member, which holds about a hundred pulls. A longer one loses its oldest
+/// records.
+const REPLY_BYTES_MAX: usize = 32 << 10;
+
+/// The records of all nodes about one name.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct WhyView {
+    /// The nodes that have answered, this one first.
+    pub(crate) nodes: Vec<NodeActivity>,
+    /// The members whose release does not know the request.
+    pub(crate) earlier: Vec<String>,
+    /// The members and discovered addresses that have not answered.
+    pub(crate) silent: Vec<String>,
+}
+
+/// Parses the name that a user asks for.
+pub(crate) fn parse_name(what: &str) -> Result<WhyQuery<'_>, String> {
+    if what.is_empty() || what.len() > NAME_BYTES_MAX {
+        return Err(format!(
+            "name an image, a file or a model, in at most {NAME_BYTES_MAX} bytes"
+        ));
+    }
+    WhyQuery::parse(what)
+}
+
+impl AdminState {
+    /// Answers the route, whose query is `what=NAME`.
+    pub(super) async fn why(&self, url_query: Option<&str>) -> AdminResponse {
+        let mut pairs = form_urlencoded::parse(url_query.unwrap_or_default().as_bytes());
+        let what = pairs.find_map(|(key, value)| (key == "what").then_some(value));
+        let what = what.unwrap_or_default();
+        let query = match parse_name(&what) {
+            Ok(query) => query,
+            Err(error) => return reply(StatusCode::BAD_REQUEST, TEXT, format!("{error}\n")),
+        };
+        let mut view = WhyView::default();
+        view.nodes.push(self.activity(&query).await);
+        self.add_members(&what, &mut view).await;
+        json(&view)
+    }
+
+    /// Asks all peers, and adds their replies to `view`.
+    async fn add_members(&self, what: &str, view: &mut WhyView) {
+        let Some((gossip, reports)) = self.gossip.as_ref().zip(self.reports.as_ref()) else {
+            return;
+        };
+        // An agent that has just started does not know the members yet.
+        self.readiness.wait().await;
+        // The names are needed for members that send no reply.
+        let (replies, ()) = tokio::join!(reports.ask_why(what), self.fetch_member_names());
+        for (member, reply) in replies {
+            let activity = match reply {
+                MemberResponse::Replied(json) => serde_json::from_str(&json).ok(),
+                MemberResponse::NoResponse => None,
+                MemberResponse::Unsupported => {
+                    view.earlier.push(self.name_or_address(member));
+                    continue;
+                }
+            };
+            match activity {
+                Some(activity) => view.nodes.push(activity),
+                None => view.silent.push(self.name_or_address(member)),
+            }
+        }
+        let roster = gossip.roster().borrow().clone();
+        let discovered = self.bootstrap_addresses();
+        let absent = members::silent_addresses(&roster, &discovered);
+        view.silent
+            .extend(absent.map(|address| address.to_string()));
+        view.nodes[1..].sort_by(|one, other| one.name.cmp(&other.name));
+        view.earlier.sort();
+        view.silent.sort();
+    }
+
+    fn name_or_address(&self, member: Member) -> String {
+        let names = self.member_names.as_ref();
+        match names.and_then(|names| names.get(&member.id)) {
+            Some(introduction) => introduction.name,
+            None => member.gossip.to_string(),
+        }
+    }
+
+    /// Returns this node's reply to another member's question about `what`, as JSON.
+    pub async fn answer_member(&self, what: &str) -> String {
+        let activity = match parse_name(what) {
+            Ok(query) => self.activity(&query).await,
+            // A later release may accept names that this one does not.
+            Err(_) => NodeActivity::of_node(&self.name),
+        };
+        activity.into_json(REPLY_BYTES_MAX)
+    }
+}

@@ -1,0 +1,286 @@
+//! One node's records about one image, file or model: its pulls, its misses, and whatever else may
+//! explain them.
+
+use std::time::SystemTime;
+
+use darter_common::metrics::{Challenge, MissRecord};
+use darter_exchange::pull::EndedPull;
+use darter_swarm::wire::FailedCheck;
+use serde::{Deserialize, Serialize};
+
+use super::query::WhyQuery;
+use crate::admin::health::NodeHealth;
+use crate::admin::missed::MissView;
+use crate::admin::outages::OutagesView;
+use crate::admin::pull_summary::{PullSummary, pull_name};
+use crate::admin::state::AdminState;
+use crate::admin::tasks;
+
+/// The health checks whose failure keeps pulls from being shared.
+const SHARING_CHECKS: [&str; 8] = [
+    "configuration",
+    "secret",
+    "members",
+    "isolation",
+    "cache",
+    "clients",
+    "runtime",
+    "tunnels",
+];
+
+/// What a node knows about a name. Every list has its newest entry first.
+///
+/// Members of different releases send this to each other, so fields can only be added.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeActivity {
+    /// The node's name.
+    pub(crate) name: String,
+    pub(crate) pulls: Vec<PullSummary>,
+    pub(crate) misses: Vec<Miss>,
+    /// The demands for credentials that no client has met.
+    pub(crate) challenges: Vec<OpenChallenge>,
+    pub(crate) outages: OutagesView,
+    /// The bytes in the cache. They are only counted if the node has no pull to show.
+    pub(crate) cached_bytes: u64,
+    /// The hosts that may have served the name through a blind tunnel.
+    pub(crate) tunnelled_hosts: Vec<String>,
+    /// Those of [`SHARING_CHECKS`] that fail.
+    pub(crate) problems: Vec<FailedCheck>,
+}
+
+/// The requests for one name that failed or bypassed the swarm for the same reason.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Miss {
+    /// Whether the clients were still served, directly from the upstream.
+    pub(crate) passed: bool,
+    /// The reason as a sentence, with details of the latest request.
+    #[serde(rename = "says")]
+    pub(crate) message: String,
+    pub(crate) requests: u64,
+    pub(crate) bytes: u64,
+    /// The time of the latest request (RFC 3339).
+    pub(crate) last: String,
+}
+
+/// A registry's demand for credentials.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OpenChallenge {
+    pub(crate) host: String,
+    /// Whether the request has named the image. Otherwise it may have been for any other.
+    pub(crate) names_image: bool,
+    /// The time of the request (RFC 3339).
+    pub(crate) last: String,
+}
+
+impl NodeActivity {
+    /// Returns the activity of a node that knows nothing.
+    pub(super) fn of_node(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// Selects from the routes of an agent of release 0.4.0 or before, which lacks `/api/v1/why`.
+    /// Such an agent counts misses by host, so the figures may include other names.
+    pub(crate) fn of_earlier_release(
+        query: &WhyQuery<'_>,
+        pulls: Vec<EndedPull>,
+        missed: Vec<MissView>,
+        outages: OutagesView,
+    ) -> Self {
+        let is_match = |missed: &MissView| {
+            let has_name = missed.names.iter().any(|name| query.matches_name(name));
+            has_name || missed.names.is_empty() && query.names_host(&missed.host)
+        };
+        let miss = |missed: MissView| Miss {
+            passed: missed.passed,
+            message: missed.message,
+            requests: missed.requests,
+            bytes: missed.bytes,
+            last: missed.last,
+        };
+        Self {
+            pulls: PullSummary::group(&[], &select_pulls(query, pulls)),
+            misses: missed.into_iter().filter(is_match).map(miss).collect(),
+            outages: select_outages(query, outages),
+            ..Self::of_node("this node")
+        }
+    }
+
+    /// Returns the activity as JSON, without as many of its oldest records as exceed `bytes_max`.
+    pub(super) fn into_json(mut self, bytes_max: usize) -> String {
+        loop {
+            // Numbers, strings and lists always serialise.
+            let json = serde_json::to_string(&self).unwrap_or_default();
+            if json.len() <= bytes_max || !self.halve_longest_list() {
+                return json;
+            }
+        }
+    }
+
+    /// Drops the older half of the longest list. Returns `false` if all lists are empty.
+    fn halve_longest_list(&mut self) -> bool {
+        let lengths = [
+            self.pulls.len(),
+            self.misses.len(),
+            self.challenges.len(),
+            self.outages.sources_down.len(),
+            self.outages.stale_responses.len(),
+            self.tunnelled_hosts.len(),
+            self.problems.len(),
+        ];
+        let longest = lengths.into_iter().max().unwrap_or(0);
+        let kept = longest / 2;
+        self.pulls.truncate(kept);
+        self.misses.truncate(kept);
+        self.challenges.truncate(kept);
+        self.outages.sources_down.truncate(kept);
+        self.outages.stale_responses.truncate(kept);
+        self.tunnelled_hosts.truncate(kept);
+        self.problems.truncate(kept);
+        longest > 0
+    }
+}
+
+impl AdminState {
+    /// Returns this node's records that match `query`.
+    pub(super) async fn activity(&self, query: &WhyQuery<'_>) -> NodeActivity {
+        let running = select_pulls(query, self.pulls.unfinished().await);
+        let ended = select_pulls(query, self.recent_pulls());
+        let misses = &self.metrics.misses;
+        let mut problems = NodeHealth::collect(self).failures();
+        problems.retain(|check| SHARING_CHECKS.contains(&check.name.as_str()));
+        let mut activity = NodeActivity {
+            pulls: PullSummary::group(&running, &ended),
+            misses: select_misses(query, &misses.records()),
+            challenges: select_challenges(query, misses.challenges.unanswered()),
+            outages: select_outages(query, OutagesView::from_log(&self.metrics.outages)),
+            problems,
+            ..NodeActivity::of_node(&self.name)
+        };
+        if activity.pulls.is_empty() {
+            activity.cached_bytes = self.cached_bytes(query);
+            let hosts = self.metrics.tunnels.bytes_by_host().into_keys();
+            activity.tunnelled_hosts = hosts.filter(|host| query.matches_host(host)).collect();
+        }
+        activity
+    }
+
+    fn cached_bytes(&self, query: &WhyQuery<'_>) -> u64 {
+        let mut tasks = tasks::list(&self.store, &self.pulls);
+        tasks.retain(|task| {
+            let name = task.name.as_deref().unwrap_or_default();
+            query.matches_entry(&task.task, name)
+        });
+        tasks.iter().map(|task| task.held).sum()
+    }
+}
+
+fn select_pulls(query: &WhyQuery<'_>, mut pulls: Vec<EndedPull>) -> Vec<EndedPull> {
+    pulls.retain(|pull| query.matches_entry(&pull.task, pull_name(pull)));
+    pulls
+}
+
+fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
+    let mut selected = Vec::new();
+    for record in records {
+        for (name, misses) in &record.by_name {
+            // A failure of the whole host says nothing about an image once the host works again.
+            let is_over = name.is_empty() && record.is_resolved;
+            if is_over || !query.matches_request(&record.item.host, name) {
+                continue;
+            }
+            selected.push(Miss {
+                passed: record.reason.is_bypass(),
+                message: misses.message.clone(),
+                requests: misses.requests,
+                bytes: misses.bytes(),
+                last: timestamp(misses.last_at),
+            });
+        }
+    }
+    selected.sort_by(|one, other| other.last.cmp(&one.last));
+    selected
+}
+
+fn select_challenges(query: &WhyQuery<'_>, mut challenges: Vec<Challenge>) -> Vec<OpenChallenge> {
+    challenges.retain(|challenge| query.matches_request(&challenge.host, &challenge.name));
+    let view = |challenge: Challenge| OpenChallenge {
+        host: challenge.host,
+        names_image: !challenge.name.is_empty(),
+        last: timestamp(challenge.at),
+    };
+    challenges.into_iter().map(view).collect()
+}
+
+fn select_outages(query: &WhyQuery<'_>, mut outages: OutagesView) -> OutagesView {
+    let stale = &mut outages.stale_responses;
+    stale.retain(|stale| query.matches_name(&stale.name));
+    outages.sources_down.retain(|down| {
+        // The name of a token service has a path.
+        let host = down.source.split('/').next().unwrap_or_default();
+        query.names_host(host) || stale.iter().any(|stale| stale.host == host)
+    });
+    outages
+}
+
+fn timestamp(time: SystemTime) -> String {
+    humantime::format_rfc3339_seconds(time).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use darter_common::metrics::{MissLog, MissReason, RequestedItem};
+
+    use super::*;
+
+    #[test]
+    fn each_image_has_its_own_misses_and_those_of_its_whole_registry() {
+        let log = MissLog::default();
+        for (name, detail) in [
+            ("r.example/a:1", "404"),
+            ("r.example/b:1", "403"),
+            ("r.example/b:1", "403"),
+            ("", "no route"),
+        ] {
+            let item = RequestedItem {
+                host: "r.example".to_owned(),
+                name: name.to_owned(),
+                ..RequestedItem::default()
+            };
+            log.record_miss(&item, MissReason::Failed, detail);
+        }
+        let found = |what| {
+            let misses = select_misses(&WhyQuery::parse(what).unwrap(), &log.records());
+            let text = |miss: &Miss| format!("{} x {}", miss.requests, miss.message);
+            let mut found = Vec::from_iter(misses.iter().map(text));
+            found.sort();
+            found
+        };
+        assert_eq!(found("r.example/a:1"), ["1 x 404", "1 x no route"]);
+        assert!(found("other.example/a:1").is_empty());
+        log.record_success("r.example", false);
+        assert_eq!(found("r.example/b"), ["2 x 403"]);
+    }
+
+    #[test]
+    fn a_reply_that_is_too_long_keeps_its_newest_records() {
+        let miss = |requests| Miss {
+            requests,
+            message: "x".repeat(1000),
+            ..Miss::default()
+        };
+        let activity = NodeActivity {
+            misses: (0..500).map(miss).collect(),
+            ..NodeActivity::of_node("a")
+        };
+        let json = activity.into_json(10_000);
+        let sent: NodeActivity = serde_json::from_str(&json).unwrap();
+        assert!(json.len() <= 10_000);
+        assert_eq!((sent.misses.len(), sent.misses[0].requests), (7, 0));
+    }
+}

@@ -1,0 +1,42 @@
+//! What the commands that query an agent have in common: their arguments, and the reading of
+//! responses that an agent of another release may lack.
+
+use anyhow::Context as _;
+use darter_tools::admin_client::AdminArgs;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::admin::OutagesView;
+
+/// Arguments of the commands that print a list.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ListArgs {
+    /// The agent to contact.
+    #[command(flatten)]
+    pub agent: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Fetches the requests that failed or bypassed the swarm. An older agent returns none.
+pub(super) async fn missed(agent: &AdminArgs) -> Value {
+    agent.get("/api/v1/missed").await.unwrap_or_default()
+}
+
+/// Fetches the upstreams that are down, and the stale responses. An older agent returns none.
+pub(super) async fn outages(agent: &AdminArgs) -> OutagesView {
+    parse_or_default(&agent.get("/api/v1/outages").await.unwrap_or_default())
+}
+
+/// Reads a response as the type that the agent wrote.
+pub(super) fn parse<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> {
+    T::deserialize(response)
+        .context("the agent's answer cannot be read; use the agent's own release")
+}
+
+/// Like [`parse`], but returns the default if the response cannot be read, as when an older agent
+/// lacks the route.
+pub(super) fn parse_or_default<T: DeserializeOwned + Default>(response: &Value) -> T {
+    parse(response).unwrap_or_default()
+}

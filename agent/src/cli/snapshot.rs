@@ -1,0 +1,70 @@
+//! Compares the commands' output with the files in `snapshots/`, and with the manual's quotations of
+//! those files.
+//!
+//! A page quotes a snapshot in a code block that follows the line `<!-- snapshot: NAME -->`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::{env, fs};
+
+use darter_common::lock::lock;
+
+const REWRITE: &str = "DARTER_RECORD=1 cargo test --workspace --lib -- cli:: --skip config";
+
+const FENCE: &str = "```";
+
+/// Held while pages are read and written, because several tests rewrite the same page.
+static PAGES: Mutex<()> = Mutex::new(());
+
+/// Asserts that the snapshot `name` and all its quotations are `output`.
+pub(super) fn assert_matches(name: &str, output: &str) {
+    let output = format!("{}\n", output.trim_end());
+    let agent = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let _locked = lock(&PAGES);
+    assert_file(
+        &agent.join(format!("src/cli/snapshots/{name}.txt")),
+        &output,
+    );
+    let mut pages = vec![agent.join("../README.md")];
+    add_pages(&agent.join("../docs"), &mut pages);
+    for page in pages {
+        let text = fs::read_to_string(&page).unwrap();
+        assert_file(&page, &with_quotation(&text, name, &output));
+    }
+}
+
+fn assert_file(path: &Path, expected: &str) {
+    let stored = fs::read_to_string(path).unwrap_or_default();
+    if stored == expected {
+        return;
+    }
+    assert!(
+        env::var_os("DARTER_RECORD").is_some_and(|value| value == "1"),
+        "{} is stale; `{REWRITE}` rewrites it to:\n{expected}",
+        path.display()
+    );
+    fs::write(path, expected).unwrap();
+}
+
+fn add_pages(folder: &Path, pages: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            add_pages(&path, pages);
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push(path);
+        }
+    }
+}
+
+/// Returns `page` with `output` in each block that quotes the snapshot `name`.
+fn with_quotation(page: &str, name: &str, output: &str) -> String {
+    let opening = format!("<!-- snapshot: {name} -->\n{FENCE}text\n");
+    let mut sections = page.split(&opening);
+    let mut text = sections.next().unwrap_or_default().to_owned();
+    for section in sections {
+        let (_quoted, rest) = section.split_once(FENCE).unwrap();
+        text.extend([&opening, output, FENCE, rest]);
+    }
+    text
+}

@@ -1,0 +1,219 @@
+//! `darter status`: whether this node works, what it has saved, and its recent pulls.
+
+use std::cmp::Reverse;
+use std::fmt::Write as _;
+
+use darter_common::readable::{ByteSize, INDENT, indented, sanitized};
+use darter_exchange::pull::EndedPull;
+use darter_exchange::traffic::TrafficTotals;
+use serde_json::{Value, json};
+
+use super::pods::{self, PodProblems};
+use super::{StatusArgs, StatusView, savings};
+use crate::admin::pull_summary::PullSummary;
+use crate::admin::{MissView, OutagesView};
+use crate::cli::query::{missed, outages, parse_or_default};
+use crate::cli::words::{count, duration, short_name};
+
+/// The checks that say nothing of interest while they pass. Only `--verbose` shows them then.
+const QUIET_CHECKS: [&str; 5] = ["proxy", "secret", "isolation", "tcp", "tunnels"];
+
+/// The number of pulls that are shown without `--verbose`.
+const PULLS_MAX: usize = 3;
+
+/// The number of lines about misses, and about stale responses, without `--verbose`.
+const MISSES_MAX: usize = 5;
+
+/// The `reason` of files that bypass the swarm for being small. No operator needs to act on those.
+const SMALL_FILES: &str = "Small";
+
+/// The agent's responses from which the status is written.
+#[derive(Default)]
+struct NodeState {
+    /// The text of `/readyz?verbose`.
+    health: String,
+    traffic: Value,
+    pulls: Value,
+    missed: Value,
+    outages: OutagesView,
+}
+
+/// A line of `/readyz?verbose`.
+struct ReadinessCheck<'a> {
+    name: &'a str,
+    ok: bool,
+    message: String,
+}
+
+/// Returns the status of this node.
+pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
+    let agent = &args.agent;
+    let mut health = agent.text("/readyz?verbose").await?;
+    for problem in pods.by_node.values() {
+        let _ = writeln!(health, "\n[-]{} {}", pods::CHECK, sanitized(&problem.text));
+    }
+    let state = NodeState {
+        health,
+        traffic: agent.get("/api/v1/sources").await?,
+        pulls: agent.get("/api/v1/pulls").await?,
+        missed: missed(agent).await,
+        outages: outages(agent).await,
+    };
+    // `kubectl exec daemonset/darter` does not say which node it has chosen.
+    let node = args.pod.pod_node.as_deref().unwrap_or("this node");
+    Ok(StatusView {
+        text: state.text(node, args.verbose),
+        json: state.json(),
+        has_failure: checks(&state.health).iter().any(|check| !check.ok),
+    })
+}
+
+impl NodeState {
+    fn text(&self, node: &str, is_verbose: bool) -> String {
+        let mut lines = self.health_lines(node, is_verbose);
+        lines.extend(self.outage_lines(is_verbose));
+        lines.push(String::new());
+        lines.extend(self.traffic_lines());
+        let history = self.history_lines(is_verbose);
+        if !history.is_empty() {
+            lines.push("\nRecent pulls (`darter why NAME` explains one):".to_owned());
+            lines.extend(history);
+        }
+        lines.join("\n") + "\n"
+    }
+
+    /// Returns the verdict, the checks that fail, and then those that pass.
+    fn health_lines(&self, node: &str, is_verbose: bool) -> Vec<String> {
+        let mut checks = checks(&self.health);
+        let failures = checks.iter().filter(|check| !check.ok).count();
+        let mut lines = vec![match failures {
+            0 => format!("All checks pass on {node}."),
+            1 => format!("1 check fails on {node}."),
+            _ => format!("{failures} checks fail on {node}."),
+        }];
+        checks.retain(|check| is_verbose || !check.ok || !QUIET_CHECKS.contains(&check.name));
+        checks.sort_by_key(|check| check.ok);
+        for check in checks {
+            let name = sanitized(check.name);
+            let message = indented(&check.message);
+            lines.push(if check.ok {
+                format!("[+]{name} ok: {message}")
+            } else {
+                format!("[-]{name} {message}")
+            });
+        }
+        lines
+    }
+
+    fn outage_lines(&self, is_verbose: bool) -> Vec<String> {
+        let mut lines = self.outages.lines();
+        if !is_verbose {
+            lines.truncate(self.outages.sources_down.len() + MISSES_MAX);
+        }
+        lines
+    }
+
+    fn traffic_lines(&self) -> Vec<String> {
+        let for_other_nodes: u64 = parse_or_default(&self.traffic["spare_bytes"]);
+        let traffic: TrafficTotals = parse_or_default(&self.traffic);
+        let from_peers: u64 = traffic.peers.values().sum();
+        let mut lines = vec![savings(
+            from_peers.saturating_sub(for_other_nodes),
+            traffic.registry_bytes,
+            traffic.passed_bytes,
+        )];
+        if for_other_nodes > 0 {
+            lines.push(format!(
+                "This node has also copied {} for other nodes, which does not count as saved.",
+                ByteSize(for_other_nodes)
+            ));
+        }
+        lines
+    }
+
+    /// Returns the recent pulls and misses, newest first.
+    fn history_lines(&self, is_verbose: bool) -> Vec<String> {
+        let ended: Vec<EndedPull> = parse_or_default(&self.pulls);
+        let mut pulls = PullSummary::group(&[], &ended);
+        let mut missed: Vec<MissView> = parse_or_default(&self.missed);
+        if !is_verbose {
+            pulls.truncate(PULLS_MAX);
+            missed.retain(|missed| missed.reason != SMALL_FILES);
+            missed.truncate(MISSES_MAX);
+        }
+        let pulls = pulls.iter().map(|pull| (&pull.ended, pull_line(pull)));
+        let missed = missed.iter().map(|miss| (&miss.last, missed_line(miss)));
+        let mut events = Vec::from_iter(pulls.chain(missed));
+        events.sort_by_key(|(time, _)| Reverse(*time));
+        let line = |(time, text)| sanitized(&format!("{time}  {text}")).into_owned();
+        events.into_iter().map(line).collect()
+    }
+
+    fn json(&self) -> Value {
+        let check = |check: ReadinessCheck<'_>| json!({"name": check.name, "well": check.ok, "says": check.message});
+        let traffic: TrafficTotals = parse_or_default(&self.traffic);
+        json!({
+            "checks": Vec::from_iter(checks(&self.health).into_iter().map(check)),
+            "from_members": traffic.peers.values().sum::<u64>(),
+            "from_registries": self.traffic["registry_bytes"],
+            "past_swarm": self.traffic["passed_bytes"],
+            "pulls": self.pulls,
+            "missed": self.missed,
+            "sources_down": self.outages.sources_down,
+            "stand_ins": self.outages.stale_responses,
+        })
+    }
+}
+
+/// Parses the checks in the text of `/readyz?verbose`.
+fn checks(health: &str) -> Vec<ReadinessCheck<'_>> {
+    let mut checks: Vec<ReadinessCheck<'_>> = Vec::new();
+    for line in health.lines() {
+        if let Some((more, last)) = line.strip_prefix(INDENT).zip(checks.last_mut()) {
+            last.message.extend(["\n", more]);
+        } else if let Some((mark @ ("[+]" | "[-]"), rest)) = line.split_at_checked("[+]".len())
+            && let Some((name, message)) = rest.split_once(' ')
+        {
+            let message = message.strip_prefix("ok: ").unwrap_or(message).to_owned();
+            checks.push(ReadinessCheck {
+                name,
+                ok: mark == "[+]",
+                message,
+            });
+        }
+    }
+    checks
+}
+
+fn pull_line(pull: &PullSummary) -> String {
+    let mut line = format!(
+        "{}, {} in {}: {}",
+        short_name(&pull.name),
+        ByteSize(pull.bytes),
+        duration(pull.ms),
+        pull.outcome()
+    );
+    if let Some(error) = &pull.error {
+        line += &format!("; did not finish: {error}");
+    }
+    line
+}
+
+/// Describes the misses of one host and reason, under the name of the latest.
+fn missed_line(missed: &MissView) -> String {
+    let mut subject = short_name(missed.names.back().unwrap_or(&missed.host));
+    if missed.names.len() > 1 {
+        subject += &format!(" and others of {}", missed.host);
+    }
+    let requests = count(missed.requests, "request");
+    let message = &missed.message;
+    if missed.passed {
+        let size = ByteSize(missed.bytes);
+        format!("{subject}: {size} bypassed darter, because {message} ({requests})")
+    } else {
+        format!("{subject} failed: {message} ({requests})")
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,268 @@
+//! The first lines of `darter why`: one statement for each thing that has happened to the name, the
+//! most important first.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
+
+use crate::admin::pull_summary::{PullSummary, origin};
+use crate::admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
+use crate::cli::words::{count, duration, short_name};
+
+/// The most statements about failures and bypasses. Their texts may differ from node to node.
+const INCIDENTS_MAX: usize = 5;
+
+/// The advice for a registry that demands credentials.
+const LOG_IN: &str = "check the pod's pull secret, or the client's login (`docker login`)";
+
+/// The records of all nodes about one name, prepared for printing.
+pub(super) struct WhyReport<'a> {
+    /// The name that the user has asked for.
+    pub(super) what: &'a str,
+    /// The name that the nodes have recorded, or the user's if they have several.
+    pub(super) title: String,
+    pub(super) query: &'a WhyQuery<'a>,
+    pub(super) view: &'a WhyView,
+    /// Each pull with the name of its node. Running pulls come first, and then the slowest.
+    pub(super) pulls: Vec<(&'a str, &'a PullSummary)>,
+    /// Whether the pulls are of different images or files.
+    pub(super) has_several_names: bool,
+}
+
+/// Something other than a finished pull that has happened to the name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Incident<'a> {
+    /// Requests have failed with this message.
+    Failed(&'a str),
+    /// A pull has ended with this error.
+    Unfinished(&'a str),
+    /// This registry has demanded credentials for the image, and has not got any that it accepts.
+    Challenged(&'a str),
+    /// Requests have bypassed the swarm for this reason.
+    Bypassed(&'a str),
+}
+
+impl Incident<'_> {
+    fn is_bypass(self) -> bool {
+        matches!(self, Self::Bypassed(_))
+    }
+}
+
+/// The sum of one [`Incident`] over all nodes.
+#[derive(Default)]
+struct Occurrences<'a> {
+    nodes: BTreeSet<&'a str>,
+    requests: u64,
+    bytes: u64,
+    /// The time of the latest one (RFC 3339).
+    last: &'a str,
+}
+
+impl<'a> WhyReport<'a> {
+    pub(super) fn new(what: &'a str, query: &'a WhyQuery<'a>, view: &'a WhyView) -> Self {
+        let of_node = |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
+        let mut pulls = Vec::from_iter(view.nodes.iter().flat_map(of_node));
+        pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.ms)));
+        let names = BTreeSet::from_iter(pulls.iter().map(|(_, pull)| &*pull.name));
+        let has_several_names = names.len() > 1;
+        let title = match names.first() {
+            // A digest stands for one layer, and not for the image that the pull is named after.
+            Some(name) if !has_several_names && !query.is_digest() => name,
+            _ => what,
+        };
+        Self {
+            what,
+            title: short_name(title),
+            query,
+            view,
+            pulls,
+            has_several_names,
+        }
+    }
+
+    /// Returns the statements. There is at least one.
+    pub(super) fn answer(&self) -> Vec<String> {
+        let mut incidents = Vec::from_iter(self.incidents());
+        // The small files of every model bypass the swarm.
+        let negligible_bytes = self.sum(|pull| pull.bytes) / 100;
+        incidents
+            .retain(|(incident, seen)| !incident.is_bypass() || seen.bytes >= negligible_bytes);
+        incidents.sort_by_key(|(incident, seen)| (incident.is_bypass(), Reverse(seen.last)));
+        incidents.truncate(INCIDENTS_MAX);
+        let (first, rest): (Vec<_>, Vec<_>) = incidents
+            .iter()
+            .partition(|(incident, seen)| self.outweighs_pulls(*incident, seen));
+        let describe =
+            |(incident, seen): &(Incident<'_>, Occurrences<'_>)| self.describe(*incident, seen);
+        let mut lines = Vec::from_iter(first.into_iter().map(describe));
+        lines.extend(self.describe_pulls());
+        lines.extend(rest.into_iter().map(describe));
+        if lines.is_empty() {
+            lines.push(self.describe_no_pulls());
+        }
+        lines.iter().map(|line| sanitized(line).into()).collect()
+    }
+
+    /// Returns whether no node has any trace of the name, or of a client that may have wanted it.
+    pub(super) fn is_unknown(&self) -> bool {
+        self.view.nodes.iter().all(|node| {
+            node.pulls.is_empty()
+                && node.misses.is_empty()
+                && node.challenges.is_empty()
+                && node.outages.stale_responses.is_empty()
+                && node.cached_bytes == 0
+        })
+    }
+
+    fn incidents(&self) -> BTreeMap<Incident<'a>, Occurrences<'a>> {
+        let mut all = BTreeMap::<_, Occurrences<'a>>::new();
+        for node in &self.view.nodes {
+            let mut add = |incident, last: &'a str, miss: Option<&Miss>| {
+                let seen = all.entry(incident).or_default();
+                seen.nodes.insert(&node.name);
+                seen.last = seen.last.max(last);
+                if let Some(miss) = miss {
+                    seen.requests = seen.requests.saturating_add(miss.requests);
+                    seen.bytes = seen.bytes.saturating_add(miss.bytes);
+                }
+            };
+            for miss in &node.misses {
+                let incident = if miss.passed {
+                    Incident::Bypassed(&miss.message)
+                } else {
+                    Incident::Failed(&miss.message)
+                };
+                add(incident, &miss.last, Some(miss));
+            }
+            for pull in &node.pulls {
+                if let Some(error) = &pull.error {
+                    add(Incident::Unfinished(error), &pull.ended, None);
+                }
+            }
+            for challenge in node.challenges.iter().filter(|open| open.names_image) {
+                // Most pulls begin with a challenge, and a later miss has the registry's last word.
+                if node.misses.iter().all(|miss| miss.last < challenge.last) {
+                    add(Incident::Challenged(&challenge.host), &challenge.last, None);
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns whether an incident is a better answer than the pulls: a failure that is more
+    /// recent, or a bypass that is larger.
+    fn outweighs_pulls(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> bool {
+        match incident {
+            Incident::Bypassed(_) => seen.bytes > self.sum(|pull| pull.bytes),
+            _ => self.pulls.iter().all(|(_, pull)| *pull.ended <= *seen.last),
+        }
+    }
+
+    fn describe(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> String {
+        let title = &self.title;
+        let nodes = abbreviated_list(&seen.nodes);
+        let requests = count(seen.requests, "request");
+        let last = seen.last;
+        match incident {
+            Incident::Failed(message) => {
+                format!("{title} failed on {nodes}: {message} ({requests}, the last at {last}).")
+            }
+            Incident::Unfinished(error) => {
+                format!("{title} did not finish on {nodes}: {error} (at {last}).")
+            }
+            Incident::Challenged(host) => format!(
+                "{title} was refused on {nodes}: {host} demanded credentials (401), and has \
+                 accepted none for it since {last}. To fix it, {LOG_IN}."
+            ),
+            Incident::Bypassed(message) => format!(
+                "{title}: {} bypassed darter on {nodes}, because {message} ({requests}, the last \
+                 at {last}).",
+                ByteSize(seen.bytes)
+            ),
+        }
+    }
+
+    /// Says how much came from where, how long it took, and what the slowest pull waited for.
+    fn describe_pulls(&self) -> Option<String> {
+        let (node, slowest) = *self.pulls.first()?;
+        let title = &self.title;
+        let bytes = self.sum(|pull| pull.bytes);
+        let is_running = slowest.is_running;
+        let size = ByteSize(bytes);
+        let took = duration(slowest.ms);
+        let from_peers = self.sum(|pull| pull.from_peers);
+        let from_source = self.sum(|pull| pull.from_source);
+        let origin = origin(from_peers, from_source, &slowest.upstream);
+        let nodes = BTreeSet::from_iter(self.pulls.iter().map(|(node, _)| node));
+        let who = match nodes.len() {
+            1 => node.to_owned(),
+            nodes => format!("{nodes} nodes"),
+        };
+        let mut text = match self.pulls.len() {
+            _ if bytes == 0 && is_running => {
+                format!("{title}: {node} has been pulling for {took}, and has got nothing yet.")
+            }
+            _ if bytes == 0 && slowest.error.is_some() => {
+                format!("{title}: {node} got nothing in {took}.")
+            }
+            1 if is_running => {
+                format!("{title}: {node} is still pulling, and has got {size} in {took}, {origin}.")
+            }
+            1 => format!("{title}: {node} pulled {size} in {took}, {origin}."),
+            _ if is_running => format!(
+                "{title}: {who} pulled {size} so far, {origin}. The pull on {node} has been \
+                 running for {took}."
+            ),
+            _ => format!(
+                "{title}: {who} pulled {size}, {origin}. The slowest pull took {took}, on {node}."
+            ),
+        };
+        if let Some(wait) = slowest.main_wait() {
+            text += &format!(" It waited mainly for {}.", slowest.wait_name(wait));
+        }
+        if let Some(reason) = &slowest.reason {
+            text += &format!(" It used {} because {reason}.", slowest.upstream);
+        }
+        Some(text)
+    }
+
+    /// Returns the answer if no node has pulled the name or has failed to.
+    fn describe_no_pulls(&self) -> String {
+        let title = &self.title;
+        let nodes = &self.view.nodes;
+        let is_complete = self.view.earlier.is_empty() && self.view.silent.is_empty();
+        let nobody = if is_complete {
+            "No node"
+        } else {
+            "No node that answered"
+        };
+        let holders = Vec::from_iter(nodes.iter().filter(|node| node.cached_bytes > 0));
+        if let Some(bytes) = holders.iter().map(|node| node.cached_bytes).max() {
+            return format!(
+                "{nobody} has had to download {title} recently: {} of it are in the cache of {}.",
+                ByteSize(bytes),
+                abbreviated_list(holders.iter().map(|node| &node.name))
+            );
+        }
+        let mut text = format!("{nobody} has pulled {title} through darter recently.");
+        // docker learns from a request without an image that it needs credentials. If it has none,
+        // the agent never sees the image's name.
+        let challenges = nodes
+            .iter()
+            .filter_map(|node| Some((&node.name, node.challenges.first()?)));
+        if let Some((node, challenge)) = challenges.max_by_key(|(_, challenge)| &challenge.last) {
+            text += &format!(
+                " But {} demanded credentials (401) from a client on {node} at {}, and has \
+                 accepted none since. If that was this pull, {LOG_IN}.",
+                challenge.host, challenge.last
+            );
+        }
+        text
+    }
+
+    fn sum(&self, figure: fn(&PullSummary) -> u64) -> u64 {
+        let figures = self.pulls.iter().map(|(_, pull)| figure(pull));
+        figures.fold(0, u64::saturating_add)
+    }
+}

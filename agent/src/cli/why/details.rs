@@ -1,0 +1,218 @@
+//! What follows the answer of `darter why`: a row for each pull, then causes and next steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use darter_common::readable::{ByteSize, abbreviated_list, indented, sanitized};
+use darter_exchange::pull::Wait;
+use darter_tools::advice;
+
+use super::answer::WhyReport;
+use crate::admin::OutagesView;
+use crate::admin::pull_summary::{PullSummary, percent};
+use crate::admin::why::{WhyQuery, WhyView};
+use crate::cli::words::{duration, short_name, table};
+
+/// The pulls that the table has without `--verbose`.
+const ROWS_MAX: usize = 10;
+
+/// The table leaves out waits that took a smaller share of a pull.
+const WAIT_PERCENT_MIN: u64 = 10;
+
+/// A pull that is quicker than this gets no advice on speed.
+const SLOW_MS: u64 = 3000;
+
+/// The checks whose failure already says why a runtime does not use its agent.
+const RUNTIME_CHECKS: [&str; 2] = ["clients", "runtime"];
+
+/// Returns the table of pulls, or nothing if there are none.
+pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
+    if report.pulls.is_empty() {
+        return String::new();
+    }
+    let row = |(node, pull): &(&str, &PullSummary)| {
+        let mut subject = (*node).to_owned();
+        if report.has_several_names {
+            subject += &format!(" {}", short_name(&pull.name));
+        }
+        let ended = if pull.is_running {
+            "still running"
+        } else {
+            &pull.ended
+        };
+        let received = pull.from_peers.saturating_add(pull.from_source);
+        let cells = [
+            subject,
+            ended.to_owned(),
+            ByteSize(pull.bytes).to_string(),
+            duration(pull.ms),
+            format!("{} %", percent(pull.from_peers, received)),
+            waits(pull),
+        ];
+        cells.map(|cell| sanitized(&cell).into_owned())
+    };
+    let head = ["NODE", "ENDED", "SIZE", "TIME", "FROM PEERS", "WAITED FOR"];
+    let shown = if is_verbose { usize::MAX } else { ROWS_MAX };
+    let mut text = table(head, report.pulls.iter().take(shown).map(row));
+    if report.pulls.len() > shown {
+        let more = report.pulls.len() - shown;
+        text += &format!("and {more} more, which --verbose lists");
+    }
+    text.trim_end().to_owned()
+}
+
+/// Lists what a pull has waited for, with each share of the time.
+fn waits(pull: &PullSummary) -> String {
+    if pull.main_wait().is_none() {
+        return "-".to_owned();
+    }
+    let total = pull.waited_ms.total_ms();
+    let mut shares = Vec::new();
+    for (wait, ms) in pull.waited_ms.longest_first() {
+        let share = percent(ms, total);
+        if share >= WAIT_PERCENT_MIN {
+            shares.push(format!("{} ({share} %)", pull.wait_name(wait)));
+        }
+    }
+    shares.join(", ")
+}
+
+/// Returns the causes, the next steps, and the nodes that the answer lacks.
+pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
+    let view = report.view;
+    let mut notes = upstream_reasons(report);
+    notes.extend(speed_advice(report));
+    notes.extend(OutagesView::merged(view.nodes.iter().map(|node| &node.outages)).lines());
+    if report.is_unknown() {
+        notes.extend(tunnelled_hosts(view));
+        notes.extend(advice_without_pulls(report));
+    }
+    notes.extend(missing_nodes(view));
+    let mut notes = Vec::from_iter(notes.iter().map(|note| sanitized(note).into_owned()));
+    notes.extend(failed_checks(view));
+    notes
+}
+
+/// Says why nodes have used the upstream instead of peers.
+fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
+    if matches!(&report.pulls[..], [(_, only)] if only.reason.is_some()) {
+        // The answer has the reason already.
+        return Vec::new();
+    }
+    let mut nodes_by_reason = BTreeMap::<_, BTreeSet<_>>::new();
+    for (node, pull) in &report.pulls {
+        if pull.from_source > 0 {
+            let reason = (&pull.upstream, &pull.reason);
+            nodes_by_reason.entry(reason).or_default().insert(node);
+        }
+    }
+    let mut notes = Vec::new();
+    for ((upstream, reason), nodes) in nodes_by_reason {
+        let nodes = abbreviated_list(nodes);
+        notes.push(match reason {
+            Some(reason) => format!("{nodes} used {upstream} because {reason}."),
+            None => format!("{nodes} used {upstream} for bytes that no peer offered yet."),
+        });
+    }
+    notes
+}
+
+/// Says what would make the slowest pull faster.
+fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
+    let (node, slowest) = report.pulls.first()?;
+    if slowest.ms < SLOW_MS {
+        return None;
+    }
+    let upstream = &slowest.upstream;
+    let advice = match slowest.main_wait()? {
+        // The remedy is then to remove the reason for using the upstream.
+        Wait::Upstream if slowest.reason.is_some() => return None,
+        Wait::Upstream | Wait::OtherDownloads => {
+            format!("`darter preheat` takes the download from {upstream} out of a rollout")
+        }
+        Wait::UpstreamRetry => format!("the agent's log on {node} has the errors of {upstream}"),
+        Wait::Peers => {
+            "check the links, disks and CPUs of the nodes that have it, and their `limits.upload`"
+                .to_owned()
+        }
+        Wait::Home => "`darter status --cluster` names the nodes that do not answer".to_owned(),
+        Wait::Limit => format!("raise `limits.download` or `limits.per_task` on {node}"),
+        Wait::Storing => format!("check the load of the CPUs and of the cache's disk on {node}"),
+        Wait::Unknown => return None,
+    };
+    Some(format!("If that was too slow: {advice}."))
+}
+
+fn tunnelled_hosts(view: &WhyView) -> Option<String> {
+    let hosts = view.nodes.iter().flat_map(|node| &node.tunnelled_hosts);
+    let hosts = BTreeSet::from_iter(hosts);
+    if hosts.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "darter cannot share traffic from these hosts, because hijack.hosts does not name them: {}.",
+        abbreviated_list(hosts)
+    ))
+}
+
+/// Lists the possible reasons why no node knows the name.
+fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
+    let mut problems = report.view.nodes.iter().flat_map(|node| &node.problems);
+    let is_explained = problems.any(|check| RUNTIME_CHECKS.contains(&check.name.as_str()));
+    let causes = match report.query {
+        query if query.is_digest() => {
+            return Some(
+                "Give the image or URL instead, to see requests that failed or bypassed darter."
+                    .to_owned(),
+            );
+        }
+        WhyQuery::Item(_) if is_explained => return None,
+        WhyQuery::Item(_) => format!(
+            "the container runtime already had it, or does not use darter for its registry. {}",
+            advice::use_the_agent(Some(report.what))
+        ),
+        WhyQuery::Model(_) => "the program already had it, or its HF_ENDPOINT is not the agent's \
+             /hf. A renamed repository goes by its new name"
+            .to_owned(),
+        WhyQuery::S3Object(..) => "the program does not reach its store through darter".to_owned(),
+    };
+    Some(format!(
+        "Each node remembers its last 256 layers and files. If the pull was among those, {causes}."
+    ))
+}
+
+fn missing_nodes(view: &WhyView) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !view.earlier.is_empty() {
+        notes.push(format!(
+            "Not included, because of an earlier release: {}. Run `darter why` there.",
+            abbreviated_list(&view.earlier)
+        ));
+    }
+    if !view.silent.is_empty() {
+        notes.push(format!(
+            "Not included, for lack of an answer: {}. Run `darter status` there.",
+            abbreviated_list(&view.silent)
+        ));
+    }
+    notes
+}
+
+/// Lists the failed checks as `darter status --cluster` does.
+fn failed_checks(view: &WhyView) -> Vec<String> {
+    let mut nodes_by_problem = BTreeMap::<_, Vec<_>>::new();
+    for node in &view.nodes {
+        for check in &node.problems {
+            let problem = format!("{} {}", sanitized(&check.name), indented(&check.says));
+            let nodes = nodes_by_problem.entry(problem).or_default();
+            nodes.push(sanitized(&node.name));
+        }
+    }
+    let mut lines = Vec::new();
+    if !nodes_by_problem.is_empty() {
+        lines.push("These checks fail, which can keep pulls from being shared:".to_owned());
+    }
+    for (problem, nodes) in nodes_by_problem {
+        lines.push(format!("[-]{}: {problem}", abbreviated_list(nodes)));
+    }
+    lines
+}

@@ -1,0 +1,157 @@
+//! The text of `darter why` for each kind of answer.
+
+use serde_json::json;
+
+use super::*;
+use crate::cli::snapshot;
+
+const IMAGE: &str = "registry.example.org/team/app:1.2";
+const MIB: u64 = 1 << 20;
+
+fn why(what: &str, view: Value) -> String {
+    text(
+        what,
+        &parse_name(what).unwrap(),
+        &parse(&view).unwrap(),
+        false,
+    )
+}
+
+fn first_line(what: &str, view: Value) -> String {
+    why(what, view).lines().next().unwrap().to_owned()
+}
+
+/// Returns a pull of 120 MiB.
+fn pull(ended: &str, ms: u64, mib_from_peers: u64, waited_ms: Value) -> Value {
+    json!({
+        "name": IMAGE, "upstream": "the registry", "ended": format!("2027-01-04T{ended}Z"),
+        "ms": ms, "bytes": 120 * MIB, "waited_ms": waited_ms,
+        "from_peers": mib_from_peers * MIB, "from_source": (120 - mib_from_peers) * MIB,
+    })
+}
+
+fn miss(last: &str, says: &str) -> Value {
+    json!({"says": says, "requests": 2, "last": format!("2027-01-04T{last}Z")})
+}
+
+#[test]
+fn the_first_line_sums_up_all_nodes_and_names_the_wait_of_the_slowest() {
+    let waits = json!({"upstream": 19_000, "other_downloads": 8000, "home": 50});
+    let view = json!({"nodes": [
+        {"name": "node-1", "pulls": [pull("09:15:02", 900, 120, json!({"peers": 900}))]},
+        {"name": "node-2", "pulls": [pull("09:12:40", 27_300, 50, waits)]},
+        {"name": "node-3", "pulls": [
+            pull("09:12:40", 26_800, 70, json!({"upstream": 14_000, "other_downloads": 12_500}))
+        ]},
+    ]});
+    snapshot::assert_matches("why", &why("team/app", view));
+}
+
+#[test]
+fn a_failure_is_the_answer_until_a_later_pull() {
+    let says = "the registry answered 401 Unauthorized. Check the image's name, and the pod's pull \
+                secret or the client's login";
+    let failed = json!({"name": "node-2", "misses": [miss("09:20:11", says)]});
+    let view = json!({"nodes": [{"name": "node-1"}, failed]});
+    snapshot::assert_matches("why-failed", &why(IMAGE, view));
+    for (ended, answer) in [
+        ("09:00:00", " failed on node-2"),
+        ("09:30:00", ": node-1 pulled"),
+    ] {
+        let pulled = json!({"name": "node-1", "pulls": [pull(ended, 900, 120, json!({}))]});
+        let text = why(IMAGE, json!({"nodes": [pulled, failed]}));
+        assert!(text.starts_with(&format!("{IMAGE}{answer}")), "{text}");
+        assert!(text.contains(says), "{text}");
+    }
+}
+
+#[test]
+fn a_pull_that_was_not_shared_has_its_reason_and_the_failed_check() {
+    let mut alone = pull("09:20:41", 14_200, 0, json!({"upstream": 14_200}));
+    alone["reason"] = "no member answers this node".into();
+    let check = json!({
+        "name": "isolation",
+        "says": "no member answers this node at port 15001: open 15001/tcp and 15001/udp between \
+                 the nodes. The node is using only the registry, and will retry the members later",
+    });
+    let view = json!({
+        "nodes": [{"name": "node-1", "pulls": [alone], "problems": [check]}],
+        "silent": ["node-2", "node-3"],
+    });
+    snapshot::assert_matches("why-not-shared", &why(IMAGE, view));
+}
+
+#[test]
+fn a_bypass_is_the_answer_only_if_it_is_larger_than_the_pulls() {
+    for (mib, answer) in [(9, "node-1 pulled"), (500, "500.0 MiB bypassed darter")] {
+        let mut bypass = miss("09:30:00", "it is small");
+        bypass["passed"] = true.into();
+        bypass["bytes"] = (mib * MIB).into();
+        let pulls = [pull("09:00:00", 900, 120, json!({}))];
+        let view = json!({"nodes": [{"name": "node-1", "pulls": pulls, "misses": [bypass]}]});
+        let line = first_line(IMAGE, view);
+        assert!(line.contains(answer), "{line}");
+    }
+}
+
+#[test]
+fn the_set_up_is_blamed_only_if_nothing_else_explains_the_lack_of_pulls() {
+    let challenge = json!({"host": "registry.example.org", "last": "2027-01-04T09:00:00Z"});
+    let check = json!({"name": "runtime", "says": "NO_PROXY covers the registry"});
+    for (node, expected, blames_set_up) in [
+        (json!({}), "No node has pulled", true),
+        (
+            json!({"tunnelled_hosts": ["r.example"]}),
+            "name them: r.example",
+            true,
+        ),
+        (
+            json!({"challenges": [challenge]}),
+            "demanded credentials",
+            false,
+        ),
+        (
+            json!({"cached_bytes": MIB}),
+            "1.0 MiB of it are in the cache",
+            false,
+        ),
+        (json!({"problems": [check]}), "NO_PROXY", false),
+    ] {
+        let text = why(IMAGE, json!({"nodes": [node]}));
+        assert!(text.contains(expected), "{text}");
+        assert_eq!(
+            text.contains("does not use darter"),
+            blames_set_up,
+            "{text}"
+        );
+    }
+    let text = why("sha256:0123", json!({"nodes": [{}]}));
+    assert!(text.contains("Give the image or URL"), "{text}");
+}
+
+#[test]
+fn the_answer_does_not_speak_for_nodes_that_have_not_answered() {
+    let text = why(
+        IMAGE,
+        json!({"nodes": [{}], "earlier": ["old"], "silent": ["dead"]}),
+    );
+    for expected in ["No node that answered", "release: old", "an answer: dead"] {
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
+fn a_members_reply_cannot_control_the_terminal_or_overflow_a_sum() {
+    let bad = "\u{1b}[2J\n[-]x";
+    let pull = json!({
+        "name": bad, "upstream": bad, "ended": bad, "reason": bad, "error": bad, "ms": u64::MAX,
+        "bytes": u64::MAX, "from_peers": u64::MAX, "from_source": u64::MAX,
+        "waited_ms": {"upstream": u64::MAX, "of_a_later_release": u64::MAX},
+    });
+    let node = json!({"name": bad, "pulls": [pull], "misses": [miss(bad, bad)]});
+    let text = why(IMAGE, json!({"nodes": [node, node], "silent": [bad]}));
+    assert!(
+        !text.contains('\u{1b}') && !text.contains("\n[-]"),
+        "{text:?}"
+    );
+}

@@ -1,0 +1,83 @@
+//! Formats names, durations, counts and tables for the commands that query an agent.
+
+use std::fmt::Write as _;
+
+use darter_common::readable::sanitized;
+use serde::Serialize;
+use serde_json::json;
+
+/// The length of an abbreviated digest.
+const SHORT_DIGEST_CHARS: usize = 19;
+
+/// Formats a duration to a tenth of a second, or to a second from one minute on.
+pub(super) fn duration(ms: u64) -> String {
+    let seconds = ms / 1000;
+    if seconds >= 60 {
+        return format!("{} min {} s", seconds / 60, seconds % 60);
+    }
+    // "0.0 s" would look like an error.
+    format!("{:.1} s", (ms as f64 / 1000.0).max(0.1))
+}
+
+/// Returns a number with its noun, whose plural must be regular.
+pub(super) fn count(number: u64, noun: &str) -> String {
+    let ending = if number == 1 { "" } else { "s" };
+    format!("{number} {noun}{ending}")
+}
+
+/// Returns a name for the terminal, with its digest abbreviated.
+pub(super) fn short_name(name: &str) -> String {
+    let name = sanitized(name);
+    match name.split_once('@') {
+        Some((name, digest)) if digest.starts_with("sha") => {
+            format!("{name}@{}", abbreviate(digest))
+        }
+        _ => name.into_owned(),
+    }
+}
+
+/// Returns the name that an enum's variant has in JSON.
+pub(super) fn json_name(variant: impl Serialize) -> String {
+    json!(variant).as_str().unwrap_or_default().to_owned()
+}
+
+/// Abbreviates a digest or the name of a task.
+pub(super) fn abbreviate(task: &str) -> &str {
+    task.get(..SHORT_DIGEST_CHARS).unwrap_or(task)
+}
+
+/// Renders a table with columns sized to fit.
+pub(super) fn table<const N: usize>(
+    head: [&str; N],
+    rows: impl Iterator<Item = [String; N]>,
+) -> String {
+    let rows: Vec<[String; N]> = std::iter::once(head.map(str::to_owned))
+        .chain(rows)
+        .collect();
+    let widths: [usize; N] = std::array::from_fn(|column| {
+        let widths = rows.iter().map(|row| row[column].chars().count());
+        widths.max().unwrap_or(0)
+    });
+    let mut text = String::new();
+    for row in &rows {
+        let cells = row
+            .iter()
+            .zip(widths)
+            .map(|(cell, width)| format!("{cell:width$}"));
+        let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Measuring each column again for each row would take this test minutes.
+    #[test]
+    fn a_long_table_is_aligned() {
+        let rows = (0..100_000).map(|row| [row.to_string(), "x".to_owned()]);
+        let text = table(["A", "B"], rows);
+        assert!(text.starts_with("A      B\n0      x\n") && text.ends_with("\n99999  x\n"));
+    }
+}
