@@ -11,8 +11,8 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::chart;
 use crate::step::{copy_folder, output, root, succeed, target, tool};
+use crate::{chart, manual};
 
 /// The kustomizations that users apply. Those in `base` and `components` are only parts of them.
 const RENDERED: [&str; 7] = [
@@ -67,6 +67,8 @@ pub(crate) fn check() -> Result<()> {
             for (at, (since, text)) in chart::check(&helm, &rendered)?.iter().enumerate() {
                 validate(&work, &format!("chart-{at}"), text, *since)?;
             }
+            let manifests = manual::check(&helm, &work)?;
+            validate(&work, "manual", &manifests, chart::OLDEST)?;
         }
     }
     units(&work)

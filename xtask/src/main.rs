@@ -13,6 +13,8 @@ mod deploy;
 mod fence;
 mod fuzz;
 mod lab;
+mod links;
+mod manual;
 mod mentions;
 mod package;
 mod publish;

@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Result, bail};
 
 use crate::circles::ModuleGraph;
+use crate::links::Links;
 use crate::mentions::Mentions;
 use crate::statements;
 use crate::step::{output, root};
@@ -118,6 +119,7 @@ pub(crate) fn check() -> Result<()> {
     let mut problems = Vec::new();
     let mut uses = ModuleGraph::default();
     let mut mentions = Mentions::default();
+    let mut links = Links::default();
     let mut lines = 0;
     let mut long_lines = 0;
     for path in output(&mut git)?.lines() {
@@ -128,6 +130,7 @@ pub(crate) fn check() -> Result<()> {
         check_file(path, &text, &mut problems);
         uses.note(path, &text);
         mentions.note(path, &text);
+        links.note(path, &text);
         if path.ends_with(".rs") {
             lines += text.lines().count();
             long_lines += count_long_lines(&text);
@@ -135,6 +138,7 @@ pub(crate) fn check() -> Result<()> {
     }
     problems.extend(uses.circles());
     problems.extend(mentions.dead());
+    problems.extend(links.dead(&root));
     if long_lines * 1000 > lines * LONG_PER_MILLE_MAX {
         problems.push(format!(
             "{long_lines} of {lines} lines are longer than {LINE_CHARS_MAX} characters: wrap some"

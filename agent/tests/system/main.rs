@@ -68,6 +68,7 @@ mod login;
 mod logins;
 mod logs;
 mod manners;
+mod manual;
 mod models;
 mod neighbours;
 mod outage;

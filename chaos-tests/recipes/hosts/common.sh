@@ -15,13 +15,13 @@ PUSH_BYTES=$((2 << 20))
 # Debian's docker client comes first, since a newer one may reject Debian's daemon.
 PATH=/usr/bin:$PATH:/opt/darter-lab/oras/bin:/opt/darter-lab/coredns/bin:/opt/darter-lab/newest/bin
 
-# Prints the first code block of docs/install.md that contains $1.
+# Prints the first code block that contains $1, from the guide for hosts or else from docs/install.md.
 printed() {
     awk -v wanted="$1" '
         /^```/ { if (inside && index(block, wanted)) { found = 1; exit } inside = !inside; block = ""; next }
         { block = block $0 "\n" }
-        END { if (found) printf "%s", block; else print "install.md lacks " wanted > "/dev/stderr"; exit !found }
-    ' "$PROJECT/docs/install.md"
+        END { if (found) printf "%s", block; else print "the manual lacks " wanted > "/dev/stderr"; exit !found }
+    ' "$PROJECT/docs/guides/docker-hosts.md" "$PROJECT/docs/install.md"
 }
 
 # Runs that block, or its lines that match $2.

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What an operator does on a host. `follow` and `printed` take the commands and files from docs/install.md.
+# What an operator does on a host. `follow` and `printed` take the commands and files from the manual.
 
 # Installs the package $1, and sets the host up.
 set_up() {
@@ -18,12 +18,11 @@ set_up() {
     printed 'discovery:' > "$CONFIG"
     printf 'cache: {min_free: 1%%}\nendpoints: {hf: "https://%s", pypi: null}\n' "$HUB" >> "$CONFIG"
     if [ "$HOSTNAME" = seed ]; then
-        sed -i 's/role: node/role: seed/' "$CONFIG"
+        sed -i 's/role: node/role: seed/; /^hijack:/d' "$CONFIG"
         follow 'enable --now' 'the package'
         return
     fi
     follow 'gen-ca --out'
-    printed 'hijack:' >> "$CONFIG"
     follow 'enable --now' 'the package'
     follow 'node configure --runtime docker'
     docker login --username "${LOGIN%:*}" --password-stdin "$REGISTRY" <<< "${LOGIN#*:}"

@@ -2,7 +2,7 @@
 //! push without a pause.
 //!
 //! This file has the order of events and the verdict. `chaos-tests/recipes/hosts` has the commands,
-//! and takes the operator's from `docs/install.md`.
+//! and takes the operator's from `docs/guides/docker-hosts.md` and `docs/install.md`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
