@@ -46,7 +46,6 @@ use tokio_util::task::TaskTracker;
 
 use self::context::HoldContext;
 use self::disk::FolderDisk;
-pub(crate) use self::disk::FolderSpace;
 use self::entry::HeldEntry;
 use self::mounts::MountTable;
 pub use self::status::{HoldList, HoldStatus};

@@ -379,7 +379,7 @@ impl AdminState {
             "/api/v1/outages" => json(&OutagesView::from_log(&self.metrics.outages)),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.bytes_by_host()),
             "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.hub()})),
-            "/api/v1/folders" => json(&self.hold.space()),
+            "/api/v1/folders" => json(&self.hold.space().to_json()),
             "/api/v1/holdings" => json(&self.holdings()),
             "/api/v1/homes" => match self.homes(request.uri().query()) {
                 Some(homes) => json(&homes),

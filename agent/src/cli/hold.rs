@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::pod::PodEnvironment;
-use crate::hold::{EntryView, FolderSpace};
+use crate::hold::EntryView;
 
 /// The interval between two polls, each of which makes the agent ask all members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -177,9 +177,8 @@ pub(super) async fn entries(
 /// Says how much space the folders take on the agent's node, if they take any. An earlier release
 /// does not report that.
 pub(super) async fn folder_space(agent: &AdminArgs) -> Option<String> {
-    let space: FolderSpace =
-        serde_json::from_value(agent.get("/api/v1/folders").await.ok()?).ok()?;
-    (space.bytes > 0).then(|| sanitized(&space.to_string()).into_owned())
+    let space = agent.get("/api/v1/folders").await.ok()?;
+    Some(sanitized(space["summary"].as_str()?).into_owned())
 }
 
 /// Returns the entries as text.

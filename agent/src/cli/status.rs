@@ -77,6 +77,9 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
                 view.json["hold"] = json!(entries);
             }
         }
+        if let Some(space) = hold::folder_space(&args.agent).await {
+            let _ = writeln!(view.text, "{space}");
+        }
         if args.watch {
             // The escape codes clear the screen. A closed stdout ends the watch normally.
             if terminal::write(&format!("\x1b[2J\x1b[H{}", view.text)).is_err() {

@@ -1,12 +1,15 @@
-// The entries of `hold`: on how many nodes each is ready, and why not on the others.
+// The entries of `hold`: on how many nodes each is ready, and why not on the others. Below them is
+// the disk space that their folders take on this node.
 
-import { count, make } from "./words.js";
+import { count, make, write } from "./words.js";
 
 const HOLD = "/api/v1/hold";
+const FOLDERS = "/api/v1/folders";
 // The polling interval. Each poll makes the agent ask every member.
 const POLL_MS = 5000;
 
 const section = document.getElementById("hold");
+const space = document.getElementById("folder-space");
 let shown = "[]";
 
 function row(entry) {
@@ -24,9 +27,11 @@ export async function follow() {
     if (text !== shown) {
       const entries = JSON.parse(text);
       section.querySelector("tbody").replaceChildren(...entries.map(row));
-      section.hidden = entries.length === 0;
     }
     shown = text;
+    if (!document.hidden) write(space, (await (await fetch(FOLDERS)).json()).summary ?? "");
+    // The files of a removed entry may still take space.
+    section.hidden = text === "[]" && space.textContent === "";
   } catch {
     // page.js reports a lost connection.
   }

@@ -56,9 +56,8 @@ struct OldRevision {
     is_removed: bool,
 }
 
-/// The disk space that this node's folders take. This is the response of `/api/v1/folders`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+/// The disk space that this node's folders take.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct FolderSpace {
     /// The bytes of all files.
     pub(crate) bytes: u64,
@@ -98,6 +97,15 @@ impl Retention {
 }
 
 impl FolderSpace {
+    /// Returns the response of `/api/v1/folders`. It has a `summary` if the folders take any space.
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        let mut json = serde_json::json!(self);
+        if self.bytes > 0 {
+            json["summary"] = self.to_string().into();
+        }
+        json
+    }
+
     /// Says how much the old revisions take, and why they stay. Returns `None` if they take nothing.
     pub(crate) fn describe_old(&self) -> Option<String> {
         if self.old_bytes == 0 {

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use super::hub::{EXPLANATION, QUOTA_WINDOW};
 use super::*;
-use crate::stage::KIB;
+use crate::stage::{KIB, command, outside, program};
 
 async fn hold(stage: &mut Stage, entry: &Value) {
     stage
@@ -282,4 +282,38 @@ async fn the_scrub_repairs_every_folder_that_has_a_damaged_file() {
         let is_whole = async || (read(&folder(&stage, 0, name)) == hub.files).then_some(());
         wait::within(READY_MAX, "the folder is whole", is_whole).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_selects_files_finds_the_saved_token_and_explains_a_refusal() {
+    let (_stage, hub) = start(1).await;
+    hub.set_page_entries(2);
+    let home = tempfile::tempdir().unwrap();
+    let get = async |options: &[&str]| {
+        let output = command(program())
+            .current_dir(home.path())
+            .env_clear()
+            .env("HOME", home.path())
+            .env("HF_ENDPOINT", hub.server.url("/"))
+            .args(["get", SOURCE, "--agent", "none"])
+            .args(options)
+            .output();
+        let output = outside(output).await.unwrap();
+        (
+            output.status.success(),
+            String::from_utf8(output.stderr).unwrap(),
+        )
+    };
+    let (is_done, said) = get(&[]).await;
+    assert!(!is_done && said.contains("hf auth login"), "{said}");
+    assert_eq!(said.matches(EXPLANATION).count(), 1, "{said}");
+    assert!(said.contains("several formats"), "{said}");
+
+    let saved = home.path().join(".cache/huggingface");
+    fs::create_dir_all(&saved).unwrap();
+    fs::write(saved.join("token"), TOKEN).unwrap();
+    assert_eq!(get(&["--exclude", "onnx/*"]).await, (true, String::new()));
+    let mut selected = hub.files.clone();
+    selected.remove("onnx/model.onnx");
+    assert!(read(&home.path().join("model")) == selected);
 }
