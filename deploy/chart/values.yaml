@@ -35,6 +35,10 @@ nodeCAs: ""
 # only Services with the cluster's DNS. "" mounts nothing, and the agents cannot resolve Services.
 nodeResolvConf: /etc/resolv.conf
 
+# The path of the nodes' mount table, mounted read-only. The agents read there which revisions of a
+# held model pods use, and delete the others. "" mounts nothing, and old revisions then stay.
+nodeMountTable: /proc/1/mountinfo
+
 # Configures each node's containerd to pull through the agent, for the registries in
 # config.registries and config.repositories, or for all if those name none. An init container writes
 # to the node's /etc and /var, and uninstalling reverts that. true selects the runtime that runs the
@@ -86,6 +90,8 @@ models: false
 hold: {}
 #  llama:
 #    source: hf://org/model     # or an image, or a file's URL
+#    include: ["*.json", "*.safetensors"]   # patterns as for `hf download`; defaults to all files
+#    exclude: ["original/*"]
 #    nodes: gpu=a100            # labels; defaults to all nodes
 #    secret: hf                 # in this namespace, with the key token, or an image pull Secret
 #    namespaces: [serving]      # each gets the folder as the read-only claim darter-llama

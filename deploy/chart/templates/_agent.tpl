@@ -12,7 +12,7 @@
 {{- end }}
 {{- end }}
 {{- /* The charts up to 0.4.0 lack these values, and their default class evicts pods. */}}
-{{- range $key, $default := dict "minReadySeconds" 75 "nodeResolvConf" "/etc/resolv.conf" "cleanup" "auto" }}
+{{- range $key, $default := dict "minReadySeconds" 75 "nodeResolvConf" "/etc/resolv.conf" "nodeMountTable" "/proc/1/mountinfo" "cleanup" "auto" }}
 {{- if not (hasKey $.Values $key) }}
 {{- $_ := set $.Values $key $default }}
 {{- if eq (toString $.Values.priorityClassName) "system-node-critical" }}

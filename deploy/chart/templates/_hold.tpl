@@ -3,7 +3,10 @@
 {{- $entries := dict }}
 {{- range $name, $given := .Values.hold }}
 {{- if $given }}
-{{- $entry := omit $given "secret" "secretKey" }}
+{{- $entry := omit $given "secret" "secretKey" "include" "exclude" }}
+{{- /* An earlier agent may read this during an upgrade, and would refuse even an empty list. */}}
+{{- with $given.include }}{{ $_ := set $entry "include" . }}{{ end }}
+{{- with $given.exclude }}{{ $_ := set $entry "exclude" . }}{{ end }}
 {{- if $given.namespaces }}{{ $_ := set $entry "folder" true }}{{ end }}
 {{- if $given.secret }}{{ $_ := set $entry "login_file" (print "/etc/darter/logins/" $name "/" $given.secret "/" (include "darter.hold.key" $given)) }}{{ end }}
 {{- $_ := set $entries $name $entry }}
@@ -49,6 +52,18 @@
     optional: true
     defaultMode: 288 # 0440
     items: [{key: {{ $key | quote }}, path: {{ print $entry.secret "/" $key | quote }}}]
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Not empty if there are claims in the default directory, and a node runs Talos. Its kubelet is a
+container that has only a few of the node's directories. */}}
+{{- define "darter.hold.isHiddenOnTalos" }}
+{{- $hasClaims := false }}
+{{- range .Values.hold }}{{ if (. | default dict).namespaces }}{{ $hasClaims = true }}{{ end }}{{ end }}
+{{- if and $hasClaims (eq (include "darter.config" . | fromYaml).cache.dir "/var/lib/darter") }}
+{{- range (lookup "v1" "Node" "" "").items }}
+{{- if hasPrefix "Talos" (dig "status" "nodeInfo" "osImage" "" .) }}true{{ end }}
 {{- end }}
 {{- end }}
 {{- end }}

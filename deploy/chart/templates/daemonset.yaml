@@ -173,6 +173,9 @@ spec:
             {{- if .Values.nodeResolvConf }}
             - {name: CLUSTER_RESOLV_CONF, value: /etc/darter/dns/resolv.conf}
             {{- end }}
+            {{- if .Values.nodeMountTable }}
+            - {name: POD_DARTER_MOUNT_TABLE, value: /etc/darter/mount-table}
+            {{- end }}
             {{- if .Values.podMonitor }}
             - {name: DARTER_ADMIN_LISTEN, value: "{{ ternary "[::]" "0.0.0.0" (contains ":" $host) }}:{{ $admin }}"}
             {{- end }}
@@ -236,6 +239,10 @@ spec:
             - {name: node-dns, mountPath: /etc/resolv.conf, readOnly: true}
             - {name: cluster-dns, mountPath: /etc/darter/dns, readOnly: true}
             {{- end }}
+            {{- /* Also without entries, because adding the first one must replace no pod. */}}
+            {{- if .Values.nodeMountTable }}
+            - {name: mount-table, mountPath: /etc/darter/mount-table, readOnly: true}
+            {{- end }}
             {{- with include "darter.hold.mounts" . | trim }}
             {{- . | nindent 12 }}
             {{- end }}
@@ -271,6 +278,9 @@ spec:
           hostPath: {path: {{ . | quote }}, type: File}
         - name: cluster-dns
           emptyDir: {medium: Memory}
+        {{- end }}
+        {{- with .Values.nodeMountTable }}
+        - {name: mount-table, hostPath: {path: {{ . | quote }}, type: File}}
         {{- end }}
         {{- if .Values.docker.ca }}
         - name: ca

@@ -4,7 +4,6 @@
 {{- fail "config.cache.folders is for hosts: in the chart, config.cache.dir moves the folders too" }}
 {{- end }}
 {{- $condition := " *W( *!?= *W| +(not)?in *[(] *W( *, *W)* *[)]) *" | replace "W" "[A-Za-z0-9_./-]+" }}
-{{- $claims := dict }}
 {{- range $name, $entry := .Values.hold }}
 {{- if and ($entry).unpack (not $.Values.unpack) (not (dig "unpack" "enabled" false $.Values.config)) }}
 {{- fail (printf "hold.%s.unpack needs the values unpack and runtimeSocket" $name) }}
@@ -15,25 +14,36 @@
 {{- if not (regexMatch (printf "^(all|%s(,%s)*)$" $condition $condition) (($entry).nodes | default "all")) }}
 {{- fail (printf "hold.%s.nodes is %q: write all, or conditions with =, !=, in and notin" $name $entry.nodes) }}
 {{- end }}
+{{- if and (or ($entry).include ($entry).exclude) (not (hasPrefix "hf://" (toString ($entry).source))) }}
+{{- fail (printf "hold.%s: include and exclude select the files of a model, which begins with hf://" $name) }}
+{{- end }}
+{{- if and (or ($entry).include ($entry).exclude) (include "darter.image.readsHoldOnce" $) }}
+{{- fail (printf "image.tag names a release up to 0.4.0, which lacks hold.%s.include and exclude: remove the tag" $name) }}
+{{- end }}
 {{- range $namespace := ($entry).namespaces }}
-{{- $_ := set $claims (print $namespace "/darter-" $name) true }}
+{{- $claim := dict "Values" $.Values "Capabilities" $.Capabilities "entry" $name "namespace" $namespace }}
+{{- $path := print ($cache.dir | default "/var/lib/darter") "/folders/.darter/volumes/" $name "." $namespace }}
 {{- /* Kubernetes binds a volume only once, so a claim that was deleted gets another. */}}
 {{- $volume := printf "darter.%s.%s" $name $namespace }}
 {{- if lookup "v1" "PersistentVolume" "" $volume }}{{ $volume = printf "%s.%d" $volume $.Release.Revision }}{{ end }}
 {{- /* The namespace's users may have written the claim, so only a name of ours counts. */}}
 {{- $bound := dig "spec" "volumeName" "" (lookup "v1" "PersistentVolumeClaim" $namespace (print "darter-" $name)) }}
 {{- if regexMatch (printf "^darter[.]%s[.]%s([.][0-9]{1,9})?$" $name $namespace) $bound }}{{ $volume = $bound }}{{ end }}
+{{- $boundPath := dig "spec" "local" "path" $path (lookup "v1" "PersistentVolume" "" $volume) }}
+{{- if ne $boundPath $path }}
+{{- fail (printf "config.cache.dir has changed, but the claim darter-%s cannot move from %s. Delete its pods, and then run: kubectl -n %s delete pvc/darter-%s pv/%s" $name $boundPath $namespace $name $volume) }}
+{{- end }}
 ---
 # A volume's path and affinity cannot change, so they name neither a revision nor the entry's nodes.
 apiVersion: v1
 kind: PersistentVolume
 metadata:
   name: {{ $volume }}
-  labels:
-    {{- include "darter.labels" $ | nindent 4 }}
+  {{- include "darter.claim.metadata" $claim | nindent 2 }}
 spec:
-  local: {path: {{ print ($cache.dir | default "/var/lib/darter") "/folders/.darter/volumes/" $name "." $namespace | quote }}}
+  local: {path: {{ $path | quote }}}
   accessModes: [ReadOnlyMany]
+  # This keeps the kubelet from creating a subPath and from applying a pod's fsGroup.
   mountOptions: [ro]
   capacity: {storage: 1Gi} # required, and not a limit
   storageClassName: ""
@@ -49,43 +59,17 @@ kind: PersistentVolumeClaim
 metadata:
   name: darter-{{ $name }}
   namespace: {{ $namespace | quote }}
-  labels:
-    {{- include "darter.labels" $ | nindent 4 }}
+  {{- include "darter.claim.metadata" $claim | nindent 2 }}
 spec:
   volumeName: {{ $volume }}
   accessModes: [ReadOnlyMany]
   storageClassName: ""
   resources: {requests: {storage: 1Gi}}
+{{- if semverCompare ">=1.30.0-0" $.Capabilities.KubeVersion.Version }}
+{{- include "darter.claim.refuseWriters" $claim }}
+{{- end }}
+{{- if include "darter.claim.mutationApi" $ }}
+{{- include "darter.claim.setReadOnly" $claim }}
 {{- end }}
 {{- end }}
-{{- if and $claims (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) }}
----
-# Kubernetes does not enforce a volume's access mode, and a runtime may undo its mount options.
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicy
-metadata:
-  name: darter-folders
-  labels:
-    {{- include "darter.labels" . | nindent 4 }}
-spec:
-  failurePolicy: Fail
-  matchConstraints:
-    resourceRules:
-      - {apiGroups: [""], apiVersions: ["*"], operations: [CREATE], resources: [pods]}
-  validations:
-    - message: "a claim of darter's needs readOnly: true beside its claimName"
-      expression: >-
-        object.spec.?volumes.orValue([]).all(volume, !has(volume.persistentVolumeClaim) ||
-        volume.persistentVolumeClaim.?readOnly.orValue(false) ||
-        !(request.namespace + "/" + volume.persistentVolumeClaim.claimName in {{ keys $claims | sortAlpha | toJson }}))
----
-apiVersion: admissionregistration.k8s.io/v1
-kind: ValidatingAdmissionPolicyBinding
-metadata:
-  name: darter-folders
-  labels:
-    {{- include "darter.labels" . | nindent 4 }}
-spec:
-  policyName: darter-folders
-  validationActions: [Deny]
 {{- end }}
