@@ -1,7 +1,9 @@
 //! Checks that the Helm chart matches the kustomizations, by rendering both and comparing the
 //! objects, and that neither grants more rights to nodes than it needs.
 
+mod hold;
 mod provider;
+mod render;
 mod rollout;
 
 use std::collections::BTreeMap;
@@ -12,18 +14,14 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
+pub(crate) use self::render::OLDEST;
+use self::render::{POLICIES_SINCE, items, objects, render};
 use crate::package::VERSION;
 use crate::publish::Registry;
 use crate::step::{copy_folder, output, root, target};
 
 /// The records of the releases.
 const RECORDS: &str = "agent/tests/system/released";
-
-/// The oldest minor version of Kubernetes that is supported.
-pub(crate) const OLDEST: u8 = 25;
-
-/// The first minor version with ValidatingAdmissionPolicies.
-const POLICIES_SINCE: u8 = 30;
 
 /// Each kustomization with the equivalent chart values, besides [`SURGE`].
 const ALIKE: [(&str, &[&str]); 5] = [
@@ -44,8 +42,10 @@ const ALIKE: [(&str, &[&str]); 5] = [
 const SURGE: &str = "updateStrategy.rollingUpdate.maxSurge=10%";
 
 /// Words of the lines that only the chart has. A kustomization's `images` does not reach into
-/// variables, and its ConfigMap gets a new name with each change.
-const ONLY_IN_CHART: [&str; 4] = [
+/// variables, and its ConfigMap gets a new name with each change. It has no claims, whose mounts
+/// the agent would look up.
+const ONLY_IN_CHART: [&str; 5] = [
+    "mount-table",
     "POD_DARTER_CHECKSUM",
     "POD_DARTER_IMAGE",
     "POD_DARTER_CONFIG_MAP",
@@ -98,11 +98,11 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
     give_crio_ports(helm, &chart)?;
     provider::check(helm, &chart)?;
     rollout::check(helm, &chart)?;
-    let mut all = vec![(OLDEST, published(helm)?)];
+    let mut all = vec![(OLDEST, published(helm)?), hold::check(helm, &chart)?];
     for minor in [OLDEST, POLICIES_SINCE - 1, POLICIES_SINCE] {
         let text = render(helm, &chart, minor, OWN)?;
         limit_node_rights(&objects(&text)?, minor)?;
-        offer_folders(&objects(&text)?, minor)?;
+        hold::offer_folders(&objects(&text)?, minor)?;
         all.push((minor, text));
     }
     for (overlay, values) in ALIKE {
@@ -126,25 +126,6 @@ pub(crate) fn check(helm: &str, rendered: &BTreeMap<&str, String>) -> Result<Vec
     }
     println!("chart: matches {} kustomizations", ALIKE.len());
     Ok(all)
-}
-
-fn render(helm: &str, chart: &Path, minor: u8, values: &[&str]) -> Result<String> {
-    let mut command = Command::new(helm);
-    command
-        .args(["template", "darter"])
-        .arg(chart)
-        .args(["--namespace", "kube-system"])
-        .args(["--kube-version", &format!("1.{minor}.0")]);
-    for value in [
-        "image.repository=registry.example.org/darter",
-        "secret.existing=darter",
-    ]
-    .iter()
-    .chain(values)
-    {
-        command.args(["--set", value]);
-    }
-    output(&mut command)
 }
 
 /// Checks that with a startup taint only agents may change nodes, and only under a policy if the
@@ -187,34 +168,6 @@ fn limit_node_rights(objects: &Value, minor: u8) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each entry of `hold` gets its own login, and that its folder is bound to one claim.
-fn offer_folders(objects: &Value, minor: u8) -> Result<()> {
-    let entries = &objects[r#"ConfigMap "darter""#]["data"]["agent.yaml"]["hold"];
-    for (name, path) in [("app", "pull/.dockerconfigjson"), ("llama", "hub/token")] {
-        ensure!(
-            entries[name]["login_file"] == format!("/etc/darter/logins/{name}/{path}"),
-            "the entry {name} is {}",
-            entries[name]
-        );
-    }
-    let rules = items(&objects[r#"Role "darter-agent""#]["rules"]);
-    let secrets = Vec::from_iter(rules.filter(|it| it["resources"][0] == "secrets"));
-    let named = json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"],
-        "resourceNames": ["hub", "pull"]});
-    ensure!(secrets == [&named], "the agents may read {secrets:?}");
-    let volume = &objects[r#"PersistentVolume "darter.llama.serving""#]["spec"];
-    let policy = objects[r#"ValidatingAdmissionPolicy "darter-folders""#].to_string();
-    ensure!(
-        entries["llama"]["folder"] == true
-            && volume["local"]["path"] == "/var/lib/darter/folders/.darter/volumes/llama.serving"
-            && entries["llama"]["namespaces"] == json!(["serving"])
-            && volume["claimRef"] == json!({"namespace": "serving", "name": "darter-llama"})
-            && policy.contains("serving/darter-llama") == (minor >= POLICIES_SINCE),
-        "for Kubernetes 1.{minor}, a folder has the volume {volume} and the policy {policy}"
-    );
-    Ok(())
-}
-
 /// Returns the accounts that may do more to nodes than read them.
 fn node_writers(objects: &Value) -> Vec<&str> {
     let is_write = |rule: &Value| {
@@ -234,10 +187,6 @@ fn node_writers(objects: &Value) -> Vec<&str> {
 fn subjects(binding: &Value) -> Vec<&str> {
     let names = items(&binding["subjects"]).filter_map(|subject| subject["name"].as_str());
     names.collect()
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 /// Checks that the probes, Service and NetworkPolicy follow the configured ports.
@@ -458,62 +407,6 @@ fn refuse_without_secret(helm: &str, chart: &Path) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// Returns the objects by kind and name, ignoring list order, namespaces, hashes in names and the
-/// annotations that restart pods.
-fn objects(text: &str) -> Result<Value> {
-    let mut text = text.to_owned();
-    let parse = |text: &str| {
-        serde_saphyr::from_multiple::<Value>(text).context("the rendered text is not YAML")
-    };
-    for object in parse(&text)? {
-        if let (Some("ConfigMap"), Some(name)) =
-            (object["kind"].as_str(), object["metadata"]["name"].as_str())
-            && object["data"]["agent.yaml"].is_string()
-        {
-            text = text.replace(name, "darter");
-        }
-    }
-    let mut found = serde_json::Map::new();
-    for mut object in parse(&text)?.into_iter().filter(Value::is_object) {
-        let name = format!(
-            "{} {}",
-            object["kind"].as_str().unwrap_or_default(),
-            object["metadata"]["name"]
-        );
-        if let Some(metadata) = object["metadata"].as_object_mut() {
-            metadata.remove("namespace");
-        }
-        if let Some(metadata) = object
-            .pointer_mut("/spec/template/metadata")
-            .and_then(Value::as_object_mut)
-        {
-            metadata.remove("annotations");
-        }
-        if let Some(config) = object.pointer_mut("/data/agent.yaml") {
-            let mut read: Value = serde_saphyr::from_str(config.as_str().unwrap_or_default())?;
-            // The overlay leaves the hosts to the operator.
-            read.as_object_mut().map(|read| read.remove("hijack"));
-            *config = read;
-        }
-        sort(&mut object);
-        if found.insert(name.clone(), object).is_some() {
-            bail!("{name} is there twice");
-        }
-    }
-    Ok(Value::Object(found))
-}
-
-fn sort(value: &mut Value) {
-    match value {
-        Value::Array(items) => {
-            items.iter_mut().for_each(sort);
-            items.sort_by_cached_key(Value::to_string);
-        }
-        Value::Object(fields) => fields.values_mut().for_each(sort),
-        _ => {}
-    }
 }
 
 /// Returns the first difference between two values.

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{OLDEST, items, objects, render};
+use super::render::{OLDEST, items, objects, render};
 
 const AGENTS: &str = r#"DaemonSet "darter""#;
 

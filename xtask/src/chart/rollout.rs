@@ -6,7 +6,8 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use super::{OLDEST, OWN, POLICIES_SINCE, SURGE, items, objects, render};
+use super::render::{OLDEST, POLICIES_SINCE, items, objects, render};
+use super::{OWN, SURGE};
 
 const AGENTS: &str = r#"DaemonSet "darter""#;
 const SEEDS: &str = r#"StatefulSet "darter-seed""#;
