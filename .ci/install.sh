@@ -88,7 +88,9 @@ install_for_case() {
             install_kubernetes
             install_coredns
             ;;
-        cluster | cluster-busy | cluster-stop-first | cluster-rendered | cluster-cloud) install_kubernetes ;;
+        cluster | cluster-busy | cluster-stop-first | cluster-rendered | cluster-cloud | cluster-models)
+            install_kubernetes
+            ;;
         cluster-*)
             install_kubernetes
             build_earlier_releases 8915ef9d

@@ -57,6 +57,7 @@ jobs:
           - cluster-rendered
           - cluster-upgrade
           - cluster-cloud
+          - cluster-models
           - systemd
           - year
           - way-back
@@ -68,6 +69,7 @@ jobs:
           - case: ${{ !vars.LAB_RUNNER && 'cluster-rendered' }}
           - case: ${{ !vars.LAB_RUNNER && 'cluster-upgrade' }}
           - case: ${{ !vars.LAB_RUNNER && 'cluster-cloud' }}
+          - case: ${{ !vars.LAB_RUNNER && 'cluster-models' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-slow' }}
           - case: ${{ !vars.LAB_RUNNER && 'disk-herd' }}
           # These need more disk space than they have.

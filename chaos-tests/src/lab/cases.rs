@@ -524,6 +524,11 @@ pub(crate) const ON_DEMAND: &[LabCase] = &[
         run: |world| Box::pin(cluster::cloud(world)),
     },
     LabCase {
+        name: "cluster-models",
+        tools: cluster::TOOLS,
+        run: |world| Box::pin(cluster::models(world)),
+    },
+    LabCase {
         name: "systemd",
         tools: systemd::TOOLS,
         run: |world| Box::pin(service::systemd(world)),

@@ -47,6 +47,8 @@ pub(crate) struct Kubernetes {
     dir: PathBuf,
     certificates: RegistryCertificates,
     log: PathBuf,
+    /// Further flags of the API server.
+    api_flags: &'static [&'static str],
     api: Option<Daemon>,
     _etcd: Daemon,
 }
@@ -69,6 +71,7 @@ impl Kubernetes {
             dir,
             certificates,
             log,
+            api_flags: &[],
             api: None,
             _etcd,
         };
@@ -84,6 +87,16 @@ impl Kubernetes {
             .context("the API server does not run")?
             .kill()
             .await
+    }
+
+    /// Restarts the API server with MutatingAdmissionPolicies, which are optional before 1.36.
+    pub(crate) async fn enable_mutating_policies(&mut self) -> Result<()> {
+        self.api_flags = &[
+            "--feature-gates=MutatingAdmissionPolicy=true",
+            "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
+        ];
+        self.kill().await?;
+        self.resume().await
     }
 
     /// Starts the API server again, and waits until it is ready.
@@ -108,6 +121,7 @@ impl Kubernetes {
             &file("service-account-key-file", certificate),
             &file("service-account-signing-key-file", key),
         ]);
+        let run = run.args(self.api_flags);
         self.api = Some(Daemon::start("kube-apiserver", run, &self.log)?);
         let namespace = format!("/api/v1/namespaces/{NAMESPACE}");
         let ready = || async {

@@ -24,7 +24,8 @@ const OWN: &str =
     "etc var/lib/cni var/lib/containerd var/lib/kubelet var/lib/darter var/log opt/containerd";
 
 /// Mounts a node's private directories ($1) at their usual paths, and creates its cgroup $2 in each
-/// controller.
+/// controller. The node shares the machine's processes, so it puts its own mount table in the place
+/// of the first process's.
 const PREPARE: &str = r#"set -e
 mount --make-rshared /
 for folder in $3; do
@@ -32,6 +33,7 @@ for folder in $3; do
     mount --bind "$1/$folder" "/$folder"
 done
 mount -t tmpfs -o mode=755 tmpfs /run
+mount --bind /proc/$$/mountinfo /proc/1/mountinfo
 for controller in /sys/fs/cgroup/*/; do
     mkdir -p "$controller$2"
 done

@@ -1,7 +1,7 @@
 //! darter installed from its chart, in a Kubernetes cluster with real kubelets and containerd.
 //!
-//! `fresh`, `busy`, `stop_first`, `rendered`, `earlier` and `cloud` each play one case. The other
-//! modules are their set-up.
+//! `fresh`, `busy`, `stop_first`, `rendered`, `earlier`, `cloud` and `models` each play one case.
+//! The other modules are their set-up.
 
 mod busy;
 mod cloud;
@@ -9,6 +9,7 @@ mod crash;
 mod earlier;
 mod fresh;
 mod hub;
+mod models;
 mod release;
 mod rendered;
 mod rollout;
@@ -61,4 +62,8 @@ pub(super) async fn earlier(world: &mut World) -> Result<String> {
 
 pub(super) async fn cloud(world: &mut World) -> Result<String> {
     Site::run(world, cloud::play).await
+}
+
+pub(super) async fn models(world: &mut World) -> Result<String> {
+    Site::run(world, models::play).await
 }

@@ -63,7 +63,7 @@ pub(super) struct Residents(BTreeMap<String, String>);
 
 impl Residents {
     /// Waits until `count` pods with the label `app` are ready, and adds them.
-    async fn add(&mut self, site: &Site, app: &str, count: usize) -> Result<()> {
+    pub(super) async fn add(&mut self, site: &Site, app: &str, count: usize) -> Result<()> {
         let ready = || async {
             let mut pods = site.list(NAMESPACE, "pods").await.unwrap_or_default();
             pods.retain(|it| it["metadata"]["labels"]["app"] == app && ready_since(it).is_some());
