@@ -14,10 +14,14 @@
 {{- if not (regexMatch (printf "^(all|%s(,%s)*)$" $condition $condition) (($entry).nodes | default "all")) }}
 {{- fail (printf "hold.%s.nodes is %q: write all, or conditions with =, !=, in and notin" $name $entry.nodes) }}
 {{- end }}
-{{- if and (or ($entry).include ($entry).exclude) (not (hasPrefix "hf://" (toString ($entry).source))) }}
+{{- $patterns := concat (($entry).include | default list) (($entry).exclude | default list) }}
+{{- if gt (len $patterns) 256 }}
+{{- fail (printf "hold.%s: include and exclude may have up to 256 patterns together" $name) }}
+{{- end }}
+{{- if and $patterns (not (hasPrefix "hf://" (toString ($entry).source))) }}
 {{- fail (printf "hold.%s: include and exclude select the files of a model, which begins with hf://" $name) }}
 {{- end }}
-{{- if and (or ($entry).include ($entry).exclude) (include "darter.image.readsHoldOnce" $) }}
+{{- if and $patterns (include "darter.image.readsHoldOnce" $) }}
 {{- fail (printf "image.tag names a release up to 0.4.0, which lacks hold.%s.include and exclude: remove the tag" $name) }}
 {{- end }}
 {{- range $namespace := ($entry).namespaces }}

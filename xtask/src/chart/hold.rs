@@ -46,7 +46,9 @@ fn pass_patterns(helm: &str, chart: &Path) -> Result<()> {
         empty == json!({"source": "hf://org/model"}),
         "empty lists give the entry {empty}"
     );
+    let too_many = format!("hold.llama.include={{{}}}", ["a"; 256].join(","));
     for wrong in [
+        too_many.as_str(),
         "image.tag=0.4.0",
         "hold.llama.source=registry.example.org/app:1",
         "hold.llama.include=*.json",
