@@ -135,6 +135,14 @@ impl HostPattern {
         };
         is_host_match && self.host.port.is_none_or(|wanted| wanted == port)
     }
+
+    /// Returns whether an entry of `hijack.hosts` covers a host and port. Without a port, it covers
+    /// only 443: runtimes trust a CA for each port separately, so intercepting a host's other ports
+    /// would fail their pulls.
+    #[must_use]
+    pub fn intercepts(&self, host: &str, port: u16) -> bool {
+        self.matches(host, port) && self.host.port.unwrap_or(443) == port
+    }
 }
 
 impl From<HostPort> for HostPattern {

@@ -439,8 +439,9 @@ pub(super) const KEYS: &[DefaultKey] = &[
     nested(
         "hijack.hosts",
         "[]",
-        "The registries whose TLS the proxy terminates: host, host:port or *.suffix. []: none, \
-         because intercepting traffic must be opt-in.",
+        "The registries whose TLS the proxy terminates: host, host:port or *.suffix. Without a \
+         port, an entry covers 443 and the ports that registries names. []: none, because \
+         intercepting traffic must be opt-in.",
         &["[\"registry.example.org\", \"*.corp.example.org:5000\"]"],
     ),
     nested(

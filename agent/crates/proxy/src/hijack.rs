@@ -93,7 +93,8 @@ impl TlsInterceptor {
 
     /// Returns whether TLS to `address` is intercepted.
     pub(crate) fn intercepts(&self, address: &Server) -> bool {
-        self.hosts.iter().any(|pattern| address.matches(pattern))
+        let mut patterns = self.hosts.iter();
+        patterns.any(|pattern| pattern.intercepts(address.host(), address.port()))
     }
 
     /// Accepts the handshake of a client whose tunnel leads to `host`. Logs a warning if the client

@@ -197,7 +197,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         chain: identity.chain.clone(),
         key: identity.key.expose().clone_key(),
     };
-    let hosts = config.hijack.hosts.clone();
+    let hosts = config.intercepted_hosts();
     let hijack = config.hijack.identity.as_deref();
     let hijack = hijack.map(|identity| HijackSettings {
         pair: pair(identity),

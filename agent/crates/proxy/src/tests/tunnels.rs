@@ -78,6 +78,28 @@ async fn a_tunnel_shows_the_origins_own_certificate() {
     assert!(proxy.metrics.forwarded_bytes.get() > 17);
 }
 
+#[test]
+fn an_entry_without_a_port_leaves_the_other_ports_of_its_host_alone() {
+    let hosts = ["a.example", "*.b.example", "c.example:5000"];
+    let settings = hijack(&TestCa::new().pair, &hosts).unwrap();
+    let interceptor = crate::hijack::TlsInterceptor::new(&settings).unwrap();
+    for (authority, is_intercepted) in [
+        ("a.example:443", true),
+        ("a.example:8083", false),
+        ("x.b.example:443", true),
+        ("x.b.example:8083", false),
+        ("c.example:5000", true),
+        ("c.example:443", false),
+    ] {
+        let server = darter_common::server::Server::https(authority).unwrap();
+        assert_eq!(
+            interceptor.intercepts(&server),
+            is_intercepted,
+            "{authority}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn each_end_of_a_tunnel_closes_as_the_other_does() {
     let registry = RecordingRegistry::start(None, hello).await;
