@@ -101,12 +101,13 @@ pub(crate) fn record(
 /// Records a request in an outage whose image the cluster has withheld on purpose. `why` names the
 /// outage policy or the earlier block, which says more than the upstream's status.
 fn record_withheld(requested: &RequestedItem, failure: &Failure, why: &str, metrics: &Metrics) {
-    let (reason, detail) = match describe_failure(requested, failure) {
+    let detail = match describe_failure(requested, failure) {
         // A registry that sends no response may be out of reach for this node alone.
-        Some((reason, cause)) => (reason, format!("{why}. {cause}")),
-        None => (MissReason::Denied, why.to_owned()),
+        Some((_, cause)) => format!("{why}. {cause}"),
+        None => why.to_owned(),
     };
-    metrics.misses.record_miss(requested, reason, &detail);
+    // A client that is rightly refused is no fault of this node, so it fails no health check.
+    metrics.misses.record_miss(requested, MissReason::Denied, &detail);
 }
 
 /// Records an upstream's response that is not the content. `status` is the status at the end of any
@@ -202,6 +203,8 @@ fn record_mirror_sign_in(
     match &client_request.item {
         Item::Realm(_) if is_refused => challenges.record_refusal(&requested.host),
         Item::Realm(_) if outcome.is_err() => challenges.close(&requested.host),
+        // The client has turned to the registry through the agent's proxy, so it bypasses nothing.
+        Item::Registry(_) if client_request.links.is_none() => challenges.close(&requested.host),
         _ if !client_request.is_mirrored() => {}
         _ if !is_refused => challenges.close(&requested.host),
         Item::Registry(path) if path.resource == Resource::Root => {
@@ -527,7 +530,11 @@ fn text_error(status: StatusCode, message: &str) -> Response<ResponseBody> {
 /// Builds an error in the distribution specification's form. oras and helm show no other text,
 /// because oras-go 2.5.0 discards a body that is not such JSON:
 /// <https://github.com/oras-project/oras-go/blob/v2.5.0/registry/remote/internal/errutil/errutil.go>
-fn registry_error(status: StatusCode, code: &str, message: &str) -> Response<ResponseBody> {
+pub(crate) fn registry_error(
+    status: StatusCode,
+    code: &str,
+    message: &str,
+) -> Response<ResponseBody> {
     let document = serde_json::json!({"errors": [{"code": code, "message": message}]});
     Reply::json(status, document.to_string()).response
 }
