@@ -134,6 +134,7 @@ fn args(runtime: RuntimeKind, agent: &Path, root: &Path) -> NodeConfigureArgs {
         registries: vec![REGISTRY.parse().unwrap()],
         containerd: None,
         no_runtime_blobs: false,
+        mirrors_only: false,
         no_proxy: Vec::new(),
         probe: None,
         pull: None,

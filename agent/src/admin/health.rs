@@ -21,7 +21,7 @@ use serde::Serialize;
 
 use super::degradations::Degradation;
 use super::members;
-use super::runtime::RuntimeStatus;
+use super::runtime::{self, RuntimeStatus};
 use super::state::AdminState;
 
 /// Token servers and package mirrors send less than this. A tunnel that carries more probably
@@ -75,8 +75,10 @@ pub(super) struct NodeHealth {
     /// The registries that have refused a client on a mirror port, which is a port of the agent
     /// that serves one registry to CRI-O or podman. Such a client then bypasses the agent.
     pub(super) refusing: Vec<String>,
-    /// Whether any client has sent this agent a request.
-    pub(super) has_requests: bool,
+    /// Which container runtimes have used this agent, or `None` if none has.
+    pub(super) users: Option<String>,
+    /// Whether `darter node configure` has left no problem with a runtime.
+    pub(super) is_runtime_configured: bool,
     /// Whether the container runtime has recently got layers without this agent.
     pub(super) is_bypassed: bool,
     /// The registry that has last asked a client for credentials, unless it has accepted a client
@@ -151,7 +153,10 @@ impl NodeHealth {
         // An image that was imported into the runtime from a file looks like one that was pulled
         // without the agent.
         let may_be_import = admin.expects_imports && misses.has_requests();
-        let (runtime, configured_at) = match admin.runtime_problems.status() {
+        let has_failures = misses.records().iter().any(|miss| {
+            miss.reason == MissReason::Failed && miss.is_problem(true) && !is_stale(miss.last_at)
+        });
+        let (runtime, configured_at) = match admin.runtime_status(has_failures) {
             RuntimeStatus::Unknown => (None, None),
             RuntimeStatus::Configured(at) => (None, Some(at)),
             RuntimeStatus::Problems(text) => (Some(text), None),
@@ -212,7 +217,8 @@ impl NodeHealth {
             images: admin.images.problem(),
             hold: admin.hold.problem(),
             credential_provider: admin.proxy.credential_provider_problem(),
-            has_requests: misses.has_requests(),
+            users: runtime::describe(&admin.metrics.runtime_requests.latest()),
+            is_runtime_configured: configured_at.is_some(),
             is_bypassed: bypassed_at.is_some(),
             challenger: misses.last_challenger(),
             runtime,
@@ -418,7 +424,7 @@ impl PeerHealth {
     /// Checks that the node can reach its peers for pieces.
     fn isolation(&self) -> CheckResult {
         if !self.isolated {
-            return Ok("none".to_owned());
+            return Ok("this node is not cut off from its peers".to_owned());
         }
         let port = self.port;
         Err(format!(
@@ -435,7 +441,7 @@ impl PeerHealth {
             ..
         } = self;
         if tcp_unreachable.is_empty() {
-            return Ok("open on all members tried".to_owned());
+            return Ok("no peer has refused a TCP connection".to_owned());
         }
         Err(format!(
             "pieces of {} come over QUIC, which takes three times the CPU time: open {port}/tcp \
@@ -498,24 +504,28 @@ impl NodeHealth {
         }
         if !self.refusing.is_empty() {
             return Err(format!(
-                "podman or CRI-O was refused at the mirror of {}. Either the image does not \
-                 exist, or it is private and bypasses this agent. Never give CRI-O credentials \
-                 for the mirror: every pod on the node could then pull private images without a \
-                 pull secret. See \"Private images\" in docs/runtimes.md",
+                "{} has refused podman or CRI-O at this agent's mirror. Either the image does \
+                 not exist, or it is private and bypasses this agent. To share private images, \
+                 make the agent CRI-O's proxy, as docs/runtimes.md shows. Never give CRI-O \
+                 credentials for the mirror: every pod on the node could then pull private images \
+                 without a pull secret",
                 abbreviated_list(&self.refusing)
             ));
         }
-        Ok(if self.has_requests {
-            "clients are using this agent".to_owned()
-        } else {
-            "no client has used this agent yet".to_owned()
+        Ok(match &self.users {
+            Some(users) => users.clone(),
+            None if self.is_runtime_configured => {
+                "the container runtime has pulled nothing since this agent started".to_owned()
+            }
+            // This fails nothing, because a seed or a node for models needs no runtime.
+            None => "not connected yet: no container runtime has used this agent".to_owned(),
         })
     }
 
     /// Checks that no recent request has failed or bypassed the swarm.
     fn requests(&self) -> CheckResult {
         if self.missed.is_empty() {
-            return Ok("no recent request for an image needs a fix".to_owned());
+            return Ok("no image has failed or bypassed darter because of this node".to_owned());
         }
         let line = |record: &MissRecord| {
             let what = record.names.back().unwrap_or(&record.item.host);
@@ -543,8 +553,8 @@ impl NodeHealth {
             .collect();
         if bypassed.is_empty() {
             return Ok(format!(
-                "{} hosts, each with little traffic",
-                self.tunnels.len()
+                "no host has sent {} or more through the proxy without being shared",
+                ByteSize(LAYER_TRAFFIC_BYTES_MIN)
             ));
         }
         bypassed.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
@@ -554,12 +564,14 @@ impl NodeHealth {
         if registries.is_empty() {
             let hosts: Vec<_> = bypassed.iter().map(describe).collect();
             return Ok(format!(
-                "not in hijack.hosts, and so not shared: {}",
+                "downloads from {} are not shared, because hijack.hosts does not name them",
                 abbreviated_list(hosts)
             ));
         }
         Err(format!(
-            "these `registries` bypass the swarm through tunnels: {}. Add them to hijack.hosts",
+            "images of {} are not shared, because the agent cannot read their TLS traffic. Add \
+             these hosts and ports to hijack.hosts, run `darter node configure`, and reload the \
+             agent",
             abbreviated_list(registries)
         ))
     }
@@ -576,205 +588,4 @@ impl NodeHealth {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use darter_common::metrics::{MissLog, RequestedItem};
-
-    const GIB: u64 = 1 << 30;
-
-    fn well() -> NodeHealth {
-        let peers = PeerHealth {
-            members: 3,
-            alone: None,
-            receives_foreign_gossip: false,
-            silent: Vec::new(),
-            isolated: false,
-            port: 15001,
-            tcp_unreachable: Vec::new(),
-        };
-        NodeHealth {
-            ready: true,
-            degradations: Vec::new(),
-            images: None,
-            hold: None,
-            credential_provider: None,
-            proxy: SocketAddr::from(([127, 0, 0, 1], 65001)),
-            draining: None,
-            cluster: "dc1".to_owned(),
-            peers: Some(peers),
-            certificates: None,
-            cache: store::CacheHealth {
-                fault: None,
-                not_kept: 0,
-                held_bytes: GIB * 5 / 4,
-                max_bytes: 20 * GIB,
-                free_bytes: Some(55 * GIB),
-            },
-            tunnels: [("auth.example.org".to_owned(), 4096)].into(),
-            registries: ["registry.example.org", "quay.example.org"]
-                .map(|host| HostPort {
-                    host: host.to_owned(),
-                    port: None,
-                })
-                .into(),
-            refusing: Vec::new(),
-            has_requests: true,
-            is_bypassed: false,
-            challenger: None,
-            runtime: None,
-            missed: Vec::new(),
-        }
-    }
-
-    /// Returns the lines of failed checks.
-    fn failures(health: &NodeHealth) -> Vec<String> {
-        health
-            .to_string()
-            .lines()
-            .filter(|line| line.starts_with("[-]"))
-            .map(str::to_owned)
-            .collect()
-    }
-
-    #[test]
-    fn a_healthy_node_has_a_line_per_check() {
-        let expected = "[+]proxy ok: listens on 127.0.0.1:65001\n\
-                        [+]secret ok: cluster \"dc1\"\n\
-                        [+]members ok: 3 besides this node\n\
-                        [+]isolation ok: none\n\
-                        [+]tcp ok: open on all members tried\n\
-                        [+]cache ok: 1.2 GiB of 20.0 GiB, 55.0 GiB free on the disk\n\
-                        [+]clients ok: clients are using this agent\n\
-                        [+]requests ok: no recent request for an image needs a fix\n\
-                        [+]tunnels ok: 1 hosts, each with little traffic\n\
-                        readyz check passed\n";
-        assert_eq!(well().to_string(), expected);
-    }
-
-    #[test]
-    fn failed_checks_include_advice() {
-        let cut_off = NodeHealth {
-            peers: well().peers.map(|peers| PeerHealth {
-                isolated: true,
-                ..peers
-            }),
-            ..well()
-        };
-        let full = store::CacheHealth {
-            fault: Some("free some space".to_owned()),
-            ..well().cache
-        };
-        let tcp_unreachable = vec![SocketAddr::from(([10, 0, 0, 2], 15001))];
-        let slow = NodeHealth {
-            peers: well().peers.map(|peers| PeerHealth {
-                tcp_unreachable,
-                ..peers
-            }),
-            ..well()
-        };
-        let misses = MissLog::default();
-        let name = "registry.example.org/app:1.2".to_owned();
-        misses.record_miss(
-            &RequestedItem {
-                host: "registry.example.org".to_owned(),
-                name,
-                is_image: true,
-                is_unconfigured_host: false,
-            },
-            MissReason::Uncached,
-            "",
-        );
-        let bypassed = [
-            ("registry.example.org", 68 << 20),
-            ("quay.example.org", GIB),
-            ("auth.example.org", 9),
-        ];
-        let bypassed = bypassed
-            .map(|(host, bytes)| (host.to_owned(), bytes))
-            .into();
-        for (health, advice) in [
-            (cut_off, "15001/tcp and 15001/udp"),
-            (
-                NodeHealth {
-                    peers: None,
-                    ..well()
-                },
-                "darter secret",
-            ),
-            (slow, "10.0.0.2:15001 come over QUIC"),
-            (
-                NodeHealth {
-                    is_bypassed: true,
-                    ..well()
-                },
-                "without this agent",
-            ),
-            (
-                NodeHealth {
-                    missed: misses.records(),
-                    ..well()
-                },
-                "registry.example.org/app:1.2 bypassed the swarm: no pull could begin",
-            ),
-            (
-                NodeHealth {
-                    cache: full,
-                    ..well()
-                },
-                "free some space",
-            ),
-            (
-                NodeHealth {
-                    tunnels: bypassed,
-                    ..well()
-                },
-                "quay.example.org (1.0 GiB), registry.example.org (68.0 MiB). ",
-            ),
-        ] {
-            let failures = failures(&health);
-            assert!(
-                failures.len() == 1 && failures[0].contains(advice),
-                "{advice}: {failures:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn a_refusal_at_a_mirror_warns_against_credentials_for_it() {
-        let health = NodeHealth {
-            refusing: vec!["registry.example.org".to_owned()],
-            ..well()
-        };
-        let message = failures(&health).concat();
-        assert!(
-            message.contains("Never give CRI-O credentials"),
-            "{message}"
-        );
-        assert!(!message.contains("log in"), "{message}");
-    }
-
-    #[test]
-    fn a_tunnel_to_an_unnamed_host_is_shown_and_fails_nothing() {
-        let health = NodeHealth {
-            tunnels: [("other.example.org".to_owned(), GIB)].into(),
-            ..well()
-        };
-        assert!(failures(&health).is_empty(), "{health}");
-        assert!(health.to_string().contains("other.example.org (1.0 GiB)"));
-    }
-
-    #[test]
-    fn lines_stay_short_in_large_clusters() {
-        let silent = (1..=200)
-            .map(|last| SocketAddr::from(([10, 0, 0, last], 8002)))
-            .collect();
-        let health = NodeHealth {
-            peers: well().peers.map(|peers| PeerHealth { silent, ..peers }),
-            ..well()
-        };
-        assert!(
-            health.to_string().contains("10.0.0.8:8002 and 192 more\n"),
-            "{health}"
-        );
-    }
-}
+mod tests;

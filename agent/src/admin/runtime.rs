@@ -1,35 +1,31 @@
-//! The faults that `darter node configure` or the chart's init container has found in the container
-//! runtime's configuration. The agent cannot read that configuration itself.
+//! The checks `runtime` and `clients`: whether the container runtime pulls through this agent.
+//!
+//! The agent cannot reach the runtime or read its files. `darter node configure` and the chart's
+//! init container test it, and save the problems that remain. The agent drops a problem once it has
+//! seen the requests that disprove it.
 
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use darter_common::lock::lock;
-use serde::Deserialize;
-use tokio::io::AsyncReadExt as _;
+use darter_common::metrics::RuntimeRequest;
+use darter_common::readable::abbreviated_list;
+use darter_runtimes::problem::{self, Condition, SavedProblems};
 
-use darter_runtimes::PROBLEMS_FILE;
-
-/// A longer file is ignored.
-const FILE_BYTES_MAX: u64 = 64 * 1024;
+use super::state::AdminState;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-#[derive(Deserialize)]
-struct RuntimeProblem {
-    cause: String,
-    #[serde(rename = "cure")]
-    remedy: String,
-}
+/// The variables that give the agent a proxy for registries.
+const PROXY_VARIABLES: [&str; 4] = ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
-/// What the file with the runtime's problems says.
-#[derive(Clone, Debug, Default)]
+/// What is known about the runtime's configuration.
+#[derive(Clone, Debug)]
 pub(super) enum RuntimeStatus {
-    /// The file is missing or unreadable.
-    #[default]
+    /// No runtime has been configured, or the file with its problems is unreadable.
     Unknown,
-    /// The runtime was found to be configured correctly at this time.
+    /// The runtime has had no problem since this time.
     Configured(SystemTime),
     /// Each cause with its remedy.
     Problems(String),
@@ -37,36 +33,66 @@ pub(super) enum RuntimeStatus {
 
 /// The latest contents of the file with the runtime's problems.
 #[derive(Debug, Default)]
-pub struct RuntimeProblems(Mutex<RuntimeStatus>);
+pub struct RuntimeProblems(Mutex<Option<SavedProblems>>);
 
-impl RuntimeProblems {
-    pub(super) fn status(&self) -> RuntimeStatus {
-        lock(&self.0).clone()
+impl AdminState {
+    /// Returns the problems that apply now. `has_failures` says whether a registry has recently
+    /// failed to respond to this agent.
+    pub(super) fn runtime_status(&self, has_failures: bool) -> RuntimeStatus {
+        let Some(mut saved) = lock(&self.runtime_problems.0).clone() else {
+            return RuntimeStatus::Unknown;
+        };
+        saved.drop_connected(&self.metrics.runtime_requests.latest(), &self.registries);
+        let mut variables = PROXY_VARIABLES.into_iter();
+        let has_proxy = variables.any(|name| std::env::var_os(name).is_some());
+        if has_proxy || !has_failures {
+            let problems = &mut saved.problems;
+            problems.retain(|problem| problem.condition != Condition::AgentLacksProxy);
+        }
+        if saved.problems.is_empty() {
+            return RuntimeStatus::Configured(saved.saved_at);
+        }
+        let texts: Vec<_> = saved.problems.iter().map(ToString::to_string).collect();
+        RuntimeStatus::Problems(texts.join("\n"))
     }
 
-    /// Reads the file in `directory` at intervals. Never returns.
-    pub(super) async fn follow(&self, directory: &Path) {
+    /// Reads the file at intervals. It writes the file again when a registry has become connected,
+    /// so that the next agent knows that too. Never returns.
+    pub(super) async fn follow_runtime_problems(&self) {
         loop {
-            let status = read(&directory.join(PROBLEMS_FILE)).await;
-            *lock(&self.0) = status.unwrap_or_default();
+            let cache = self.store.path().to_owned();
+            let requests = self.metrics.runtime_requests.latest();
+            let named = self.registries.clone();
+            let refresh = move || {
+                let mut saved = problem::load(&cache)?;
+                if saved.drop_connected(&requests, &named)
+                    && let Err(error) = problem::save(&cache, &saved.problems)
+                {
+                    tracing::debug!(%error, "cannot save that the runtime is connected");
+                }
+                Some(saved)
+            };
+            let saved = tokio::task::spawn_blocking(refresh).await;
+            *lock(&self.runtime_problems.0) = saved.unwrap_or_default();
             tokio::time::sleep(READ_INTERVAL).await;
         }
     }
 }
 
-async fn read(path: &Path) -> Option<RuntimeStatus> {
-    let mut bytes = Vec::new();
-    let file = tokio::fs::File::open(path).await.ok()?;
-    let written_at = file.metadata().await.ok()?.modified().ok()?;
-    let mut file = file.take(FILE_BYTES_MAX);
-    file.read_to_end(&mut bytes).await.ok()?;
-    let problems: Vec<RuntimeProblem> = serde_json::from_slice(&bytes).ok()?;
-    let text =
-        |problem: &RuntimeProblem| format!("{}. To fix it, {}", problem.cause, problem.remedy);
-    let texts: Vec<String> = problems.iter().map(text).collect();
-    Some(if texts.is_empty() {
-        RuntimeStatus::Configured(written_at)
-    } else {
-        RuntimeStatus::Problems(texts.join("\n"))
-    })
+/// Says which runtimes have used this agent, and for which registries. Returns `None` if none has.
+pub(super) fn describe(requests: &[RuntimeRequest]) -> Option<String> {
+    let mut by_runtime = BTreeMap::<_, BTreeSet<_>>::new();
+    for request in requests {
+        let registry = problem::registry_label(&request.registry);
+        by_runtime
+            .entry(request.runtime)
+            .or_default()
+            .insert(registry);
+    }
+    let clauses = by_runtime.into_iter().map(|(runtime, registries)| {
+        let registries = abbreviated_list(registries);
+        format!("{runtime} pulls through this agent from {registries}")
+    });
+    let clauses: Vec<_> = clauses.collect();
+    (!clauses.is_empty()).then(|| clauses.join("; "))
 }

@@ -75,7 +75,7 @@ impl AdminState {
         let (_, never_paused) = tokio::sync::watch::channel(false);
         let (mut connections, ..) = tokio::join!(
             clients::serve(&listener, CONNECTION_LIMITS, &stopping, never_paused, begin),
-            stopping.run_until_cancelled(self.runtime_problems.follow(self.store.path())),
+            stopping.run_until_cancelled(self.follow_runtime_problems()),
             stopping.run_until_cancelled(monitor_peers),
             stopping.run_until_cancelled(self.images.watch_offline_availability(&*self.proxy)),
         );
@@ -378,6 +378,7 @@ impl AdminState {
             "/api/v1/missed" => json(&missed::views(self.metrics.misses.records())),
             "/api/v1/outages" => json(&OutagesView::from_log(&self.metrics.outages)),
             "/api/v1/tunnels" => json(&self.metrics.tunnels.bytes_by_host()),
+            "/api/v1/runtimes" => json(&self.metrics.runtime_requests.latest()),
             "/api/v1/hub" => json(&serde_json::json!({"url": self.preheats.hub()})),
             "/api/v1/folders" => json(&self.hold.space().to_json()),
             "/api/v1/holdings" => json(&self.holdings()),

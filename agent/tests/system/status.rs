@@ -183,7 +183,7 @@ async fn commands_explain_why_a_pull_saved_nothing() {
     );
     let status = said(&stage, 0, &["status"]).await;
     assert!(
-        status.contains("[+]clients ok: no client has used this agent yet"),
+        status.contains("[+]clients ok: not connected yet"),
         "{status}"
     );
     let images = said(&stage, 0, &["images"]).await;

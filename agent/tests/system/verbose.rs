@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use darter_common::runtime::{TEST_DIGEST, TEST_REPOSITORY};
 use darter_tools::client::{RegistryClient, TransferProgress};
 use darter_tools::demo::image::DemoBlob;
+use http::header::USER_AGENT;
+use http::{HeaderMap, Method};
 use serde_json::{Value, json};
 
 use crate::alone::without_secret;
@@ -164,7 +167,7 @@ async fn a_runtime_that_bypasses_the_agent_is_reported() {
     assert!(
         line(&stage, "clients")
             .await
-            .starts_with("[+]clients ok: no client has used this agent yet")
+            .starts_with("[+]clients ok: not connected yet")
     );
     // Only files that are newer than the agent's watch count, and that begins once it is ready.
     wait::until("it watches the runtime", async || {
@@ -194,10 +197,7 @@ async fn a_runtime_that_bypasses_the_agent_is_reported() {
             .contains("`darter node configure --registry '*'`")
     );
     stage.pull_all().await;
-    assert_eq!(
-        line(&stage, "clients").await,
-        "[+]clients ok: clients are using this agent"
-    );
+    assert!(line(&stage, "clients").await.starts_with("[+]clients ok"));
 }
 
 /// For example, the disk is not mounted yet or returns errors.
@@ -257,6 +257,53 @@ async fn a_registry_that_is_not_hijacked_is_reported_once() {
         let hosts: BTreeMap<String, u64> = ask(stage.agent(0), "/api/v1/tunnels").await;
         assert!(hosts[&host] > 2 * stage.image.blob_bytes(), "{hosts:?}");
         metric(stage.agent(0), "darter_tunnelled_bytes_total").await == hosts[&host]
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_registry_is_connected_once_its_runtime_has_sent_a_request() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 1,
+        ..StagePlan::default()
+    })
+    .await;
+    let registry = stage.registry.address().to_string();
+    let file = stage.agent(0).cache_dir().join("node-problems.json");
+    let condition = json!({"not_connected": {"runtime": "docker", "registries": [registry]}});
+    let problems = json!([{"cause": "it is old", "cure": "restart it", "condition": condition}]);
+    std::fs::write(&file, problems.to_string()).unwrap();
+    stage.restart(0, &[], |_| {}).await;
+    stage.ready().await;
+    let checks = async |stage: &Stage| admin(stage.agent(0), "/readyz?verbose").await.unwrap().1;
+    let expected = format!("[-]runtime docker is not connected yet for {registry}: it is old.");
+    wait::until("it is read", async || {
+        checks(&stage).await.contains(&expected)
+    })
+    .await;
+
+    let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
+    for (client, is_connected) in [
+        ("curl/8", false),
+        ("containerd/2", false),
+        ("docker/28", true),
+    ] {
+        let headers = HeaderMap::from_iter([(USER_AGENT, client.parse().unwrap())]);
+        let response = stage.client(0).request(Method::GET, &path, headers).await;
+        assert_eq!(response.unwrap().status(), 404);
+        // `line` also checks that the agent stays ready.
+        let clients = line(&stage, "clients").await;
+        assert_eq!(clients.contains("docker pulls through"), is_connected);
+        assert_eq!(checks(&stage).await.contains(&expected), !is_connected);
+    }
+    assert_eq!(
+        metric(stage.agent(0), "darter_registry_requests_total").await,
+        0
+    );
+    let missed: Vec<Value> = ask(stage.agent(0), "/api/v1/missed").await;
+    assert!(missed.is_empty(), "{missed:?}");
+    wait::until("the next agent would know it", async || {
+        std::fs::read_to_string(&file).unwrap() == "[]"
     })
     .await;
 }

@@ -24,16 +24,25 @@ pub(crate) async fn apply(node: &ReleaseNode) -> Result<()> {
     fs::create_dir_all(&trusted)?;
     let ca = rcgen::generate_simple_self_signed(["ca.example.org".to_owned()])?;
     fs::write(trusted.join("ca.crt"), ca.cert.pem())?;
+    let cache = node.directory.join("cache");
+    let cache_below_host = host.join(cache.strip_prefix("/")?);
+    fs::create_dir_all(&cache_below_host)?;
     let configure = node.run(&CONFIGURE).arg(host).arg("--config");
     let options = ["--registry", "registry.example.org", "--force"];
     configure.arg(&node.config).args(options).output().await?;
     // `undo` expects only the program's own files.
     fs::remove_dir_all(trusted)?;
-    // All nodes share the configuration's directory. An agent reads the list from its cache too.
-    let list = node.config.with_file_name(ADOPTED);
-    if list.exists() {
-        fs::rename(list, node.directory.join("cache").join(ADOPTED))?;
+    // Releases up to 0.4.0 write the list beside the configuration, whose directory all nodes
+    // share. An agent reads the list from its cache too.
+    for list in [
+        node.config.with_file_name(ADOPTED),
+        cache_below_host.join(ADOPTED),
+    ] {
+        if list.exists() {
+            fs::rename(list, cache.join(ADOPTED))?;
+        }
     }
+    fs::remove_dir_all(cache_below_host)?;
     Ok(())
 }
 
@@ -50,7 +59,6 @@ pub(crate) async fn check_adopted(node: &ReleaseNode) -> Result<()> {
 /// Has the node's program undo the configuration. Fails if that leaves a file.
 pub(crate) async fn undo(node: &ReleaseNode) -> Result<()> {
     let host = node.directory.join(HOST);
-    // The command also edits the list beside its configuration, which `--root` does not move.
     let undo = node.run(&CONFIGURE).arg(&host).arg("--config");
     undo.arg(&node.config).arg("--undo").output().await?;
     for name in tree::list(&host)? {

@@ -329,6 +329,11 @@ impl LabAgent {
         waited.with_context(|| last.clone()).map(|()| last)
     }
 
+    /// Returns the report of its health checks.
+    pub(crate) async fn checks(&self) -> Result<String> {
+        self.admin("/readyz?verbose").output().await
+    }
+
     fn admin(&self, path: &str) -> Invocation {
         self.host.run("curl").args([
             "-sS",

@@ -23,7 +23,9 @@ mod kubernetes;
 mod lazy;
 mod leases;
 mod loss;
+mod misconfigured;
 mod no_udp;
+mod pull_secret;
 mod pulls;
 mod recipes;
 mod recordings;
@@ -139,6 +141,16 @@ pub(crate) const CASES: &[LabCase] = &[
         name: "configure-crio",
         tools: CONTAINERS,
         run: |world| Box::pin(runtimes::crio(world)),
+    },
+    LabCase {
+        name: "pull-secret",
+        tools: CONTAINERS,
+        run: |world| Box::pin(pull_secret::pull_secret(world)),
+    },
+    LabCase {
+        name: "misconfigured",
+        tools: BOTH,
+        run: |world| Box::pin(misconfigured::misconfigured(world)),
     },
     LabCase {
         name: "skopeo",

@@ -107,6 +107,10 @@ impl Containerd {
         started.map(|()| containerd)
     }
 
+    pub(crate) async fn stop(self) -> Result<()> {
+        self.daemon.stop().await
+    }
+
     /// Stops it and starts it again, so that it reads its configuration anew.
     pub(crate) async fn restart(self, world: &World, host: &Host) -> Result<Self> {
         self.daemon.stop().await?;

@@ -12,7 +12,7 @@ use super::world::World;
 use chaos_support::command::Invocation;
 
 /// Accepts any image, since signatures are irrelevant here.
-const POLICY: &str = r#"{"default": [{"type": "insecureAcceptAnything"}]}"#;
+pub(crate) const POLICY: &str = r#"{"default": [{"type": "insecureAcceptAnything"}]}"#;
 
 /// podman otherwise raises these limits, which is not permitted inside a container.
 const LIMITS: [&str; 2] = ["--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024"];

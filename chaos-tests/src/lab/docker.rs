@@ -19,9 +19,6 @@ const START_DEADLINE: Duration = Duration::from_secs(60);
 /// Prefers the daemon's own client, since a newer one on the PATH may reject Debian's old daemon.
 const CLIENTS: [&str; 2] = ["/usr/bin/docker", "docker"];
 
-/// The drop-in directory of docker's systemd unit, relative to /etc.
-const DROP_INS: &str = "systemd/system/docker.service.d";
-
 /// A docker daemon, configured either with only a proxy and a CA or by its own /etc.
 #[derive(Debug)]
 pub(crate) struct Docker {
@@ -49,21 +46,7 @@ impl Docker {
     /// Starts a daemon on `host` with the files in `etc`, including the environment from its unit's
     /// drop-ins.
     pub(crate) async fn start_configured(world: &World, host: &Host, etc: &Etc) -> Result<Self> {
-        let mut run = etc.run("dockerd");
-        for (path, bytes) in etc
-            .files()?
-            .iter()
-            .filter(|(path, _)| path.starts_with(DROP_INS))
-        {
-            let text = std::str::from_utf8(bytes)
-                .with_context(|| format!("{} is no text", path.display()))?;
-            let lines = text
-                .lines()
-                .filter_map(|line| line.strip_prefix("Environment=\"")?.strip_suffix('"'));
-            run = lines
-                .filter_map(|line| line.split_once('='))
-                .fold(run, |run, (name, value)| run.env(name, value));
-        }
+        let run = etc.with_environment_of("docker", etc.run("dockerd"))?;
         Self::launch(world, host, run).await
     }
 
@@ -89,6 +72,11 @@ impl Docker {
         let started = wait_for(&name, START_DEADLINE, answers).await;
         docker.daemon.check()?;
         started.map(|()| docker)
+    }
+
+    /// Returns its address, as `DOCKER_HOST` takes it.
+    pub(crate) fn address(&self) -> &str {
+        &self.socket
     }
 
     pub(crate) async fn stop(self) -> Result<()> {

@@ -93,6 +93,25 @@ impl Etc {
         self.write(path, &(self.read(path)? + text))
     }
 
+    /// Gives `run` the variables that the drop-ins of a systemd service set.
+    pub(crate) fn with_environment_of(&self, service: &str, run: Invocation) -> Result<Invocation> {
+        let drop_ins = format!("systemd/system/{service}.service.d");
+        let mut run = run;
+        for (path, bytes) in self.files()? {
+            if !path.starts_with(&drop_ins) {
+                continue;
+            }
+            let text = String::from_utf8(bytes)?;
+            let lines = text.lines();
+            let lines =
+                lines.filter_map(|line| line.strip_prefix("Environment=\"")?.strip_suffix('"'));
+            for (name, value) in lines.filter_map(|line| line.split_once('=')) {
+                run = run.env(name, value);
+            }
+        }
+        Ok(run)
+    }
+
     /// Adds a CA to the system trust store.
     pub(crate) fn trust(&self, ca: &Path) -> Result<()> {
         self.append(AUTHORITIES, &fs::read_to_string(ca)?)
@@ -232,7 +251,10 @@ impl Etc {
         } else {
             &[]
         };
+        // The command tests a running docker, which must not be the machine's own.
+        let no_docker = format!("unix://{}", self.dir.join("no-docker").display());
         configure
+            .env("DOCKER_HOST", no_docker)
             .args(["--runtime", runtime])
             .args(whose)
             .args(args)

@@ -164,6 +164,11 @@ impl LabRegistry {
         Ok(registry)
     }
 
+    /// Kills the registry, so that its port refuses connections.
+    pub(crate) async fn kill(self) -> Result<()> {
+        self.daemon.kill().await
+    }
+
     /// Returns the direct route, which bypasses all agents.
     pub(crate) fn route(&self) -> RegistryRoute<'_> {
         RegistryRoute {

@@ -10,7 +10,7 @@
 //!   [`proxy_status`], one-off [`http`] requests, a way to [`resolve`] names and the [`route`] to
 //!   other hosts.
 //! - Nodes: their [`labels`].
-//! - Clients: the [`quirks`] of programs, and [`cache_control`].
+//! - Clients: the [`quirks`] of programs, the kinds of container [`runtime`], and [`cache_control`].
 //! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] names, a way to [`hash`]
 //!   bytes, and the [`sizes`] that decide how content is shared.
 //!
@@ -36,6 +36,7 @@ pub mod readable;
 pub mod registry;
 pub mod resolve;
 pub mod route;
+pub mod runtime;
 pub mod server;
 pub mod single_flight;
 pub mod sizes;

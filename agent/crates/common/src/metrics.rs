@@ -11,6 +11,7 @@ mod mirror_challenges;
 mod missed;
 mod outages;
 mod runtime_bypass;
+mod runtime_requests;
 mod tcp_unreachable;
 mod tunnels;
 
@@ -36,6 +37,7 @@ pub use self::missed::{
 };
 pub use self::outages::{DownUpstream, OutageLog, StaleReason, StaleRecord};
 pub use self::runtime_bypass::RuntimeBypassLog;
+pub use self::runtime_requests::{RuntimeRequest, RuntimeRequests};
 pub use self::tcp_unreachable::TcpUnreachable;
 pub use self::tunnels::{TunnelGuard, TunnelMetrics};
 use crate::clock;
@@ -68,6 +70,7 @@ pub struct Metrics {
     pub misses: MissLog,
     pub outages: OutageLog,
     pub bypasses: RuntimeBypassLog,
+    pub runtime_requests: RuntimeRequests,
     checks_failing: Family<CheckLabel, Gauge>,
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
     hold_ready: Family<[(&'static str, String); 1], Gauge>,
@@ -218,6 +221,7 @@ impl Default for Metrics {
                 "runtime_bypassed",
                 "Bytes of layers that the container runtime got without this agent",
             )),
+            runtime_requests: RuntimeRequests::default(),
             checks_failing: register(
                 metric_registry,
                 "check_failing",

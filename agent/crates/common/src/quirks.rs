@@ -10,6 +10,7 @@ use http::HeaderMap;
 use http::header::USER_AGENT;
 
 use self::Quirk::*;
+use crate::runtime::Runtime;
 
 /// A behaviour of a client program that the agent works around or relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,6 +165,25 @@ const REGISTRY_REALM_CLIENTS: [&str; 6] = [
     "Go-http-client/",
     "model-runner",
 ];
+
+/// The `User-Agent` prefixes of container runtimes.
+const RUNTIMES: [(&str, Runtime); 6] = [
+    ("containerd/", Runtime::Containerd),
+    ("docker/", Runtime::Docker),
+    ("cri-o/", Runtime::Crio),
+    ("containers/", Runtime::Podman),
+    ("libpod/", Runtime::Podman),
+    ("Buildah/", Runtime::Podman),
+];
+
+/// Returns the container runtime that has sent these headers, or `None` for any other client.
+#[must_use]
+pub fn runtime(headers: &HeaderMap) -> Option<Runtime> {
+    let user_agent = headers.get(USER_AGENT)?.as_bytes();
+    let mut runtimes = RUNTIMES.into_iter();
+    let (_, runtime) = runtimes.find(|(prefix, _)| user_agent.starts_with(prefix.as_bytes()))?;
+    Some(runtime)
+}
 
 /// The quirks of one client, with one bit for each [`Quirk`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

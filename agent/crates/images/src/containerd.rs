@@ -5,6 +5,7 @@
 //! `containerd.services.images.v1` that are needed here.
 
 mod client;
+pub mod cri;
 mod grpc;
 mod types;
 mod version;

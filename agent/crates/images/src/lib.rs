@@ -71,7 +71,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-pub use containerd::containerd_version;
+pub use containerd::{containerd_version, cri};
 use content::ContentStore;
 pub use content::index_entries;
 pub use copies::{BlobCopies, OtherCopy};

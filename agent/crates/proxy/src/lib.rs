@@ -54,6 +54,7 @@ mod registry;
 mod respond;
 mod rewrite;
 mod routes;
+mod runtime_requests;
 mod s3;
 mod seal;
 mod signed;

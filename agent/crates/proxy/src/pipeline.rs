@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use darter_common::headers::{FILE_MARK, HUB_NAME};
 use darter_common::metrics::{Metrics, RequestedItem};
+use darter_common::quirks;
 use darter_common::registry::RegistryPath;
 use darter_common::url::redact;
 use darter_facts::FactStore;
@@ -36,7 +37,7 @@ use crate::registry::request::RegistryState;
 use crate::registry::token_refresh;
 use crate::respond::{self, DownloadMetrics};
 use crate::settings::{ProxyError, ProxySettings};
-use crate::{browsers, cookies};
+use crate::{browsers, cookies, runtime_requests};
 
 /// The host that `darter status` shows for a request that names no registry.
 const UNNAMED: &str = "a registry without a name";
@@ -152,6 +153,9 @@ impl Pipeline {
     ) -> Result<(Arc<ClientRequest>, Outcome), Failure> {
         let metrics = &self.services().metrics;
         let unidentified = unidentified_item(&head);
+        // The agent's own requests may imitate a runtime.
+        let is_own = inbound.is_preheat || inbound.is_confirmation;
+        let runtime = quirks::runtime(&head.headers).filter(|_| !is_own);
         let is_darter_get = head.headers.contains_key(FILE_MARK);
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
         let identified = FileHints::take(&mut head.headers)
@@ -164,8 +168,14 @@ impl Pipeline {
                 return Err(failure);
             }
         };
+        if let Some(runtime) = runtime {
+            runtime_requests::record(runtime, &direct, metrics);
+        }
+        if let Some(reply) = runtime_requests::answer_test(&direct, metrics) {
+            return Ok((Arc::new(direct), Ok(reply)));
+        }
         if let Some(identity) = &direct.node_identity
-            && (inbound.is_preheat || inbound.is_confirmation)
+            && is_own
         {
             identity.sign_in(&mut direct.upstream_request).await;
         }

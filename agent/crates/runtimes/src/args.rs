@@ -5,14 +5,13 @@ use std::str::FromStr;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum};
-use darter_config::HostPort;
-
-use darter_config::CONFIG_FILE;
+use darter_common::runtime::Runtime;
+use darter_config::{CONFIG_FILE, HostPort};
 
 /// The subcommands of `darter node`.
 #[derive(Clone, Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Probe the agent, then write the files that make a runtime pull through it.
+    /// Make the container runtime pull through the agent, and test that it does.
     Configure(NodeConfigureArgs),
 }
 
@@ -37,7 +36,11 @@ pub struct NodeConfigureArgs {
     /// copy of each layer (containerd only).
     #[arg(long)]
     pub no_runtime_blobs: bool,
-    /// A registry that bypasses the agent; can be repeated (docker only).
+    /// Do not make the agent CRI-O's proxy for hijack.hosts. Private images then bypass the agent,
+    /// but CRI-O can pull while the agent is down (crio only).
+    #[arg(long)]
+    pub mirrors_only: bool,
+    /// A registry that bypasses the agent as a proxy; can be repeated (docker and crio only).
     #[arg(long = "no-proxy", value_name = "HOST")]
     pub no_proxy: Vec<HostPort>,
     /// Also request this image's manifest through the agent before writing anything.
@@ -54,7 +57,8 @@ pub struct NodeConfigureArgs {
     #[arg(
         long,
         conflicts_with_all = [
-            "registries", "containerd", "no_runtime_blobs", "no_proxy", "probe", "pull", "force",
+            "registries", "containerd", "no_runtime_blobs", "mirrors_only", "no_proxy", "probe",
+            "pull", "force",
         ]
     )]
     pub undo: bool,
@@ -113,6 +117,16 @@ pub enum RuntimeKind {
     /// CRI-O or podman; buildah and skopeo read the same files.
     #[value(alias = "podman")]
     Crio,
+}
+
+impl From<Runtime> for RuntimeKind {
+    fn from(runtime: Runtime) -> Self {
+        match runtime {
+            Runtime::Containerd => Self::Containerd,
+            Runtime::Docker => Self::Docker,
+            Runtime::Crio | Runtime::Podman => Self::Crio,
+        }
+    }
 }
 
 impl RuntimeKind {

@@ -14,20 +14,19 @@ mod snapshotter;
 mod system;
 mod unnamed;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 use darter_config::HostPort;
 
 use super::args::{ContainerdFlavour, name};
-use super::problem::Problem;
+use super::problem::{LikelyCause, Problem};
 use super::rancher;
-use super::root::FsRoot;
 use super::setup::{ALL_REGISTRIES, RuntimePlan, RuntimeSetup, UNNAMED_REGISTRIES};
 use credentials::NodeCredentials;
 use lookup::HostsLookup;
 use mirror_entry::add;
-use settings::{ContainerdSettings, PLUGIN_V2, PLUGIN_V3};
+use settings::{CONFIG, ContainerdSettings, PLUGIN_V2, PLUGIN_V3};
 
 /// The configuration file of k0s's containerd.
 const K0S: &str = "/etc/k0s/containerd.toml";
@@ -56,14 +55,28 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     Ok(plan)
 }
 
-/// Returns containerd's socket, and the command that restarts it.
-pub(super) fn service(
-    root: &FsRoot,
-    kind: Option<ContainerdFlavour>,
-) -> (&'static str, &'static str) {
-    let kind = kind.or_else(|| ContainerdFlavour::detect(root).ok());
-    let kind = kind.unwrap_or(ContainerdFlavour::System);
-    (kind.layout().socket, kind.restart(root))
+/// Returns the kind of containerd. If the host has several and the arguments name none, `plan`
+/// refuses.
+fn flavour(setup: &RuntimeSetup<'_>) -> ContainerdFlavour {
+    let detected = || ContainerdFlavour::detect(&setup.root).ok();
+    let kind = setup.args.containerd.or_else(detected);
+    kind.unwrap_or(ContainerdFlavour::System)
+}
+
+/// Returns where containerd's socket lies in this process's file system.
+pub(super) fn socket(setup: &RuntimeSetup<'_>) -> PathBuf {
+    let root = &setup.root;
+    let kind = flavour(setup);
+    let settings = ContainerdSettings::read(root, &[CONFIG.into()]).ok();
+    let settings = settings.filter(|_| kind == ContainerdFlavour::System);
+    let address = settings.as_ref().and_then(ContainerdSettings::address);
+    let address = address.unwrap_or(kind.layout().socket);
+    root.locate(&root.resolved(Path::new(address)))
+}
+
+/// Returns the command that restarts containerd.
+pub(super) fn restart_command(setup: &RuntimeSetup<'_>) -> &'static str {
+    flavour(setup).restart(&setup.root)
 }
 
 /// Plans the files that name the agent: `hosts.toml`, or `registries.yaml` on k3s and RKE2.
@@ -128,7 +141,9 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
         plan.tls.add_settings(host, |key| tls.get(key)?.as_str());
     }
     plan.refused.extend(lookup.refused);
-    plan.problems.extend(lookup.problem);
+    plan.notes.extend(lookup.notes);
+    plan.likely_causes
+        .extend(lookup.problem.map(LikelyCause::for_all));
     plan.next_steps = lookup.next_steps;
     Ok(plan)
 }
@@ -151,7 +166,7 @@ fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, Containe
         Some((..=1, ..)) => (2, PLUGIN_V2),
         _ => (3, PLUGIN_V3),
     };
-    let problem = Problem::needing_restart(
+    let problem = Problem::new(
         "k0s sets no config_path".to_owned(),
         format!(
             "write these lines into {K0S_DROP_INS}/registry.toml:\nversion = {version}\n\

@@ -4,6 +4,9 @@
 //! the agent. `registry_mirror.remote` uses the proxy's port, and each of
 //! `registry_mirror.listeners` has its own.
 //!
+//! They send a mirror no credentials of its registry. So for `hijack.hosts`, the agent also becomes
+//! CRI-O's proxy, and then gets each pod's pull secret with its requests.
+//!
 //! The format is described in containers-registries.conf(5):
 //! <https://github.com/containers/image/blob/05d705ce05d5caefb91dd221ed3671147393406e/docs/containers-registries.conf.5.md>
 
@@ -20,13 +23,14 @@ use http::Uri;
 use toml_edit::DocumentMut;
 
 use super::desired::DesiredFile;
-use super::docker;
 use super::hosts::CERT_FILE;
 use super::names::{local_address, registry_name, same_registry};
 use super::problem::Problem;
 use super::read::{certificate, toml};
 use super::root::FsRoot;
 use super::setup::{RuntimePlan, RuntimeSetup};
+use super::unit::Unit;
+use super::{docker, proxy};
 
 /// The main configuration. The first file that exists is used.
 const MAIN_FILES: [&str; 2] = [
@@ -48,9 +52,8 @@ const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 const CERTS: &str = "/etc/containers/certs.d";
 
 pub(super) const SOCKET: &str = "/run/crio/crio.sock";
-/// CRI-O's own configuration, as opposed to the files that it shares with podman.
-const CONFIG: &str = "/etc/crio/crio.conf";
-const CONFIG_DROP_INS: &str = "/etc/crio/crio.conf.d";
+/// The name of CRI-O's systemd unit.
+pub(super) const SERVICE: &str = "crio";
 
 /// The first port to suggest for mirrors, just after the proxy's default port.
 const FIRST_PORT: u16 = 65002;
@@ -106,17 +109,25 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let mut entries = Vec::new();
     let mut used = Vec::new();
     for host in &setup.registries {
+        let mirror = available
+            .iter()
+            .find(|mirror| same_registry(&mirror.registry, host));
+        if mirror.is_none() && setup.uses_proxy() && proxy::is_intercepted(&setup.config, host) {
+            continue;
+        }
         plan.add_or_refuse(setup, host, |plan| {
-            let mirror = available
-                .iter()
-                .find(|mirror| same_registry(&mirror.registry, host));
             let mirror =
                 mirror.ok_or_else(|| missing_mirror(&setup.config, std::slice::from_ref(host)))?;
             let name = registry_name(host);
             let address = mirror.address.to_string();
             let mut is_configured = false;
             for (file, document) in &files {
-                is_configured |= is_configured_in(setup, file, document, mirror)?;
+                if let Some(first) = first_mirror_in(setup, file, document, mirror)? {
+                    is_configured = true;
+                    if first != address {
+                        plan.add_preceded(Some(host), file, &first);
+                    }
+                }
             }
             match rules::find(&files, &name) {
                 _ if is_configured => {}
@@ -165,10 +176,39 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             0,
             DesiredFile::exclusive(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),
         );
-    } else if plan.skipped.len() == setup.registries.len() {
+    } else if plan.skipped.len() == setup.registries.len() && !setup.uses_proxy() {
         bail!("there is nothing to write\n{}", plan.notes.join("\n"));
     }
+    if setup.uses_proxy() {
+        add_proxy(setup, &mut plan)?;
+    }
     Ok(plan)
+}
+
+/// Adds the files that make the agent CRI-O's proxy.
+fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result<()> {
+    let root = &setup.root;
+    let Some(identity) = &setup.config.hijack.identity else {
+        return Ok(());
+    };
+    proxy::add_drop_in(setup, SERVICE, &Unit::read(root, SERVICE)?, "", plan)?;
+    let certificate = certificate(&identity.cert_file)?;
+    for name in proxy::names_to_trust(&setup.config, &setup.registries) {
+        // CRI-O reads only the first of these directories that exists, so a new one must not hide
+        // the certificates in docker's. See `dockerCertDir` in
+        // <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
+        let folders = [CERTS, docker::CERTS].map(|certs| Path::new(certs).join(&name));
+        let existing = folders.iter().find(|folder| root.locate(folder).exists());
+        let path = existing.unwrap_or(&folders[0]).join(CERT_FILE);
+        plan.files
+            .push(DesiredFile::exclusive(path, certificate.clone()));
+    }
+    plan.notes.push(
+        "the agent becomes CRI-O's proxy, so that private images are shared too. CRI-O then cannot \
+         pull while the agent is down. To avoid that, use --undo and then --mirrors-only"
+            .to_owned(),
+    );
+    Ok(())
 }
 
 /// Returns the registry configuration files, except [`DROP_IN`], that these clients read as root,
@@ -191,24 +231,6 @@ fn files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
         Ok((file, document))
     };
     main.into_iter().chain(others).map(read).collect()
-}
-
-/// Returns the text of the agent's drop-in, if there is one.
-pub(super) fn drop_in(root: &FsRoot) -> Option<String> {
-    root.read(Path::new(DROP_IN)).ok()?
-}
-
-/// Returns whether CRI-O reads a changed drop-in by itself, which it does with
-/// `auto_reload_registries`.
-pub(super) fn reloads_by_itself(root: &FsRoot) -> bool {
-    let drop_ins = root.entries(Path::new(CONFIG_DROP_INS)).unwrap_or_default();
-    let mut last_first = drop_ins.into_iter().rev().chain([CONFIG.into()]);
-    let setting = last_first.find_map(|file| {
-        let config = toml(&file, root.read(&file).ok()?.as_deref()).ok()?;
-        let image = config.get("crio")?.get("image")?;
-        image.get("auto_reload_registries")?.as_bool()
-    });
-    setting == Some(true)
 }
 
 /// Returns the problem of registries that have no mirror port.
@@ -267,17 +289,17 @@ fn entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
     )
 }
 
-/// Returns whether another file lists the agent as a mirror of the registry.
+/// Returns the registry's first mirror, if another file lists the agent among its mirrors.
 ///
 /// # Errors
 /// Fails if the file configures the registry without the agent. With two entries, one would be
 /// ignored entirely.
-fn is_configured_in(
+fn first_mirror_in(
     setup: &RuntimeSetup<'_>,
     file: &Path,
     document: &DocumentMut,
     mirror: &CrioMirror,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<Option<String>> {
     let shown = file.display();
     if document.get("registries").is_some() {
         bail!(
@@ -295,14 +317,14 @@ fn is_configured_in(
     let existing = rules::tables(document, "registry")
         .find(|entry| rules::name(entry).as_ref() == Some(&registry));
     let Some(existing) = existing else {
-        return Ok(false);
+        return Ok(None);
     };
     let mirrors = rules::tables(existing, "mirror");
     let mut hosts_in_order: Vec<String> = mirrors
         .filter_map(|mirror| rules::text(mirror, "location"))
         .collect();
     if hosts_in_order.contains(&mirror.address.to_string()) {
-        return Ok(true);
+        return Ok(hosts_in_order.into_iter().next());
     }
     hosts_in_order.extend(rules::text(existing, "location"));
     bail!(

@@ -5,38 +5,30 @@
 //! credentials. See `lookupV2Endpoints` in
 //! <https://github.com/moby/moby/blob/0173da3f6fbfc0205a94ca89b32ea9e860f6fec1/registry/service_v2.go>
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, bail};
 use darter_config::{Config, HostPort};
 use serde_json::Value;
 use toml_edit::{Item, Table, value};
 
 use super::desired::DesiredFile;
 use super::hosts::{CERT_FILE, HOSTS_FILE, HostsConfig, hosts_in_order};
-use super::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, api_host, registry_name, same_registry};
+use super::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, registry_name, same_registry};
+use super::problem::{LikelyCause, Problem};
+use super::proxy::{self, is_intercepted};
 use super::read::certificate;
 use super::root::FsRoot;
 use super::setup::{RuntimePlan, RuntimeSetup};
+use super::unit::{Setting, Unit};
+use super::upstream::shown_host;
 
-/// The drop-in for docker's unit that this command writes.
-const DROP_IN: &str = "/etc/systemd/system/docker.service.d/darter.conf";
+/// The name of docker's systemd unit.
+const SERVICE: &str = "docker";
 /// dockerd's configuration file.
 pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
 /// The directory in which docker looks for the certificates of each registry.
 pub(super) const CERTS: &str = "/etc/docker/certs.d";
-
-/// systemd's unit directories, lowest precedence first.
-const UNIT_DIRECTORIES: [&str; 4] = [
-    "/usr/lib/systemd/system",
-    "/lib/systemd/system",
-    "/run/systemd/system",
-    "/etc/systemd/system",
-];
-
-/// The default `NO_PROXY`: requests to the local host bypass the agent.
-const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 
 /// Plans the files for docker.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
@@ -52,8 +44,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         .collect();
     if config.hijack.identity.is_none() && !over_tls.is_empty() {
         bail!(
-            "docker can only use the swarm if the agent terminates its TLS: set hijack (darter \
-             gen-ca creates a CA)"
+            "docker can share images only if the agent intercepts its TLS. Create a CA with \
+             `darter gen-ca`, and set hijack in the agent's configuration"
         );
     }
     let daemon = read_daemon_json(root)?;
@@ -63,45 +55,27 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         .find(|bypassed| registries.iter().any(|host| same_registry(host, bypassed)))
     {
         bail!(
-            "{both} bypasses the agent (--no-proxy), so none of its images would come from the \
-             swarm. Remove it from --no-proxy or from the registries"
+            "{both} bypasses the agent (--no-proxy), so none of its images would be shared. \
+             Remove it from --no-proxy or from the registries"
         );
     }
-    let agent_url = setup.agent_url();
+    let unit = Unit::read(root, SERVICE)?;
     let mut plan = RuntimePlan::default();
-    plan.files.push(DesiredFile::exclusive(
-        DROP_IN,
-        drop_in(root, &agent_url, no_proxy, &plain, &mut plan.notes)?,
-    ));
-    if let Some(other) = daemon
-        .pointer("/proxies/https-proxy")
-        .and_then(Value::as_str)
-        .filter(|other| *other != agent_url)
-    {
-        return Err(proxy_conflict(
-            &format!("{DAEMON} sets proxies.https-proxy to {other}"),
-            other,
-        ));
+    proxy::refuse_other(setup, daemon_proxy(&daemon, "https-proxy").as_ref())?;
+    if let Some(no_proxy) = daemon_proxy(&daemon, "no-proxy") {
+        let cause = proxy::exception(setup, DAEMON, &no_proxy.value);
+        plan.likely_causes.extend(cause);
     }
+    let http_proxy = http_proxy_lines(setup, &unit, &daemon, &plain, &mut plan);
+    proxy::add_drop_in(setup, SERVICE, &unit, &http_proxy, &mut plan)?;
     if let Some(identity) = &config.hijack.identity {
         let certificate = certificate(&identity.cert_file)?;
-        for host in &registries {
-            trust(root, host, config, &certificate, &mut plan)?;
+        for name in proxy::names_to_trust(config, &registries) {
+            trust(root, &name, config, &certificate, &mut plan)?;
         }
     }
     plan.tls.add_directories(root, &[CERTS.into()]);
     plan.tls.add_hosts(root, &[CERTS.into()], &registries);
-    for pattern in config
-        .hijack
-        .hosts
-        .iter()
-        .filter(|pattern| pattern.matches_subdomains)
-    {
-        plan.notes.push(format!(
-            "docker does not support {pattern}: list the matching registries with --registry to \
-             install the CA for each"
-        ));
-    }
     Ok(plan)
 }
 
@@ -132,7 +106,7 @@ pub(super) fn plain_http_registries(
     let mut plain: Vec<String> = listed
         .filter_map(|entry| Some(entry.as_str()?.to_owned()))
         .collect();
-    let flags = daemon_flags(root)?;
+    let flags = Unit::read(root, SERVICE)?.command_line();
     for (index, flag) in flags.iter().enumerate() {
         match flag.strip_prefix("--insecure-registry") {
             Some("") => plain.extend(flags.get(index + 1).cloned()),
@@ -199,19 +173,12 @@ fn intercepted_registries(
                 DOCKER_HUB_API_HOST
             )
         }
-        Some(host) => bail!("{host} is not in hijack.hosts of the agent's configuration"),
+        Some(host) => bail!(
+            "{host} is not in hijack.hosts of the agent's configuration. Add it there, with its \
+             port unless that is 443"
+        ),
         None => Ok(registries),
     }
-}
-
-/// Returns whether the agent intercepts a registry's TLS.
-pub(super) fn is_intercepted(config: &Config, host: &HostPort) -> bool {
-    let name = api_host(host);
-    config
-        .hijack
-        .hosts
-        .iter()
-        .any(|pattern| pattern.matches(name, host.port.unwrap_or(443)))
 }
 
 /// Makes docker trust the agent's CA for a registry.
@@ -222,20 +189,19 @@ pub(super) fn is_intercepted(config: &Config, host: &HostPort) -> bool {
 /// <https://github.com/moby/moby/blob/07bdfbdddc1b0d9b240f0631277429c32d156c2b/daemon/hosts.go>
 fn trust(
     root: &FsRoot,
-    host: &HostPort,
+    name: &str,
     config: &Config,
     certificate: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     let certs = Path::new(CERTS);
-    let name = registry_name(host);
-    let hosts = HostsConfig::find(root, certs, &[], &name)?;
-    let cert = certs.join(&name).join(CERT_FILE);
+    let hosts = HostsConfig::find(root, certs, &[], name)?;
+    let cert = certs.join(name).join(CERT_FILE);
     plan.files
         .push(DesiredFile::exclusive(&cert, certificate.to_owned()));
     let is_inherited = hosts.shadowed().is_some();
     // containerd's lookup prefers a directory named `HOST_PORT_`, so that one needs the CA too.
-    if hosts.folder != certs.join(&name) {
+    if hosts.folder != certs.join(name) {
         plan.files.push(DesiredFile::exclusive(
             hosts.folder.join(CERT_FILE),
             certificate.to_owned(),
@@ -262,8 +228,8 @@ fn trust(
         .filter(|url| !is_served_by_agent(url))
     {
         plan.notes.push(format!(
-            "{} makes docker ask {first} first for {host}; that host is not in hijack.hosts, so it \
-             bypasses the swarm",
+            "{} makes docker ask {first} first for {name}. That host is not in hijack.hosts, so \
+             its images are not shared",
             path.display()
         ));
     }
@@ -306,107 +272,72 @@ fn add_ca(host: &mut Table, cert: &str) {
     }
 }
 
-/// Returns the drop-in for docker's unit. Hosts that an earlier run has put into its `NO_PROXY`
-/// stay there. `plain` is the result of [`plain_http_registries`].
-fn drop_in(
-    root: &FsRoot,
-    agent_url: &str,
-    no_proxy: &[HostPort],
+/// Returns the lines of the drop-in that send docker's plain HTTP requests through the agent.
+/// `plain` is the result of [`plain_http_registries`].
+fn http_proxy_lines(
+    setup: &RuntimeSetup<'_>,
+    unit: &Unit,
+    daemon: &Value,
     plain: &[String],
-    notes: &mut Vec<String>,
-) -> anyhow::Result<String> {
-    let environment = unit_environment(root)?;
-    let find_variable = |names: [&str; 2]| names.into_iter().find_map(|name| environment.get(name));
-    if let Some((file, other)) =
-        find_variable(["HTTPS_PROXY", "https_proxy"]).filter(|(_, value)| *value != agent_url)
-    {
-        return Err(proxy_conflict(
-            &format!("{} sets HTTPS_PROXY={other}", file.display()),
-            other,
-        ));
+    plan: &mut RuntimePlan,
+) -> String {
+    if plain.is_empty() {
+        return String::new();
     }
-    let bypassed: Vec<String> = no_proxy.iter().map(HostPort::to_string).collect();
-    // This drop-in must not override a `NO_PROXY` that the operator has set in another file.
-    let no_proxy = if let Some((file, existing)) = find_variable(["NO_PROXY", "no_proxy"]) {
-        let existing: Vec<&str> = existing.split(',').map(str::trim).collect();
-        if let Some(missing) = bypassed
-            .iter()
-            .find(|host| !existing.contains(&host.as_str()))
-        {
-            let file = file.display();
-            bail!("{file} sets NO_PROXY already: add {missing} there, and leave out --no-proxy");
-        }
-        String::new()
-    } else {
-        let earlier = root.read(Path::new(DROP_IN))?.unwrap_or_default();
-        let mut hosts: Vec<&str> = NO_PROXY.split(',').collect();
-        let earlier = earlier.lines().find_map(|line| {
-            line.strip_prefix("Environment=\"NO_PROXY=")?
-                .strip_suffix('"')
-        });
-        for host in earlier
-            .into_iter()
-            .flat_map(|earlier| earlier.split(','))
-            .chain(bypassed.iter().map(String::as_str))
-        {
-            if !hosts.contains(&host) {
-                hosts.push(host);
-            }
-        }
-        let what = if hosts.len() > NO_PROXY.split(',').count() {
-            "this host, and what --no-proxy named"
-        } else {
-            "this host"
-        };
+    let agent_url = setup.agent_url();
+    let other = daemon_proxy(daemon, "http-proxy").or(unit.proxy_variable("HTTP_PROXY").cloned());
+    let names = plain.join(", ");
+    let Some(Setting { file, value }) = other.filter(|other| other.value != agent_url) else {
+        return format!(
+            "# For the insecure-registries of docker: {names}.\n\
+             Environment=\"HTTP_PROXY={agent_url}\"\n"
+        );
+    };
+    let file = file.display();
+    let problem = Problem::new(
         format!(
-            "# Asked without the agent: {what}.\nEnvironment=\"NO_PROXY={}\"\n",
-            hosts.join(",")
-        )
-    };
-    let daemon = read_daemon_json(root)?;
-    let configured = daemon
-        .pointer("/proxies/http-proxy")
-        .and_then(Value::as_str);
-    let configured = configured.map(|other| (PathBuf::from(DAEMON), other.to_owned()));
-    let other = configured
-        .or(find_variable(["HTTP_PROXY", "http_proxy"]).cloned())
-        .filter(|(_, value)| *value != agent_url);
-    let http_proxy = match other {
-        _ if plain.is_empty() => String::new(),
-        Some((file, other)) => {
-            notes.push(format!(
-                "docker reaches {} over plain HTTP through {other}, since {} sets HTTP_PROXY, so \
-                 these pulls bypass the swarm. To change that, remove HTTP_PROXY there and run \
-                 this again",
-                plain.join(", "),
-                file.display()
-            ));
-            String::new()
-        }
-        None => format!(
-            "# For the insecure-registries of docker: {}.\n\
-             Environment=\"HTTP_PROXY={agent_url}\"\n",
-            plain.join(", ")
+            "docker sends plain HTTP through {}, since {file} sets that",
+            shown_host(&value)
         ),
-    };
-    Ok(format!(
-        "# Written by darter node configure; --undo takes it back.\n[Unit]\n# The socket and not \
-         the service: connections wait in it until the agent is there.\nWants=darter-proxy.socket\n\
-         After=darter-proxy.socket\n\n[Service]\nEnvironment=\"HTTPS_PROXY={agent_url}\"\n\
-         {http_proxy}{no_proxy}"
-    ))
+        format!("remove the HTTP proxy from {file}"),
+    );
+    let hosts: Vec<_> = plain
+        .iter()
+        .filter_map(|entry| entry.parse().ok())
+        .collect();
+    plan.likely_causes
+        .push(LikelyCause::for_registries(&hosts, problem));
+    String::new()
 }
 
-/// Returns the error for an existing proxy at the URL `other`. `sets` is a clause that says which
-/// file sets it. docker supports only one, so the agent must use the existing one as its upstream
-/// proxy.
-fn proxy_conflict(sets: &str, other: &str) -> anyhow::Error {
-    anyhow!(
-        "{sets}, and the agent must replace that proxy. The agent can use that proxy itself: put \
-         it into the agent's environment (systemctl edit darter.service, with the lines [Service] \
-         and Environment=\"HTTPS_PROXY={other}\"), restart the agent, then remove it here and run \
-         this again"
-    )
+/// Returns a setting of `proxies` in `daemon.json`. It overrides docker's environment.
+fn daemon_proxy(daemon: &Value, key: &str) -> Option<Setting> {
+    Some(Setting {
+        file: DAEMON.into(),
+        value: daemon["proxies"][key].as_str()?.to_owned(),
+    })
+}
+
+/// Returns why a running docker may bypass the agent, most likely first. `info` is its own account
+/// of its settings, which `docker info` prints.
+pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<LikelyCause> {
+    let agent_url = setup.agent_url();
+    let restart = LikelyCause::for_all(Problem::new(
+        "docker runs without the agent as its proxy. It reads that setting only when it starts"
+            .to_owned(),
+        restart_step(&setup.root),
+    ));
+    if info["HttpsProxy"] != agent_url {
+        return vec![restart];
+    }
+    let no_proxy = info["NoProxy"].as_str().unwrap_or_default();
+    let mut causes = Vec::from_iter(proxy::exception(setup, "docker's environment", no_proxy));
+    if info["HttpProxy"] != agent_url {
+        let mut plain = setup.registries.clone();
+        plain.retain(|host| !is_intercepted(&setup.config, host));
+        causes.push(LikelyCause::for_registries(&plain, restart.problem));
+    }
+    causes
 }
 
 /// Reads `daemon.json`.
@@ -420,105 +351,25 @@ fn read_daemon_json(root: &FsRoot) -> anyhow::Result<Value> {
     serde_json::from_str(&text).with_context(|| format!("{DAEMON} is not JSON"))
 }
 
+/// Returns the instruction to restart docker, with its effect on running containers.
+pub(super) fn restart_step(root: &FsRoot) -> String {
+    let step = "run `systemctl daemon-reload && systemctl restart docker`";
+    if live_restore(root).unwrap_or(false) {
+        return format!("{step} (containers keep running, because live-restore is on)");
+    }
+    format!(
+        "{step} (this STOPS EVERY CONTAINER on this host, unless you first put \"live-restore\": \
+         true into {DAEMON} and run `systemctl reload docker`)"
+    )
+}
+
 /// Returns whether containers survive a restart of docker.
-pub(super) fn live_restore(root: &FsRoot) -> anyhow::Result<bool> {
+fn live_restore(root: &FsRoot) -> anyhow::Result<bool> {
     if read_daemon_json(root)?.get("live-restore") == Some(&Value::Bool(true)) {
         return Ok(true);
     }
-    Ok(daemon_flags(root)?
+    Ok(Unit::read(root, SERVICE)?
+        .command_line()
         .iter()
         .any(|flag| matches!(flag.as_str(), "--live-restore" | "--live-restore=true")))
-}
-
-/// Returns the words of docker's command line, with the unit's variables expanded.
-fn daemon_flags(root: &FsRoot) -> anyhow::Result<Vec<String>> {
-    let mut flags = Vec::new();
-    let environment = unit_environment(root)?;
-    // systemd splits `$NAME` into words, and puts `${NAME}` into its word as it is.
-    let expand = |word: String| match word
-        .strip_prefix('$')
-        .and_then(|name| environment.get(name))
-    {
-        Some((_, value)) => words(value),
-        None => vec![environment.iter().fold(word, |word, (name, (_, value))| {
-            word.replace(&format!("${{{name}}}"), value)
-        })],
-    };
-    for file in unit_files(root)? {
-        let text = root.read(&file)?.unwrap_or_default().replace("\\\n", " ");
-        for start in text
-            .lines()
-            .filter_map(|line| line.trim().strip_prefix("ExecStart="))
-        {
-            flags.extend(words(start).into_iter().flat_map(expand));
-        }
-    }
-    Ok(flags)
-}
-
-/// Returns the variables that the unit's other files set, each with its file.
-fn unit_environment(root: &FsRoot) -> anyhow::Result<BTreeMap<String, (PathBuf, String)>> {
-    let mut environment = BTreeMap::new();
-    for file in unit_files(root)?
-        .into_iter()
-        .filter(|file| file != Path::new(DROP_IN))
-    {
-        let Some(text) = root.read(&file)? else {
-            continue;
-        };
-        for line in text.replace("\\\n", " ").lines().map(str::trim) {
-            if let Some(words) = line.strip_prefix("Environment=") {
-                for (name, value) in self::words(words)
-                    .iter()
-                    .filter_map(|word| word.split_once('='))
-                {
-                    environment.insert(name.to_owned(), (file.clone(), value.to_owned()));
-                }
-            } else if let Some(named) = line.strip_prefix("EnvironmentFile=") {
-                let named = PathBuf::from(named.trim_start_matches('-'));
-                let text = if named.is_absolute() {
-                    root.read(&named)?
-                } else {
-                    None
-                };
-                for (name, value) in text
-                    .unwrap_or_default()
-                    .lines()
-                    .filter_map(|line| line.trim().split_once('='))
-                {
-                    let value = value.trim_matches(['"', '\'']).to_owned();
-                    environment.insert(name.to_owned(), (named.clone(), value));
-                }
-            }
-        }
-    }
-    Ok(environment)
-}
-
-/// Returns all files that can configure docker's unit. Later files take precedence.
-fn unit_files(root: &FsRoot) -> anyhow::Result<Vec<PathBuf>> {
-    let mut files = Vec::new();
-    for units in UNIT_DIRECTORIES {
-        files.push(Path::new(units).join("docker.service"));
-        files.extend(root.list(&Path::new(units).join("docker.service.d"), "conf")?);
-    }
-    Ok(files)
-}
-
-/// Splits a line of a unit file into words and removes the quotes.
-fn words(line: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut word = String::new();
-    let mut quote = None;
-    for c in line.chars() {
-        match (quote, c) {
-            (None, '"' | '\'') => quote = Some(c),
-            (Some(open), c) if open == c => quote = None,
-            (None, c) if c.is_whitespace() => words.push(std::mem::take(&mut word)),
-            (_, c) => word.push(c),
-        }
-    }
-    words.push(word);
-    words.retain(|word| !word.is_empty());
-    words
 }

@@ -191,6 +191,10 @@ fn make_absolute(paths: &mut Value, folder: &Path) {
 /// Returns the registry of a directory: `HOST`, `HOST:PORT` or `HOST_PORT_`.
 pub(super) fn registry(folder: &Path) -> Option<HostPort> {
     let name = folder.file_name()?.to_str()?;
+    // No registry's name begins like this. Spegel keeps its `_backup` beside `_default`.
+    if name.starts_with('_') {
+        return None;
+    }
     match name
         .strip_suffix('_')
         .and_then(|name| name.rsplit_once('_'))

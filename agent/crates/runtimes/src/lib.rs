@@ -1,10 +1,11 @@
 //! `darter node configure`: writes the files that make a container runtime pull through the agent.
 //!
-//! There are three steps. `containerd`, `docker` or `crio` plans the files, and refuses if existing
+//! There are four steps. `containerd`, `docker` or `crio` plans the files, and refuses if existing
 //! settings would be lost. `probe` checks that the agent works. `record` saves the old contents and
-//! writes the files, so that the change can be undone exactly.
+//! writes the files, so that the change can be undone exactly. `connection` tests whether the
+//! running runtime now uses the agent.
 //!
-//! `problem` tells the agent why pulls still bypass it, and `tls` gives it the runtime's CAs.
+//! [`problem`] tells the agent why pulls still bypass it, and `tls` gives it the runtime's CAs.
 //! [`pod`] and `unattended` do the same work in an init container. They skip the probe, and when
 //! one registry cannot be configured, they still configure the others.
 //!
@@ -13,6 +14,8 @@
 pub mod args;
 #[cfg(test)]
 mod captured;
+mod company_proxy;
+mod connection;
 mod containerd;
 mod crio;
 mod desired;
@@ -22,7 +25,8 @@ mod hosts;
 mod names;
 pub mod pod;
 mod probe;
-mod problem;
+pub mod problem;
+mod proxy;
 mod rancher;
 mod read;
 mod record;
@@ -35,6 +39,7 @@ mod test_pull;
 mod tests;
 mod tls;
 mod unattended;
+mod unit;
 mod upstream;
 
 use std::collections::BTreeSet;
@@ -50,39 +55,35 @@ use args::{NodeConfigureArgs, RegistryChoice, RuntimeKind};
 use captured::{print, print_error};
 pub use docker::ca_copies as docker_ca_copies;
 use names::registry_name;
-use problem::Problem;
-pub use problem::{PROBLEMS_FILE, forget_problems};
+pub use problem::forget_problems;
+use problem::{PROBLEMS_FILE, Problem};
 use record::ChangeRecord;
 use root::FsRoot;
 pub use root::locate_below;
 use setup::{RuntimePlan, RuntimeSetup};
 
-/// Paths that show that a host pulls through the CRI, and not only with `ctr` or nerdctl.
-const KUBELET_PATHS: [&str; 3] = ["/var/lib/kubelet", "/etc/kubernetes", "/etc/crictl.yaml"];
-
 impl<'a> RuntimeSetup<'a> {
     fn new(args: &'a NodeConfigureArgs, config: Config) -> anyhow::Result<Self> {
         let root = FsRoot::new(&args.root);
-        let registries = registries(args, &root, &config)?;
-        Ok(Self {
+        let mut setup = Self {
             args,
-            covers_all: registries.is_empty() || args.selects_all_registries(),
-            has_kubelet: KUBELET_PATHS
-                .iter()
-                .any(|path| root.locate(Path::new(path)).exists()),
+            covers_all: false,
+            is_in_pod: false,
             version: None,
             record: ChangeRecord::load(&root, args.runtime)?,
             root,
             config,
-            registries,
-        })
+            registries: Vec::new(),
+        };
+        setup.registries = registries(&setup)?;
+        setup.covers_all = setup.registries.is_empty() || args.selects_all_registries();
+        Ok(setup)
     }
 
     /// Sets `version`, if the runtime is a containerd that is running.
     async fn query_runtime_version(&mut self) {
         if self.args.runtime == RuntimeKind::Containerd {
-            let (socket, _) = containerd::service(&self.root, self.args.containerd);
-            self.version = running::version(&self.root.locate(Path::new(socket))).await;
+            self.version = running::version(&containerd::socket(self)).await;
         }
     }
 }
@@ -93,21 +94,44 @@ impl<'a> RuntimeSetup<'a> {
 /// Fails on a conflict or an I/O error. Some files may already be written; `--undo` restores them.
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     let config = Config::load(&args.config, darter_config::variables());
-    let cas_file = args.config.with_file_name(adopted::FILE_NAME);
-    if args.undo {
-        let root = FsRoot::new(&args.root);
-        let done = record::undo(&root, args.runtime)?;
-        tls::save(&cas_file, args.runtime, Vec::new())?;
-        // An invalid configuration must not prevent an undo. It only names the cache directory
-        // here.
-        if let Ok(config) = config {
-            forget_problems(&root.locate(&config.cache.dir)).context(PROBLEMS_FILE)?;
-        }
-        let _ = print(&report_lines(&root, args.runtime, &done, None)?.join("\n"));
-        return Ok(());
+    let result = match config {
+        // An invalid configuration must not prevent an undo.
+        config if args.undo => undo(args, config.ok().as_ref()),
+        Ok(config) => connect(args, config).await,
+        Err(problems) => Err(anyhow!("the agent's configuration is invalid\n{problems}")),
+    };
+    if FsRoot::new(&args.root).is_host() && !rustix::process::geteuid().is_root() {
+        return result.context("run this as root, since it changes the runtime's files in /etc");
     }
-    let config =
-        config.map_err(|problems| anyhow!("the agent's configuration is invalid\n{problems}"))?;
+    result
+}
+
+fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()> {
+    let root = FsRoot::new(&args.root);
+    let done = record::undo(&root, args.runtime)?;
+    if let Some(cas_file) = cas_file(args, config) {
+        tls::save(&cas_file, args.runtime, Vec::new())?;
+    }
+    if let Some(config) = config {
+        forget_problems(&root.locate(&config.cache.dir)).context(PROBLEMS_FILE)?;
+    }
+    let _ = print(&report_lines(&root, args.runtime, &done, None).join("\n"));
+    Ok(())
+}
+
+/// Returns the list of imported CAs. The agent looks for it beside its configuration and in its
+/// cache. Nothing outside `--root` may change, because it may belong to this host's own agent.
+fn cas_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
+    let root = FsRoot::new(&args.root);
+    let absolute = |path| std::path::absolute(path).ok();
+    if absolute(&args.config)?.starts_with(absolute(&args.root)?) {
+        return Some(args.config.with_file_name(adopted::FILE_NAME));
+    }
+    Some(root.locate(&config?.cache.dir).join(adopted::FILE_NAME))
+}
+
+async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()> {
+    let cas_file = cas_file(args, Some(&config)).context("the working directory is unknown")?;
     let mut setup = RuntimeSetup::new(args, config)?;
     if args.pull.is_some() && !setup.root.is_host() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
@@ -155,6 +179,9 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
                 probed = Ok(Vec::new());
             }
         }
+        if let (Err(_), Some(proxy)) = (&probed, company_proxy::find(&setup)) {
+            print_error(&proxy.to_string());
+        }
         let file_servers =
             probed.context("the probe failed, so nothing was written (--force writes anyway)")?;
         if !file_servers.is_empty() {
@@ -171,18 +198,27 @@ pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     for note in notes.iter().chain(&plan.notes) {
         print_error(note);
     }
-    let report = report_lines(&setup.root, args.runtime, &done, plan.next_steps)?.join("\n");
-    let _ = print(&report);
-    for problem in &plan.problems {
-        // The report's next steps may already give this remedy.
-        if !report.contains(&problem.remedy) {
-            print_error(&problem.to_string());
-        }
+    let connection = connection::test(&setup, &plan).await;
+    let next_steps = if connection.is_tested {
+        Some(String::new())
+    } else {
+        plan.next_steps
+    };
+    let mut lines = report_lines(&setup.root, args.runtime, &done, next_steps);
+    lines.extend(connection.summary);
+    let mut problems = [plan.problems, connection.problems].concat();
+    // The next steps may already give a problem's remedy.
+    let steps = lines.join("\n");
+    let unsaid = problems
+        .iter()
+        .filter(|problem| !steps.contains(&problem.remedy));
+    lines.extend(unsaid.map(ToString::to_string));
+    if !problems.is_empty() {
+        lines.push("Afterwards, run this command again to check the result.".to_owned());
     }
-    if !plan.problems.is_empty() {
-        print_error("darter status reports this until you run this command again afterwards");
-    }
-    setup.save_problems(plan.problems);
+    let _ = print(&lines.join("\n"));
+    problems.extend(company_proxy::find(&setup));
+    setup.save_problems(problems);
     test_pull::run(&setup).await
 }
 
@@ -216,11 +252,14 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             args.selects_all_registries(),
             RuntimeKind::Containerd,
         ),
-        ("--no-proxy", !args.no_proxy.is_empty(), RuntimeKind::Docker),
+        ("--mirrors-only", args.mirrors_only, RuntimeKind::Crio),
     ] {
         if given && args.runtime != runtime {
             bail!("{option} requires --runtime {}", args::name(&runtime));
         }
+    }
+    if !args.no_proxy.is_empty() && !setup.uses_proxy() {
+        bail!("--no-proxy requires --runtime docker, or CRI-O with hijack.hosts");
     }
     match args.runtime {
         RuntimeKind::Containerd => containerd::plan(setup),
@@ -235,16 +274,18 @@ fn report_lines(
     runtime: RuntimeKind,
     done: &[(PathBuf, &str)],
     next_steps: Option<String>,
-) -> anyhow::Result<Vec<String>> {
+) -> Vec<String> {
     let files: Vec<&Path> = done.iter().map(|(path, _)| path.as_path()).collect();
     let mut instructions = match next_steps {
         Some(steps) => steps,
-        None => restart::instructions(root, runtime, &files)?,
+        None => restart::instructions(root, runtime, &files),
     };
-    // docker reads its certificates at every pull, so a change to them needs no restart.
-    let needs_no_new_restart = done
-        .iter()
-        .all(|(path, result)| *result == "unchanged" || path.starts_with(docker::CERTS));
+    // A runtime reads its certificates at every pull, so a change to them needs no restart.
+    let needs_no_new_restart = done.iter().all(|(path, result)| {
+        *result == "unchanged"
+            || path.starts_with(docker::CERTS)
+            || path.ends_with(hosts::CERT_FILE)
+    });
     if needs_no_new_restart && let Some(how) = instructions.strip_prefix(restart::ACTION_PREFIX) {
         let has_new_certificates = done.iter().any(|(_, result)| *result != "unchanged");
         instructions = if has_new_certificates {
@@ -260,16 +301,15 @@ fn report_lines(
     if !instructions.is_empty() {
         lines.push(instructions);
     }
-    Ok(lines)
+    lines
 }
 
 /// Returns the registries to configure, without duplicates. They come from the arguments, or else
 /// from the agent's configuration.
-fn registries(
-    args: &NodeConfigureArgs,
-    root: &FsRoot,
-    config: &Config,
-) -> anyhow::Result<Vec<HostPort>> {
+fn registries(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
+    let RuntimeSetup {
+        args, root, config, ..
+    } = setup;
     let mirrored = || {
         config
             .registry_mirror
@@ -280,13 +320,7 @@ fn registries(
             .parse::<HostPort>()
             .ok()
     };
-    // A wildcard pattern names no single registry.
-    let intercepted = config
-        .hijack
-        .hosts
-        .iter()
-        .filter(|pattern| !pattern.matches_subdomains)
-        .map(|pattern| pattern.host.clone());
+    let intercepted = proxy::intercepted_hosts(config).into_iter();
     let given = args.registries.iter().filter_map(|choice| match choice {
         RegistryChoice::One(host) => Some(host.clone()),
         RegistryChoice::All => None,
@@ -302,6 +336,7 @@ fn registries(
         RuntimeKind::Crio => crio::mirrors(config)
             .into_iter()
             .map(|mirror| mirror.registry)
+            .chain(intercepted.filter(|_| setup.uses_proxy()))
             .collect(),
         RuntimeKind::Containerd => {
             // Docker Hub is only the default, so it does not count unless the operator set it.
@@ -323,7 +358,8 @@ fn registries(
         .collect();
     if args.runtime == RuntimeKind::Docker && found.is_empty() {
         bail!(
-            "hijack.hosts in the agent's configuration names no registry; docker requires it there"
+            "docker shares only the images of the registries in hijack.hosts, and the agent's \
+             configuration names none there. Create a CA with `darter gen-ca`, and set hijack"
         );
     }
     Ok(found)

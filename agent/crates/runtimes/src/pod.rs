@@ -81,6 +81,9 @@ fn node_args(args: &ContainerdArgs) -> NodeConfigureArgs {
         registries: Vec::from_iter(all),
         containerd: kind,
         no_runtime_blobs: false,
+        // As CRI-O's proxy, the agent would be needed to pull its own image, and every pull would
+        // fail after an uninstallation until CRI-O restarts.
+        mirrors_only: is_crio,
         no_proxy: Vec::new(),
         probe: None,
         pull: None,

@@ -3,6 +3,7 @@
 //! A runtime that points at a broken agent cannot pull anything, not even the agent's own image
 //! (Spegel's issue 739 is an example).
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +20,10 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::args::{RegistryChoice, RuntimeKind};
+use super::crio;
 use super::names::{api_host, local_address, registry_name, same_registry};
+use super::proxy::is_intercepted;
 use super::setup::RuntimeSetup;
-use super::{crio, docker};
 
 /// The time allowed for a new agent to become ready. It looks for members for up to three seconds.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -142,11 +144,7 @@ async fn latest_failure(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<
     if !status.is_server_error() {
         return None;
     }
-    let agent = AdminArgs {
-        admin: local_address(setup.config.admin.listen),
-        token_file: setup.config.admin.token_file.clone(),
-    };
-    let missed = agent.get("/api/v1/missed").await.ok()?;
+    let missed = admin(setup).get("/api/v1/missed").await.ok()?;
     let latest = missed
         .as_array()?
         .iter()
@@ -160,7 +158,7 @@ async fn is_unreachable_insecure_registry(setup: &RuntimeSetup<'_>, host: &HostP
     let args = setup.args;
     let is_listed = args.runtime == RuntimeKind::Docker
         && args.registries.is_empty()
-        && !docker::is_intercepted(&setup.config, host);
+        && !is_intercepted(&setup.config, host);
     let accepts = async |port: u16| {
         let connect = TcpStream::connect((host.host.as_str(), host.port.unwrap_or(port)));
         matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))
@@ -195,30 +193,17 @@ fn request_path(runtime: RuntimeKind, registry: &str, path: &str) -> String {
 
 /// Returns a client that connects as the runtime will, with the same trusted CAs.
 fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryClient> {
-    let runtime = setup.args.runtime;
     let config = &setup.config;
     let proxy = setup.proxy_address();
-    let uses_mirror = match runtime {
-        RuntimeKind::Containerd | RuntimeKind::Crio => true,
-        RuntimeKind::Docker => false,
-    };
-    if uses_mirror {
-        let tls = config.proxy.tls.as_deref();
-        let tls = tls
-            .map(|identity| tls_config(identity, config))
-            .transpose()?;
-        let mirrors = if runtime == RuntimeKind::Crio {
-            crio::mirrors(config)
-        } else {
-            Vec::new()
-        };
-        let mirror = mirrors
-            .iter()
-            .find(|mirror| same_registry(&mirror.registry, host));
-        return Ok(RegistryClient::direct(
-            mirror.map_or(proxy, |mirror| mirror.address),
-            tls,
-        ));
+    let is_proxied = setup.uses_proxy() && is_intercepted(config, host);
+    match setup.args.runtime {
+        RuntimeKind::Containerd => return mirror_client(setup, proxy),
+        RuntimeKind::Crio if !is_proxied => {
+            let mut mirrors = crio::mirrors(config).into_iter();
+            let mirror = mirrors.find(|mirror| same_registry(&mirror.registry, host));
+            return mirror_client(setup, mirror.map_or(proxy, |mirror| mirror.address));
+        }
+        RuntimeKind::Crio | RuntimeKind::Docker => {}
     }
     if config.proxy.tls.is_some() {
         bail!("the probe does not support a proxy over TLS (proxy.tls)");
@@ -228,7 +213,7 @@ fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryC
         .hijack
         .identity
         .as_deref()
-        .filter(|_| docker::is_intercepted(config, host));
+        .filter(|_| is_intercepted(config, host));
     let tls = identity
         .map(|identity| tls_config(identity, config))
         .transpose()?;
@@ -240,6 +225,24 @@ fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryC
         proxy: Some(proxy),
         credentials: None,
     })
+}
+
+/// Returns a client for a port on which the agent is a mirror.
+pub(super) fn mirror_client(
+    setup: &RuntimeSetup<'_>,
+    address: SocketAddr,
+) -> anyhow::Result<RegistryClient> {
+    let identity = setup.config.proxy.tls.as_deref();
+    let tls = identity.map(|identity| tls_config(identity, &setup.config));
+    Ok(RegistryClient::direct(address, tls.transpose()?))
+}
+
+/// Returns a client for the agent's admin port.
+pub(super) fn admin(setup: &RuntimeSetup<'_>) -> AdminArgs {
+    AdminArgs {
+        admin: local_address(setup.config.admin.listen),
+        token_file: setup.config.admin.token_file.clone(),
+    }
 }
 
 /// Returns a TLS configuration that trusts the system's roots and the agent's certificate.

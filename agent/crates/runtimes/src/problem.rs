@@ -1,51 +1,170 @@
 //! The reasons why a node's pulls bypass its agent. The agent cannot see the runtime's files, so
 //! this command saves the reasons in the cache directory, where the agent's health checks read
-//! them.
+//! them. Agents of release 0.4.0 read the same file, and ignore each problem's condition.
 
+use std::io::Read as _;
 use std::path::Path;
-use std::{fs, io};
+use std::time::SystemTime;
+use std::{fmt, fs, io};
 
 use anyhow::Context as _;
-use serde::Serialize;
-
+use darter_common::metrics::RuntimeRequest;
+use darter_common::readable::abbreviated_list;
+use darter_common::runtime::Runtime;
+use darter_config::HostPort;
 use darter_tools::atomic_file;
+use serde::{Deserialize, Serialize};
 
 /// The file in the cache directory. It holds a JSON list, which is empty if all is well.
-pub const PROBLEMS_FILE: &str = "node-problems.json";
+pub(crate) const PROBLEMS_FILE: &str = "node-problems.json";
+
+/// A longer file is ignored.
+const FILE_BYTES_MAX: u64 = 64 * 1024;
+
+/// The registry that the test uses for all those that the configuration does not name. No host has
+/// this name (RFC 6761, section 6.4).
+pub(crate) const UNNAMED_TEST_REGISTRY: &str = "unnamed.darter.invalid";
 
 /// A reason why pulls bypass the agent. It contains no secret.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, thiserror::Error)]
-#[error("{cause}. To fix it, {remedy}")]
-pub(super) struct Problem {
-    pub(super) cause: String,
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Problem {
+    pub(crate) cause: String,
     /// An instruction. It may end in lines to copy.
     #[serde(rename = "cure")]
-    pub(super) remedy: String,
-    /// Whether the remedy changes a file that the runtime reads only when it starts.
-    #[serde(skip)]
-    pub(super) needs_restart: bool,
+    pub(crate) remedy: String,
+    /// When the agent reports the problem.
+    #[serde(default, skip_serializing_if = "Condition::is_always")]
+    pub condition: Condition,
 }
 
-impl Problem {
-    pub(super) fn new(cause: String, remedy: String) -> Self {
+/// The circumstances in which a saved problem applies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Condition {
+    /// The problem applies until the node is configured again.
+    #[default]
+    Always,
+    /// The problem applies to each registry until the runtime sends the agent a request for it.
+    NotConnected {
+        /// The runtime that was configured.
+        runtime: Runtime,
+        /// The registries, as image names spell them.
+        registries: Vec<String>,
+    },
+    /// The problem applies while the agent has no proxy and a registry does not respond to it.
+    AgentLacksProxy,
+}
+
+/// A problem that the runtime's settings suggest. It is reported only for the registries that do
+/// not pass the test.
+#[derive(Clone, Debug)]
+pub(crate) struct LikelyCause {
+    /// The affected registries as image names spell them, or `None` for all.
+    registries: Option<Vec<String>>,
+    pub(crate) problem: Problem,
+}
+
+/// The contents of the file.
+#[derive(Clone, Debug)]
+pub struct SavedProblems {
+    /// The problems, most important first.
+    pub problems: Vec<Problem>,
+    /// When the file was written.
+    pub saved_at: SystemTime,
+}
+
+impl Condition {
+    fn is_always(&self) -> bool {
+        *self == Self::Always
+    }
+}
+
+impl LikelyCause {
+    pub(crate) fn for_all(problem: Problem) -> Self {
         Self {
-            cause,
-            remedy,
-            needs_restart: false,
+            registries: None,
+            problem,
         }
     }
 
-    /// Creates a problem that remains until the runtime is restarted.
-    pub(super) fn needing_restart(cause: String, remedy: String) -> Self {
+    pub(crate) fn for_registries(hosts: &[HostPort], problem: Problem) -> Self {
         Self {
-            needs_restart: true,
-            ..Self::new(cause, remedy)
+            registries: Some(hosts.iter().map(HostPort::image_name_host).collect()),
+            problem,
+        }
+    }
+
+    /// Returns whether this may be why `registry` is not connected.
+    pub(crate) fn explains(&self, registry: &String) -> bool {
+        let registries = self.registries.as_ref();
+        registries.is_none_or(|registries| registries.contains(registry))
+    }
+}
+
+impl SavedProblems {
+    /// Removes the registries for which their runtime has sent a request since the file was
+    /// written. Returns whether there were any. `named` are those in the agent's configuration.
+    pub fn drop_connected(&mut self, requests: &[RuntimeRequest], named: &[HostPort]) -> bool {
+        let saved_at = self.saved_at;
+        let is_unnamed = |name: &str| named.iter().all(|host| host.image_name_host() != name);
+        self.drop_registries(|runtime, registry| {
+            requests.iter().any(|request| {
+                let is_meant = request.registry == registry
+                    || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
+                is_meant && request.runtime == runtime && request.is_since(saved_at)
+            })
+        })
+    }
+
+    /// Removes the matching registries from those that are not connected, and each problem that is
+    /// left without any. Returns whether any has matched.
+    pub(crate) fn drop_registries(&mut self, is_match: impl Fn(Runtime, &str) -> bool) -> bool {
+        let mut has_matched = false;
+        self.problems.retain_mut(|problem| {
+            let Condition::NotConnected {
+                runtime,
+                registries,
+            } = &mut problem.condition
+            else {
+                return true;
+            };
+            let count = registries.len();
+            registries.retain(|registry| !is_match(*runtime, registry));
+            has_matched |= registries.len() < count;
+            !registries.is_empty()
+        });
+        has_matched
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Condition::NotConnected {
+            runtime,
+            registries,
+        } = &self.condition
+        {
+            let names = abbreviated_list(registries.iter().map(|name| registry_label(name)));
+            write!(f, "{runtime} is not connected yet for {names}: ")?;
+        }
+        write!(f, "{}. To fix it, {}", self.cause, self.remedy)
+    }
+}
+
+impl std::error::Error for Problem {}
+
+impl Problem {
+    pub(crate) fn new(cause: String, remedy: String) -> Self {
+        Self {
+            cause,
+            remedy,
+            condition: Condition::Always,
         }
     }
 
     /// Converts an error into a problem. `registries` names the registries whose pulls bypass the
     /// agent because of it.
-    pub(super) fn from_error(error: &anyhow::Error, registries: &str) -> Self {
+    pub(crate) fn from_error(error: &anyhow::Error, registries: &str) -> Self {
         let bypass = format!("images of {registries} bypass this node's agent");
         if let Some(problem) = error.downcast_ref::<Self>() {
             return Self {
@@ -66,8 +185,12 @@ impl Problem {
     }
 
     /// Appends a step to the remedy. Callers append the step that runs this command again, because
-    /// only that clears a saved problem.
-    pub(super) fn followed_by(mut self, step: &str) -> Self {
+    /// that clears a saved problem.
+    pub(crate) fn followed_by(mut self, step: &str) -> Self {
+        // This problem ends by itself.
+        if self.condition == Condition::AgentLacksProxy {
+            return self;
+        }
         let separator = if self.remedy.contains('\n') {
             "\n"
         } else {
@@ -78,8 +201,46 @@ impl Problem {
     }
 }
 
-/// Replaces the saved problems in `cache`, if that directory exists.
-pub(super) fn save(cache: &Path, problems: &[Problem]) -> anyhow::Result<()> {
+/// Returns [`UNNAMED_TEST_REGISTRY`] as a host.
+pub(crate) fn unnamed_test_host() -> HostPort {
+    HostPort {
+        host: UNNAMED_TEST_REGISTRY.to_owned(),
+        port: None,
+    }
+}
+
+/// Returns the name by which messages call a registry.
+#[must_use]
+pub fn registry_label(registry: &str) -> &str {
+    match registry {
+        UNNAMED_TEST_REGISTRY => "the registries that the configuration does not name",
+        named => named,
+    }
+}
+
+/// Reads the saved problems in `cache`. Returns `None` if the file is missing or invalid. Blocking.
+#[must_use]
+pub fn load(cache: &Path) -> Option<SavedProblems> {
+    let path = cache.join(PROBLEMS_FILE);
+    // Root reads this in a directory of the agent's user, who could put a link or a pipe there.
+    let metadata = fs::symlink_metadata(&path).ok()?;
+    if !metadata.is_file() {
+        return None;
+    }
+    let mut bytes = Vec::new();
+    let mut file = fs::File::open(path).ok()?.take(FILE_BYTES_MAX);
+    file.read_to_end(&mut bytes).ok()?;
+    Some(SavedProblems {
+        problems: serde_json::from_slice(&bytes).ok()?,
+        saved_at: metadata.modified().ok()?,
+    })
+}
+
+/// Replaces the saved problems in `cache`, if that directory exists. Blocking.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn save(cache: &Path, problems: &[Problem]) -> anyhow::Result<()> {
     if !cache.is_dir() {
         return Ok(());
     }

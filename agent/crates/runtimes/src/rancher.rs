@@ -23,7 +23,7 @@ use super::args::{ContainerdFlavour, name};
 use super::desired::DesiredFile;
 use super::hosts::{HOSTS_FILE, HostsConfig, base, hosts_in_order};
 use super::names::registry_name;
-use super::problem::Problem;
+use super::problem::{LikelyCause, Problem};
 use super::read::yaml;
 use super::setup::{RuntimePlan, RuntimeSetup};
 use super::upstream;
@@ -143,19 +143,18 @@ pub(super) fn plan(
     if listed_in_yaml.is_empty() {
         return Ok(plan);
     }
-    if !listed_in_yaml
-        .iter()
-        .all(|host| is_in_effect(setup, kind, host))
-    {
-        plan.problems.push(Problem::new(
-            format!(
-                "{} has not read the agent's entry in {}",
-                name(&kind),
-                path.display()
-            ),
-            kind.restart(&setup.root).to_owned(),
-        ));
-    }
+    let mut unread: Vec<_> = listed_in_yaml.into_iter().cloned().collect();
+    unread.retain(|host| !is_in_effect(setup, kind, host));
+    let problem = Problem::new(
+        format!(
+            "{} has not read the agent's entry in {}",
+            name(&kind),
+            path.display()
+        ),
+        format!("run {}", kind.restart(&setup.root)),
+    );
+    plan.likely_causes
+        .push(LikelyCause::for_registries(&unread, problem));
     plan.files
         .push(DesiredFile::merged(path, text, PUBLIC_MODE));
     Ok(plan)

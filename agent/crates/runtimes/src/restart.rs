@@ -5,45 +5,36 @@ use std::path::Path;
 
 use super::args::{ContainerdFlavour, RuntimeKind};
 use super::root::FsRoot;
-use super::{docker, rancher};
+use super::{crio, docker, rancher, unit};
 
 /// The prefix of instructions that require action.
-pub(super) const ACTION_PREFIX: &str = "to take effect: ";
+pub(super) const ACTION_PREFIX: &str = "next step: ";
 
-/// Returns the steps that remain after a runtime's files were written.
-pub(super) fn instructions(
-    root: &FsRoot,
-    runtime: RuntimeKind,
-    files: &[&Path],
-) -> anyhow::Result<String> {
+/// Makes CRI-O read its mirrors and its environment.
+pub(super) const CRIO_RESTART_STEP: &str =
+    "run `systemctl daemon-reload && systemctl restart crio` (containers keep running)";
+
+/// Returns the steps that remain after a runtime's files were written or restored.
+pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path]) -> String {
     let rancher = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
         .into_iter()
         .find(|kind| files.contains(&&*rancher::file(*kind)));
-    Ok(match (runtime, rancher) {
+    let step = match (runtime, rancher) {
         (RuntimeKind::Containerd, Some(kind)) => {
-            let how = kind.restart(root);
-            format!("to take effect: {how} (pods keep running)")
+            format!("run `{}` (pods keep running)", kind.restart(root))
         }
         (RuntimeKind::Containerd, None) => {
-            "containerd reads hosts.toml at every pull: nothing has to be restarted".to_owned()
+            return "containerd reads hosts.toml at every pull: nothing has to be restarted"
+                .to_owned();
         }
-        (RuntimeKind::Docker, _) => {
-            let how = "systemctl daemon-reload && systemctl restart docker";
-            if docker::live_restore(root)? {
-                format!("to take effect: {how}. Containers keep running: live-restore is on")
-            } else {
-                format!(
-                    "to take effect: {how}. THIS STOPS EVERY CONTAINER on this host, because \
-                     live-restore is off. To keep them running, first put \"live-restore\": true \
-                     into {} and systemctl reload docker",
-                    docker::DAEMON
-                )
-            }
+        (RuntimeKind::Docker, _) => docker::restart_step(root),
+        (RuntimeKind::Crio, _) if files.contains(&&*unit::drop_in_path(crio::SERVICE)) => {
+            CRIO_RESTART_STEP.to_owned()
         }
         (RuntimeKind::Crio, _) => {
-            "to take effect: systemctl reload crio (podman, buildah and skopeo read it at every \
-             start)"
+            "if this host runs CRI-O, run `systemctl reload crio`. podman and buildah need no step"
                 .to_owned()
         }
-    })
+    };
+    format!("{ACTION_PREFIX}{step}")
 }

@@ -1,8 +1,7 @@
-//! Finds the version and the start time of the running runtime, through its socket.
+//! Finds the version of the running containerd, through its socket.
 
-use std::fs;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use darter_images::containerd_version;
 use tokio::time::timeout;
@@ -12,12 +11,6 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Major, minor and patch version.
 pub(super) type ContainerdVersion = (u32, u32, u32);
-
-/// Returns when a runtime started. A runtime creates its socket at every start, so this is the
-/// socket's modification time.
-pub(super) fn start_time(socket: &Path) -> Option<SystemTime> {
-    fs::metadata(socket).ok()?.modified().ok()
-}
 
 /// Asks containerd for its version. Returns `None` if containerd does not respond.
 pub(super) async fn version(socket: &Path) -> Option<ContainerdVersion> {

@@ -4,13 +4,14 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use darter_common::runtime::Runtime;
 use darter_common::terminal::print_error;
 use darter_config::{Config, HostPort};
 
-use super::args::NodeConfigureArgs;
+use super::args::{NodeConfigureArgs, RuntimeKind};
 use super::desired::DesiredFile;
 use super::names::{local_address, same_registry};
-use super::problem::Problem;
+use super::problem::{Condition, LikelyCause, Problem};
 use super::record::ChangeRecord;
 use super::root::FsRoot;
 use super::running::ContainerdVersion;
@@ -22,6 +23,9 @@ pub(super) const ALL_REGISTRIES: &str = "all registries";
 /// Messages use this name for the registries that neither the arguments nor the agent's
 /// configuration name.
 pub(super) const UNNAMED_REGISTRIES: &str = "unnamed registries";
+
+/// Paths that show that a host has CRI-O, and not only podman.
+const CRIO_PATHS: [&str; 3] = ["/run/crio", "/etc/crio", "/usr/bin/crio"];
 
 /// The changes that a runtime needs.
 #[derive(Debug, Default)]
@@ -38,6 +42,15 @@ pub(super) struct RuntimePlan {
     pub(super) notes: Vec<String>,
     /// The reasons why pulls bypass the agent even after the files are written.
     pub(super) problems: Vec<Problem>,
+    /// The explanations for a registry that fails the test, most likely first.
+    pub(super) likely_causes: Vec<LikelyCause>,
+    /// The registries for which the runtime asks another host before the agent. They would pass
+    /// the test, since that host lacks the test image, but real images never reach the agent.
+    pub(super) preceded: Vec<LikelyCause>,
+    /// The explanation for any other registry that fails it, if it differs from the usual one.
+    pub(super) default_cause: Option<Problem>,
+    /// Whether the registries that the configuration does not name are left out. `notes` says why.
+    pub(super) skips_unnamed: bool,
     /// The steps that make the files take effect, if they differ from the usual ones.
     pub(super) next_steps: Option<String>,
 }
@@ -77,6 +90,19 @@ impl RuntimePlan {
         result
     }
 
+    /// Notes that `file` has the runtime ask `first` before the agent. Without a `host`, that
+    /// applies to the registries that the configuration does not name.
+    pub(super) fn add_preceded(&mut self, host: Option<&HostPort>, file: &Path, first: &str) {
+        let file = file.display();
+        let problem = Problem::new(
+            format!("{file} lists {first} before the agent"),
+            "move the agent's entry to the first place".to_owned(),
+        );
+        let host = host.cloned().unwrap_or_else(problem::unnamed_test_host);
+        self.preceded
+            .push(LikelyCause::for_registries(&[host], problem));
+    }
+
     /// Adds a problem, unless another registry has already added the same one.
     pub(super) fn add_problem(&mut self, problem: Problem) {
         if !self.problems.contains(&problem) {
@@ -104,8 +130,8 @@ pub(super) struct RuntimeSetup<'a> {
     pub(super) registries: Vec<HostPort>,
     /// Whether the agent is also to serve the registries that are not in `registries`.
     pub(super) covers_all: bool,
-    /// Whether the host pulls through the CRI, where containerd's own configuration applies.
-    pub(super) has_kubelet: bool,
+    /// Whether this is the chart's init container, which runs before its agent starts.
+    pub(super) is_in_pod: bool,
     /// The version of the running containerd, if it is known.
     pub(super) version: Option<ContainerdVersion>,
 }
@@ -121,12 +147,58 @@ impl RuntimeSetup<'_> {
         };
         let runtime = args::name(&self.args.runtime);
         let again = format!("run `darter node configure --runtime {runtime}{all}` again");
-        let problems: Vec<_> = problems
+        let mut problems: Vec<_> = problems
             .into_iter()
             .map(|problem| problem.followed_by(&again))
             .collect();
-        if let Err(error) = problem::save(&self.root.locate(&self.config.cache.dir), &problems) {
+        let cache = self.root.locate(&self.config.cache.dir);
+        problems.extend(self.untested_problems(&cache));
+        if let Err(error) = problem::save(&cache, &problems) {
             print_error(&format!("{error:#}"));
+        }
+    }
+
+    /// Returns the saved problems of connections that this run does not test: those of another
+    /// runtime, and those of the registries that `--registry` leaves out.
+    fn untested_problems(&self, cache: &Path) -> Vec<Problem> {
+        let Some(mut saved) = problem::load(cache) else {
+            return Vec::new();
+        };
+        // A run for CRI-O replaces the list of its registries.
+        let is_complete = self.args.registries.is_empty()
+            || self.args.selects_all_registries()
+            || self.args.runtime == RuntimeKind::Crio;
+        saved.drop_registries(|runtime, registry| {
+            let is_named = registry.parse().is_ok_and(|host| self.is_named(&host));
+            RuntimeKind::from(runtime) == self.args.runtime && (is_complete || is_named)
+        });
+        let problems = saved.problems.into_iter();
+        problems
+            .filter(|problem| matches!(problem.condition, Condition::NotConnected { .. }))
+            .collect()
+    }
+
+    /// Returns the runtime whose requests the agent must see.
+    pub(super) fn runtime(&self) -> Runtime {
+        match self.args.runtime {
+            RuntimeKind::Containerd => Runtime::Containerd,
+            RuntimeKind::Docker => Runtime::Docker,
+            RuntimeKind::Crio if self.is_in_pod || has_crio(&self.root) => Runtime::Crio,
+            RuntimeKind::Crio => Runtime::Podman,
+        }
+    }
+
+    /// Returns whether the agent becomes the runtime's proxy. CRI-O needs that for private images,
+    /// and could not verify a proxy that has TLS itself.
+    pub(super) fn uses_proxy(&self) -> bool {
+        match self.runtime() {
+            Runtime::Docker => true,
+            Runtime::Crio => {
+                !self.args.mirrors_only
+                    && !self.config.hijack.hosts.is_empty()
+                    && self.tls_cert().is_none()
+            }
+            Runtime::Containerd | Runtime::Podman => false,
         }
     }
 
@@ -160,4 +232,9 @@ impl RuntimeSetup<'_> {
         };
         format!("{scheme}://{}", self.proxy_address())
     }
+}
+
+fn has_crio(root: &FsRoot) -> bool {
+    let mut paths = CRIO_PATHS.into_iter().map(Path::new);
+    paths.any(|path| root.locate(path).exists())
 }

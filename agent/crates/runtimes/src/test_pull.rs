@@ -3,12 +3,13 @@
 use std::io::ErrorKind;
 
 use anyhow::{Context as _, bail};
+use darter_common::readable::ByteSize;
 use darter_common::terminal::print;
 use darter_tools::admin_client::AdminArgs;
 use tokio::process::Command;
 
 use super::args::{NodeConfigureArgs, RuntimeKind};
-use super::names::{local_address, registry_name};
+use super::probe;
 use super::setup::RuntimeSetup;
 
 /// The counters of bytes served to clients, from the swarm and passed through.
@@ -21,33 +22,16 @@ const SERVED_METRICS: [&str; 2] = [
 /// `hijack.hosts`.
 const TUNNELLED_METRIC: &str = "darter_tunnelled_bytes_total";
 
-/// Pulls the image of `--pull`, or prints how to run such a check by hand.
+/// Pulls the image of `--pull`, if that option is given.
 ///
 /// # Errors
 /// Fails if the pull fails or does not go through the agent. The files stay as written.
 pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
     let NodeConfigureArgs { pull, runtime, .. } = setup.args;
-    // Another host's runtime cannot be tested from here.
-    if !setup.root.is_host() {
-        return Ok(());
-    }
     let Some(image) = pull else {
-        let registry = setup
-            .registries
-            .first()
-            .map(|host| registry_name(host) + "/");
-        let registry = registry.unwrap_or_default();
-        let program = clients(*runtime)[0];
-        let _ = print(&format!(
-            "no pull was tried. To test one, run {program} pull {registry}IMAGE with an image \
-             that this host does not have yet, then darter why IMAGE"
-        ));
         return Ok(());
     };
-    let agent = AdminArgs {
-        admin: local_address(setup.config.admin.listen),
-        token_file: None,
-    };
+    let agent = probe::admin(setup);
     let before = served_bytes(&agent).await?;
     let program = pull_image(*runtime, image).await?;
     let bytes = served_bytes(&agent).await?.saturating_sub(before);
@@ -58,7 +42,8 @@ pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
         );
     }
     let _ = print(&format!(
-        "tried: {program} has pulled {image}, and the agent served {bytes} bytes meanwhile"
+        "{program} has pulled {image}, and the agent served {} meanwhile",
+        ByteSize(bytes)
     ));
     Ok(())
 }

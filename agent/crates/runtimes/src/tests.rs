@@ -14,9 +14,11 @@ use args::ContainerdFlavour;
 use darter_config::HostPort;
 
 mod blobs;
+mod connection;
 mod containerd;
 mod crio;
 mod docker;
+mod imported_cas;
 mod platforms;
 mod probe;
 mod rancher;
@@ -65,6 +67,7 @@ impl NodeFixture {
             registries: Vec::new(),
             containerd: None,
             no_runtime_blobs: false,
+            mirrors_only: false,
             no_proxy: Vec::new(),
             probe: None,
             pull: None,

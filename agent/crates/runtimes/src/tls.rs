@@ -194,7 +194,13 @@ pub(super) fn import_cas(
     cas: Vec<ListedCa>,
     notes: &mut Vec<String>,
 ) -> Option<Vec<ListedCa>> {
-    let note = |ca: &ListedCa| format!("adopted {} for {}", ca.file.display(), ca.server);
+    let note = |ca: &ListedCa| {
+        let file = ca.file.display();
+        format!(
+            "the agent now trusts the runtime's CA {file} for {}",
+            ca.server
+        )
+    };
     let imported: BTreeSet<_> = cas.iter().map(note).collect();
     let saved = save(path, runtime, cas);
     match &saved {

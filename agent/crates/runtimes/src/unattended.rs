@@ -3,9 +3,7 @@
 //!
 //! The previous pod's agent may still serve, so a file that stays the same is not touched.
 
-use std::fs;
 use std::io;
-use std::path::Path;
 
 use darter_config::{Config, adopted};
 use darter_images::{ImageName, listed};
@@ -13,21 +11,18 @@ use darter_tools::atomic_file;
 
 use super::args::{NodeConfigureArgs, RuntimeKind};
 use super::desired::DesiredFile;
+use super::names::registry_name;
 use super::problem::{self, Problem};
 use super::record::{self, ChangeRecord};
 use super::root::FsRoot;
 use super::setup::{ALL_REGISTRIES, RuntimeSetup, UNNAMED_REGISTRIES};
-use super::{containerd, crio, plan, report_lines, running, tls};
-
-/// An empty file in the cache directory, written when the runtime needs a restart. If the runtime
-/// started before the file was written, it still has its old settings.
-const RESTART_MARKER: &str = "runtime-restart";
+use super::{company_proxy, connection, containerd, plan, report_lines, tls};
 
 /// Restores the original files, and returns a report.
 pub(crate) fn undo(args: &NodeConfigureArgs) -> String {
     let root = FsRoot::new(&args.root);
     let undone = record::undo_unedited(&root, args.runtime, &[])
-        .and_then(|done| report_lines(&root, args.runtime, &done, None));
+        .map(|done| report_lines(&root, args.runtime, &done, None));
     match undone {
         Ok(lines) => lines.join("\n"),
         Err(error) => format!("this node's runtime still asks the agent first: {error:#}"),
@@ -43,7 +38,6 @@ pub(crate) async fn configure(
 ) -> String {
     let root = FsRoot::new(&args.root);
     let cache = config.cache.dir.clone();
-    let drop_in_before = crio::drop_in(&root);
     let mut lines = Vec::new();
     let mut problems = Vec::new();
     match write(args, config, &mut problems).await {
@@ -52,29 +46,6 @@ pub(crate) async fn configure(
             problems.push(Problem::from_error(&error, ALL_REGISTRIES));
             lines.extend(undo_unwanted(&root, args.runtime, &[]));
         }
-    }
-    let (socket, restart) = match args.runtime {
-        RuntimeKind::Crio => (crio::SOCKET, "systemctl restart crio"),
-        _ => containerd::service(&root, args.containerd),
-    };
-    let outdated = Problem::needing_restart(
-        "the runtime has not read its new settings, so its pulls bypass the agent".to_owned(),
-        format!("run on the node: {restart} (containers keep running)"),
-    );
-    if args.runtime == RuntimeKind::Crio
-        && crio::drop_in(&root) != drop_in_before
-        && !crio::reloads_by_itself(&root)
-    {
-        problems.push(outdated.clone());
-    }
-    let marker = cache.join(RESTART_MARKER);
-    if problems.iter().any(|problem| problem.needs_restart) {
-        // Without the marker, only the reminder to restart is lost.
-        let _ = atomic_file::write(&marker, "", atomic_file::PUBLIC_MODE, true);
-    } else if started_before(&root.locate(Path::new(socket)), &marker) {
-        problems.push(outdated);
-    } else {
-        let _ = fs::remove_file(marker);
     }
     let problems: Vec<_> = problems
         .into_iter()
@@ -87,16 +58,6 @@ pub(crate) async fn configure(
     [report, lines].concat().join("\n")
 }
 
-/// Returns whether the runtime at `socket` started before `marker` was written.
-fn started_before(socket: &Path, marker: &Path) -> bool {
-    let marked = fs::symlink_metadata(marker)
-        .and_then(|marker| marker.modified())
-        .ok();
-    running::start_time(socket)
-        .zip(marked)
-        .is_some_and(|(started, marked)| started < marked)
-}
-
 /// Writes the files that can be written, and returns the lines of the report.
 async fn write(
     args: &NodeConfigureArgs,
@@ -104,7 +65,7 @@ async fn write(
     problems: &mut Vec<Problem>,
 ) -> anyhow::Result<Vec<String>> {
     let mut setup = RuntimeSetup::new(args, config)?;
-    setup.has_kubelet = true;
+    setup.is_in_pod = true;
     setup.query_runtime_version().await;
     // The plan is made as if earlier runs had been undone. A registry that has left the
     // configuration then loses its files.
@@ -117,13 +78,19 @@ async fn write(
         ..0,
         refused.map(|(images, error)| Problem::from_error(error, images)),
     );
-    let is_refused = |name: &str| plan.refused.iter().any(|(refused, _)| refused == name);
+    // One refusal may list several registries.
+    let is_refused = |name: &str| {
+        let mut names = plan.refused.iter().flat_map(|(names, _)| names.split(", "));
+        names.any(|refused| refused == name)
+    };
     setup.covers_all &= !is_refused(ALL_REGISTRIES) && !is_refused(UNNAMED_REGISTRIES);
-    setup
-        .registries
-        .retain(|host| !plan.skipped.contains(host) && !is_refused(&host.to_string()));
+    setup.registries.retain(|host| {
+        !plan.skipped.contains(host)
+            && !is_refused(&host.to_string())
+            && !is_refused(&registry_name(host))
+    });
 
-    let mut lines = plan.notes;
+    let mut lines = std::mem::take(&mut plan.notes);
     lines.extend(
         plan.tls
             .client_certificate_warnings(&setup.config, &setup.registries),
@@ -143,14 +110,19 @@ async fn write(
             "an outage may not cover the images that containerd already has: {error}"
         ));
     }
-    // A problem already says what remains to be done.
-    let next_steps = if plan.problems.is_empty() && args.runtime != RuntimeKind::Crio {
-        plan.next_steps
-    } else {
-        Some(String::new())
-    };
-    lines.extend(report_lines(&setup.root, args.runtime, &done, next_steps)?);
+    let connection = connection::test(&setup, &plan).await;
     problems.extend(plan.problems);
+    problems.extend(connection.problems);
+    // A problem or the test already says what remains to be done.
+    let is_said = connection.is_tested || !problems.is_empty() || args.runtime == RuntimeKind::Crio;
+    let next_steps = if is_said {
+        Some(String::new())
+    } else {
+        plan.next_steps
+    };
+    problems.extend(company_proxy::find(&setup));
+    lines.splice(..0, connection.summary);
+    lines.extend(report_lines(&setup.root, args.runtime, &done, next_steps));
     Ok(lines)
 }
 
@@ -167,7 +139,6 @@ async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
     if setup.version.is_none() {
         return Ok(());
     }
-    let (socket, _) = containerd::service(&setup.root, setup.args.containerd);
     let uses_agent = |name: &ImageName| {
         setup.covers_all
             || name
@@ -175,7 +146,7 @@ async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
                 .parse()
                 .is_ok_and(|host| setup.is_named(&host))
     };
-    let text = listed::query(&setup.root.locate(Path::new(socket)), uses_agent).await?;
+    let text = listed::query(&containerd::socket(setup), uses_agent).await?;
     let path = setup.config.cache.dir.join(listed::FILE_NAME);
     atomic_file::write(&path, &text, atomic_file::PUBLIC_MODE, true)
 }

@@ -129,6 +129,18 @@ pub(super) fn find(
     Err(Problem::new(cause, remedy).into())
 }
 
+/// Returns the host from which containerd pulls before it tries the agent at `agent_url`, if the
+/// `text` of a `hosts.toml` lists both.
+pub(super) fn before_agent(text: &str, agent_url: &str) -> Option<String> {
+    let document = text.parse().ok()?;
+    let hosts = hosts_in_order(&document);
+    let is_agent = |url: &str| url.trim_end_matches("/v2") == agent_url;
+    let position = hosts.iter().position(|(url, _)| is_agent(url))?;
+    let mut earlier = hosts[..position].iter();
+    let (url, _) = earlier.find(|(_, table)| has_capability(table, "pull"))?;
+    Some(shown_host(url))
+}
+
 /// Returns a host's URL without its secrets. The URL may lack a scheme.
 pub(super) fn shown_host(url: &str) -> String {
     if url.contains("://") || !url.contains('@') {
@@ -181,7 +193,7 @@ fn resolves_at_registry(url: &str, table: &Table, host: &HostPort) -> bool {
 }
 
 /// Returns whether a base URL is that of the registry itself.
-fn is_registry(base: &Uri, host: &HostPort) -> bool {
+pub(super) fn is_registry(base: &Uri, host: &HostPort) -> bool {
     let named = base
         .authority()
         .and_then(|authority| authority.as_str().parse::<HostPort>().ok());

@@ -24,6 +24,8 @@ pub(super) struct HostsLookup {
     pub(super) next_steps: Option<String>,
     /// The same steps as a problem, if pulls are known to bypass the agent until they are done.
     pub(super) problem: Option<Problem>,
+    /// Messages for the operator.
+    pub(super) notes: Vec<String>,
     /// The registries that the operator must configure by hand, and the instructions for that.
     pub(super) refused: Option<(String, anyhow::Error)>,
 }

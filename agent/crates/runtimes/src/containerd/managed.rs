@@ -1,12 +1,12 @@
 //! Talos and Bottlerocket. They generate containerd's files from the machine's settings, so the
 //! files are only checked.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use crate::hosts::HOSTS_FILE;
-use crate::problem::Problem;
-use crate::root::FsRoot;
+use crate::hosts::{HOSTS_FILE, registry};
+use crate::problem::{LikelyCause, Problem};
 use crate::setup::{RuntimePlan, RuntimeSetup};
+use crate::upstream;
 
 /// An operating system that generates containerd's files.
 struct ManagedSystem {
@@ -49,29 +49,66 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
     let system = SYSTEMS.iter().find(is_running)?;
     let name = system.name;
     let remedy = system.remedy.replace("URL", &url);
-    let mut plan = RuntimePlan::default();
-    plan.next_steps = Some(match names_agent(root, system, &url) {
-        Ok(true) => format!("the settings of {name} name the agent: nothing has to be done"),
-        Ok(false) => {
-            let cause = format!("{name} generates containerd's files, and none names the agent");
-            let problem = Problem::new(cause, remedy);
-            plan.problems.push(problem.clone());
-            problem.to_string()
-        }
-        Err(error) => format!("cannot check {error:#}. If you have not done so already, {remedy}"),
-    });
+    let mut plan = RuntimePlan {
+        next_steps: Some(format!(
+            "{name} generates containerd's files, so none was written"
+        )),
+        default_cause: Some(Problem::new(
+            format!("{name} generates containerd's files, and they do not put the agent first"),
+            remedy.clone(),
+        )),
+        ..RuntimePlan::default()
+    };
+    if let Err(error) = explain(setup, system, &remedy, &mut plan) {
+        plan.notes.push(format!("cannot check {error:#}"));
+    }
     Some(plan)
 }
 
-/// Returns whether any generated file contains the agent's `url`.
-fn names_agent(root: &FsRoot, system: &ManagedSystem, url: &str) -> anyhow::Result<bool> {
-    let mut folders = root.entries(Path::new(system.hosts))?;
-    folders.retain(|folder| root.locate(folder).is_dir());
-    let files = folders.iter().map(|folder| folder.join(HOSTS_FILE));
-    for file in files.chain([PathBuf::from(system.config)]) {
-        if root.read(&file)?.is_some_and(|text| text.contains(url)) {
-            return Ok(true);
+/// Adds what the generated files say about registries that bypass the agent.
+fn explain(
+    setup: &RuntimeSetup<'_>,
+    system: &ManagedSystem,
+    remedy: &str,
+    plan: &mut RuntimePlan,
+) -> anyhow::Result<()> {
+    let root = &setup.root;
+    let url = setup.agent_url();
+    let name = system.name;
+    let config = root.read(Path::new(system.config))?.unwrap_or_default();
+    let mut is_agent_named = config.contains(&url);
+    for folder in root.entries(Path::new(system.hosts))? {
+        if !root.locate(&folder).is_dir() {
+            continue;
+        }
+        let file = folder.join(HOSTS_FILE);
+        let text = root.read(&file)?.unwrap_or_default();
+        if text.contains(&url) {
+            is_agent_named = true;
+            if let Some(first) = upstream::before_agent(&text, &url) {
+                plan.add_preceded(registry(&folder).as_ref(), &file, &first);
+            }
+        } else if let Some(host) = registry(&folder) {
+            let problem = Problem::new(
+                format!("the settings of {name} have an entry for {host} without the agent"),
+                format!(
+                    "put \"{url}\" first in that entry's endpoints, and give the agent any mirror \
+                     from there as registries.\"{host}\".via"
+                ),
+            );
+            if setup.is_named(&host) {
+                plan.likely_causes
+                    .push(LikelyCause::for_registries(&[host], problem));
+            } else if setup.covers_all {
+                plan.notes
+                    .push(format!("left out: {host}, because {problem}"));
+            }
         }
     }
-    Ok(false)
+    if !is_agent_named {
+        let cause = format!("{name} generates containerd's files, and none names the agent");
+        let problem = Problem::new(cause, remedy.to_owned());
+        plan.likely_causes.push(LikelyCause::for_all(problem));
+    }
+    Ok(())
 }

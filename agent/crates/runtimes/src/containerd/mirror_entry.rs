@@ -86,10 +86,14 @@ fn with_agent(
             path.display()
         ));
     }
+    let text = document.to_string();
+    if let Some(first) = upstream::before_agent(&text, &url) {
+        plan.add_preceded(Some(host), &path, &first);
+    }
     plan.notes.extend(upstream.notes);
     plan.files.push(DesiredFile {
         is_secret,
-        ..DesiredFile::merged(path, document.to_string(), hosts.mode)
+        ..DesiredFile::merged(path, text, hosts.mode)
     });
     Ok(())
 }
@@ -127,8 +131,8 @@ pub(super) fn link_below_list_path(
         )),
         _ => {
             let note = format!(
-                "{} holds links for Kubernetes pulls: containerd 2.1 to 2.4 reads the directory \
-                 list in its config_path as this single path (containerd issue 12808)",
+                "the odd path {} is intended: containerd 2.1 to 2.4 looks there, because it takes \
+                 a list of directories for one path (containerd issue 12808)",
                 list_path.display()
             );
             if !plan.notes.contains(&note) {

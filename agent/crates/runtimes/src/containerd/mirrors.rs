@@ -32,11 +32,12 @@ pub(super) fn lookup(
     let url = setup.agent_url();
     let entry = |name: &str| mirrors.get(name).or(mirrors.get(WILDCARD));
     let first_endpoint = |name: &str| entry(name)?.get("endpoint")?.get(0)?.as_str();
+    let is_agent_first = |name: &str| {
+        first_endpoint(name).map(|endpoint| endpoint.trim_end_matches('/')) == Some(&url)
+    };
     let mut missing: Vec<_> = setup.registries.iter().map(registry_name).collect();
     missing.extend(setup.covers_all.then(|| WILDCARD.to_owned()));
-    missing.retain(|name| {
-        first_endpoint(name).map(|endpoint| endpoint.trim_end_matches('/')) != Some(&url)
-    });
+    missing.retain(|name| !is_agent_first(name));
     let credentials = NodeCredentials::from_settings(settings, &setup.config)?;
     let needs_credentials = credentials.hosts().any(|host| {
         let name = registry_name(host);
@@ -50,7 +51,18 @@ pub(super) fn lookup(
     let path = file.path.display();
     if missing.is_empty() {
         let next_steps = format!("registry.mirrors in {path} names the agent: nothing was written");
+        // containerd applies the wildcard only to registries without an entry of their own.
+        let others = mirrors.iter().map(|(name, _)| name);
+        let others = others.filter(|name| setup.covers_all && !is_agent_first(name));
+        let notes = others.map(|name| {
+            format!(
+                "left out: {name}. Its own entry in registry.mirrors does not begin with the \
+                 agent. To share its images, put \"{url}\" first in its endpoints, and give the \
+                 agent any mirror from there as registries.\"{name}\".via"
+            )
+        });
         return Ok(Some(HostsLookup {
+            notes: notes.collect(),
             next_steps: Some(next_steps),
             ..HostsLookup::default()
         }));
@@ -67,7 +79,7 @@ pub(super) fn lookup(
     if (file.text.clone() + &lines).parse::<DocumentMut>().is_err() {
         return Ok(None);
     }
-    let problem = Problem::needing_restart(
+    let problem = Problem::new(
         format!("{path} has registry.mirrors, which stops containerd from reading hosts.toml"),
         format!("add these lines at the end of {path}:{lines}\nthen {RESTART}"),
     );

@@ -139,6 +139,14 @@ impl ContainerdSettings {
         roots.rfind(|root| !root.is_empty())
     }
 
+    /// Returns the path of containerd's socket, if a file sets it.
+    pub(super) fn address(&self) -> Option<&str> {
+        let files = self.files.iter();
+        let mut paths =
+            files.filter_map(|file| file.document.get("grpc")?.get("address")?.as_str());
+        paths.rfind(|path| path.starts_with('/'))
+    }
+
     /// Returns the effective `config_path` and the file that sets it. An empty value overrides an
     /// earlier one.
     pub(super) fn config_path(&self) -> Option<(&Path, &str)> {
@@ -255,7 +263,7 @@ impl ContainerdSettings {
                 continue;
             };
             let file = file.display();
-            return Err(Problem::needing_restart(
+            return Err(Problem::new(
                 format!("{file} has {conflict}, which stops containerd from reading {HOSTS_FILE}"),
                 format!(
                     "move each entry to {CERTS}/REGISTRY/{HOSTS_FILE}, set config_path = \

@@ -24,7 +24,7 @@ pub(super) fn check(root: &FsRoot, settings: &ContainerdSettings, plan: &mut Run
     };
     let file = file.display();
     if name == "soci" && soci_fetches_all(root) == Some(true) {
-        plan.problems.push(Problem::needing_restart(
+        plan.problems.push(Problem::new(
             format!(
                 "{file} selects the SOCI snapshotter, whose parallel mode fetches all layers \
                  straight from the registry"

@@ -47,14 +47,10 @@ pub(super) fn lookup(
     if let Some(dump) = run_containerd(root, &["config", "dump"]) {
         settings = settings.with_dump(Path::new(CONFIG), dump);
     }
-    let mut lookup = match mirrors::lookup(setup, &settings)? {
+    let lookup = match mirrors::lookup(setup, &settings)? {
         Some(lookup) => lookup,
         None => lookup_for_version(version, &settings)?,
     };
-    if !setup.has_kubelet {
-        // Only pulls through the CRI depend on `config_path`.
-        lookup.problem = None;
-    }
     Ok((lookup, settings))
 }
 
@@ -121,10 +117,10 @@ fn lookup_for_version(
         // A containerd of unknown version may read the files already, so it gets no problem.
         lookup.problem = version.map(|(major, minor, patch)| {
             let cause = format!(
-                "containerd {major}.{minor}.{patch} reads no {HOSTS_FILE} and bypasses the agent, \
-                 because {file} leaves config_path empty"
+                "containerd {major}.{minor}.{patch} reads no {HOSTS_FILE} for Kubernetes or \
+                 crictl, because {file} leaves config_path empty"
             );
-            Problem::needing_restart(cause, remedy)
+            Problem::new(cause, remedy)
         });
     }
     Ok(lookup)

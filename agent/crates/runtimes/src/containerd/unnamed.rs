@@ -29,6 +29,10 @@ const DOCKER_PATHS: [&str; 2] = ["/run/docker.sock", "/var/lib/docker"];
 const HOW_TO_SHARE: &str = "To share its images, list it in the agent's `registries` (the chart's \
     config.registries), with any client or insecure_http that it needs";
 
+/// The advice for a registry that is left out because it has a mirror.
+const HOW_TO_SHARE_MIRRORED: &str = "To share its images, list it in the agent's `registries` (the \
+    chart's config.registries), with that mirror as `via`";
+
 /// Adds the files for unnamed registries to `plan`.
 pub(super) fn plan(
     setup: &RuntimeSetup<'_>,
@@ -47,6 +51,7 @@ pub(super) fn plan(
         }
         let note = format!("left out: unnamed registries. {}", problem.cause);
         plan.notes.push(note);
+        plan.skips_unnamed = true;
         return Ok(());
     }
     let is_default_in_last_folder =
@@ -73,7 +78,7 @@ pub(super) fn plan(
         let Err(error) = added else { continue };
         let cause = error
             .downcast_ref::<Problem>()
-            .map(|problem| problem.cause.clone());
+            .map(|problem| format!("{}. {HOW_TO_SHARE_MIRRORED}", problem.cause));
         let cause = cause.unwrap_or_else(|| error.to_string());
         plan.notes.push(format!("left out: {name}. {cause}"));
         // `_default` would shadow the registry's directory, which is later in the list. A link
@@ -199,6 +204,10 @@ fn reason_to_skip(
         return Some("With a hosts.toml, containerd would miss changes of its certificates");
     }
     let (url, table) = first_host(&hosts.document, &setup.agent_url())?;
+    // For a mirror, `upstream::find` gives the reason.
+    if !url.is_empty() && !base(url, table).is_some_and(|base| upstream::is_registry(&base, host)) {
+        return None;
+    }
     if url.starts_with("http://") {
         return Some("It has no TLS, so the agent's configuration must name it");
     }

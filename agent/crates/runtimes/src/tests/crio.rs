@@ -296,3 +296,61 @@ fn an_inline_entry_is_not_overridden() {
     node.write("/etc/containers/registries.conf", blocked);
     assert_refused(node.run(RuntimeKind::Crio, CONFIG, &[]), "inline");
 }
+
+#[test]
+fn the_agent_becomes_the_proxy_of_crio_but_not_of_podman() {
+    let unit = "/etc/systemd/system/crio.service.d/darter.conf";
+    let node = NodeFixture::new();
+    let yaml = format!("{CONFIG}{}", node.hijack("private.example"));
+    let paths = |args| {
+        let files = node.plan_with(&yaml, &args).unwrap().files.into_iter();
+        Vec::from_iter(files.map(|file| file.path.display().to_string()))
+    };
+    let args = node.args(RuntimeKind::Crio);
+    assert_eq!(paths(args.clone()), [DROP_IN]);
+
+    node.write("/etc/crio/crio.conf", "");
+    // A directory of CRI-O's own would hide this CA.
+    node.write("/etc/docker/certs.d/private.example/ca.crt", "");
+    let expected = [
+        DROP_IN,
+        unit,
+        "/etc/docker/certs.d/private.example/darter.crt",
+        "/etc/containers/certs.d/private.example:443/darter.crt",
+    ];
+    assert_eq!(paths(args.clone()), expected);
+    let mirrors_only = NodeConfigureArgs {
+        mirrors_only: true,
+        ..args
+    };
+    assert_eq!(paths(mirrors_only), [DROP_IN]);
+
+    let before = node.everything();
+    node.run(RuntimeKind::Crio, &yaml, &[]).unwrap();
+    let settings = |text: &str| {
+        let lines = text.lines().filter(|line| !line.starts_with('#'));
+        Vec::from_iter(lines.map(str::to_owned))
+    };
+    let shipped = include_str!("../../../../../deploy/node/crio/darter.conf");
+    assert_eq!(settings(&node.read(unit)), settings(shipped));
+    node.undo(RuntimeKind::Crio).unwrap();
+    assert_eq!(node.everything(), before);
+}
+
+#[test]
+fn a_proxied_registry_needs_no_mirror_port() {
+    let node = NodeFixture::new();
+    node.write("/etc/crio/crio.conf", "");
+    let yaml = node.hijack("private.example:5000");
+    let done = node.run(RuntimeKind::Crio, &yaml, &[]).unwrap();
+    assert_eq!(done, ["written"; 2]);
+    node.write(
+        "/lib/systemd/system/crio.service",
+        "[Service]\nEnvironmentFile=-/etc/sysconfig/crio\n",
+    );
+    node.write("/etc/sysconfig/crio", "HTTPS_PROXY=http://corp:3128\n");
+    assert_refused(
+        node.run(RuntimeKind::Crio, &yaml, &[]),
+        "/etc/sysconfig/crio sets HTTPS_PROXY=http://corp:3128",
+    );
+}

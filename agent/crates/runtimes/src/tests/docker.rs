@@ -10,7 +10,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_its_settings() {
     let yaml = stage.hijack("registry.example.org");
     assert_eq!(
         stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-        ["written", "written"]
+        ["written"; 3]
     );
     let text = stage.read(drop_in);
     assert!(
@@ -28,7 +28,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_its_settings() {
     );
     assert_eq!(
         stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-        ["unchanged", "unchanged"]
+        ["unchanged"; 3]
     );
 
     // An existing NO_PROXY is kept.
@@ -38,7 +38,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_its_settings() {
     );
     assert_eq!(
         stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-        ["written", "unchanged"]
+        ["written", "unchanged", "unchanged"]
     );
     assert!(!stage.read(drop_in).contains("NO_PROXY"));
     // Another proxy is never overridden, wherever it is set.
@@ -68,7 +68,7 @@ fn docker_gets_the_proxy_and_the_ca_and_keeps_its_settings() {
     );
     assert_refused(
         stage.run(RuntimeKind::Docker, &yaml, &[]),
-        "proxies.https-proxy",
+        "daemon.json sets HTTPS_PROXY",
     );
     assert_refused(
         stage.run(RuntimeKind::Docker, CONFIG, &["registry.example.org"]),
@@ -132,7 +132,7 @@ fn the_ca_is_listed_in_an_existing_hosts_file() {
         stage.write(&format!("{folder}/hosts.toml"), there);
         assert_eq!(
             stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-            ["written"; 3],
+            ["written"; 4],
             "{there}"
         );
         let text = stage.read(&format!("{folder}/hosts.toml"));
@@ -142,7 +142,7 @@ fn the_ca_is_listed_in_an_existing_hosts_file() {
         );
         assert_eq!(
             stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-            ["unchanged"; 3],
+            ["unchanged"; 4],
             "{there}"
         );
         stage.undo(RuntimeKind::Docker).unwrap();
@@ -167,14 +167,14 @@ fn the_ca_is_listed_in_an_existing_hosts_file() {
     stage.write("/etc/docker/certs.d/_default/corp.crt", "");
     assert_eq!(
         stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-        ["written"; 3]
+        ["written"; 5]
     );
     let trusted =
         format!("ca = [\"/etc/docker/certs.d/_default/corp.crt\", \"{folder}/{cert}\"]\n");
     assert_eq!(stage.read(&format!("{folder}/hosts.toml")), trusted);
     assert_eq!(
         stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-        ["unchanged"; 3]
+        ["unchanged"; 5]
     );
 }
 
@@ -198,11 +198,11 @@ fn no_proxy_hosts_are_preserved() {
         "{}",
         stage.read(drop_in)
     );
-    assert_eq!(run(&[]).unwrap(), ["unchanged"; 2]);
-    assert_eq!(run(&["images.example.org"]).unwrap(), ["unchanged"; 2]);
+    assert_eq!(run(&[]).unwrap(), ["unchanged"; 3]);
+    assert_eq!(run(&["images.example.org"]).unwrap(), ["unchanged"; 3]);
     assert_refused(
         run(&["registry.example.org:443"]),
-        "none of its images would come from the swarm",
+        "none of its images would be shared",
     );
     stage.write(
         "/etc/systemd/system/docker.service.d/ours.conf",
@@ -222,7 +222,7 @@ fn a_new_certificate_demands_no_restart() {
         let certificate = Path::new("/etc/docker/certs.d/r.example/darter.crt");
         let unit = Path::new("/etc/systemd/system/docker.service.d/darter.conf");
         let done = [(unit.into(), drop_in), (certificate.into(), "created")];
-        let lines = report_lines(&stage.root, RuntimeKind::Docker, &done, None).unwrap();
+        let lines = report_lines(&stage.root, RuntimeKind::Docker, &done, None);
         lines.concat()
     };
     assert!(told("created").contains(restart::ACTION_PREFIX));
@@ -232,16 +232,16 @@ fn a_new_certificate_demands_no_restart() {
 #[test]
 fn the_effect_of_a_docker_restart_is_explained() {
     let stage = NodeFixture::new();
-    let told = || restart::instructions(&stage.root, RuntimeKind::Docker, &[]).unwrap();
+    let told = || restart::instructions(&stage.root, RuntimeKind::Docker, &[]);
     assert!(told().contains("STOPS EVERY CONTAINER"));
     stage.write("/etc/docker/daemon.json", r#"{"live-restore": true}"#);
-    assert!(told().contains("Containers keep running"));
+    assert!(told().contains("containers keep running"));
     stage.write("/etc/docker/daemon.json", "");
     stage.write(
         "/lib/systemd/system/docker.service",
         "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// --live-restore\n",
     );
-    assert!(told().contains("Containers keep running"));
+    assert!(told().contains("containers keep running"));
 }
 
 /// `HTTPS_PROXY` does not apply to registries without TLS.
@@ -262,7 +262,7 @@ fn registries_without_tls_go_through_the_agent_as_well() {
     );
     assert_eq!(
         stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap(),
-        ["written", "unchanged"]
+        ["written", "unchanged", "unchanged"]
     );
     assert!(stage.read(drop_in).contains(plain));
     assert!(
@@ -291,9 +291,55 @@ fn registries_without_tls_go_through_the_agent_as_well() {
         r#"{"proxies": {"http-proxy": "http://proxy.corp:3128"}}"#,
     );
     let plan = stage.plan(RuntimeKind::Docker, CONFIG, &[]).unwrap();
-    assert!(
-        plan.notes[0].contains("through http://proxy.corp:3128, since /etc/docker/daemon.json"),
-        "{:?}",
-        plan.notes
-    );
+    let cause = &plan.likely_causes[0].problem.cause;
+    let expected = "through http://proxy.corp:3128, since /etc/docker/daemon.json";
+    assert!(cause.contains(expected), "{cause}");
+}
+
+#[test]
+fn docker_gets_the_ca_for_every_name_that_the_agent_intercepts() {
+    let stage = NodeFixture::new();
+    let hosts = "[a.example, 'b.example:443', '*.c.example']";
+    let hijack = stage.hijack("a.example").replace("[a.example]", hosts);
+    let named = "'a.example:8083': {}, 'b.example:8083': {}, r.c.example: {}, d.example: {}";
+    let yaml = format!("{hijack}\nregistries: {{{named}}}");
+    stage
+        .run(RuntimeKind::Docker, &yaml, &["a.example"])
+        .unwrap();
+    let certs = Path::new("/etc/docker/certs.d");
+    let expected = [
+        "a.example",
+        "a.example:443",
+        "a.example:8083",
+        "b.example",
+        "b.example:443",
+        "r.c.example",
+        "r.c.example:443",
+    ];
+    let folders = stage.root.entries(certs).unwrap();
+    assert_eq!(folders, expected.map(|name| certs.join(name)));
+}
+
+#[test]
+fn a_no_proxy_that_covers_a_registry_is_its_likely_cause() {
+    for (file, text) in [
+        (
+            "/etc/systemd/system/docker.service.d/corp.conf",
+            "[Service]\nEnvironment=no_proxy=localhost,.example.org",
+        ),
+        (
+            "/etc/docker/daemon.json",
+            r#"{"proxies": {"no-proxy": "localhost,.example.org"}}"#,
+        ),
+    ] {
+        let stage = NodeFixture::new();
+        let yaml = stage.hijack("registry.example.org");
+        stage.write(file, text);
+        let plan = stage.plan(RuntimeKind::Docker, &yaml, &[]).unwrap();
+        let cause = &plan.likely_causes[0].problem.cause;
+        assert!(
+            cause.contains(&format!("{file} has .example.org,")),
+            "{cause}"
+        );
+    }
 }

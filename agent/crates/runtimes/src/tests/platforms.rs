@@ -1,7 +1,6 @@
 //! Nodes as platforms ship them: what a pod writes, and its verdict before and after the cure.
 
 use std::os::unix::fs::MetadataExt as _;
-use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use darter_proxy::{PasswordSealer, SEALED_PASSWORD};
@@ -9,40 +8,50 @@ use http_body_util::Full;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 use tokio::net::UnixListener;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 
-const MAIN: &str = "/etc/containerd/config.toml";
-const CERTS: &str = "/etc/containerd/certs.d";
+pub(super) const MAIN: &str = "/etc/containerd/config.toml";
+pub(super) const CERTS: &str = "/etc/containerd/certs.d";
 const SOCKET: &str = "/run/containerd/containerd.sock";
 const CRI: &str = "plugins.\"io.containerd.grpc.v1.cri\"";
 const IMAGES: &str = "plugins.\"io.containerd.cri.v1.images\"";
 const AGENT: &str = "http://127.0.0.1:65001";
 
 /// Returns a main file that sets `config_path`.
-fn main_file(more: &str) -> String {
+pub(super) fn main_file(more: &str) -> String {
     format!(
         "version = 2\nimports = ['conf.d/*.toml']\n[{CRI}.registry]\nconfig_path = '{CERTS}'\n{more}"
     )
 }
 
 impl NodeFixture {
-    /// Runs the init container, and returns each problem as `CAUSE: CURE`.
-    async fn pod(&self, runtime: RuntimeKind, yaml: &str) -> Vec<String> {
+    /// Runs the init container, and returns each problem as `CAUSE: CURE`. The runtimes of these
+    /// tests accept no pull, so the problem of having no test is left out.
+    pub(super) async fn pod(&self, runtime: RuntimeKind, yaml: &str) -> Vec<String> {
         let cache = self.root.locate(Path::new("/cache"));
         fs::create_dir_all(&cache).unwrap();
         let yaml = format!("cache: {{dir: {}}}\n{yaml}", cache.display());
         let config = Config::parse("f", &yaml, std::iter::empty()).unwrap();
-        unattended::configure(&self.args(runtime), config, "restart the pod").await;
-        let verdict: Vec<BTreeMap<String, String>> =
-            serde_json::from_str(&self.read("/cache/node-problems.json")).unwrap();
-        let line = |problem: &BTreeMap<String, String>| {
-            format!("{}: {}", problem["cause"], problem["cure"])
+        let args = NodeConfigureArgs {
+            mirrors_only: runtime == RuntimeKind::Crio,
+            ..self.args(runtime)
         };
-        verdict.iter().map(line).collect()
+        unattended::configure(&args, config, "restart the pod").await;
+        let problems = problem::load(&cache).unwrap().problems.into_iter();
+        problems
+            .filter(|problem| !problem.cause.contains("none could be tested"))
+            .map(|problem| format!("{}: {}", problem.cause, problem.remedy))
+            .collect()
+    }
+
+    /// Runs the init container for containerd, and returns its report.
+    async fn report(&self, yaml: &str) -> String {
+        let yaml = format!("cache: {{dir: {}}}\n{yaml}", self.folder.path().display());
+        let config = Config::parse("f", &yaml, std::iter::empty()).unwrap();
+        unattended::configure(&self.args(RuntimeKind::Containerd), config, "").await
     }
 
     /// Expects one problem with all these words, or none if there are no words.
@@ -55,41 +64,27 @@ impl NodeFixture {
         text
     }
 
-    /// Answers like a containerd of this version that started a while ago.
+    /// Answers like a containerd of this version without the CRI.
     fn containerd(&self, version: &'static str) -> AbortOnDropHandle<()> {
         let socket = self.root.locate(Path::new(SOCKET));
         fs::create_dir_all(socket.parent().unwrap()).unwrap();
         let listener = UnixListener::bind(socket).unwrap();
-        self.set_start(SOCKET, SystemTime::UNIX_EPOCH);
         let length = u8::try_from(version.len()).unwrap();
         let message = [&[0, 0, 0, 0, length + 2, 0x0a, length], version.as_bytes()].concat();
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 let stream = TokioIo::new(listener.accept().await.unwrap().0);
                 let body = Full::new(Bytes::from(message.clone()));
-                let answer = move |_| {
-                    let response = http::Response::builder().header("grpc-status", "0");
+                let answer = move |request: http::Request<_>| {
+                    let is_cri = request.uri().path().starts_with("/runtime.v1.");
+                    let status = if is_cri { "12" } else { "0" };
+                    let response = http::Response::builder().header("grpc-status", status);
                     std::future::ready(response.body(body.clone()))
                 };
                 let server = http2::Builder::new(TokioExecutor::new());
                 let _ = server.serve_connection(stream, service_fn(answer)).await;
             }
         }))
-    }
-
-    fn restart(&self, socket: &str) {
-        self.set_start(socket, SystemTime::now() + Duration::from_secs(1));
-    }
-
-    fn set_start(&self, socket: &str, time: SystemTime) {
-        let time = time.duration_since(SystemTime::UNIX_EPOCH).unwrap();
-        let time = Timespec::try_from(time).unwrap();
-        let times = Timestamps {
-            last_access: time,
-            last_modification: time,
-        };
-        let socket = self.root.locate(Path::new(socket));
-        utimensat(CWD, socket, &times, AtFlags::empty()).unwrap();
     }
 
     /// Returns the configuration of a secret.
@@ -402,38 +397,24 @@ async fn links_in_the_cache_are_replaced_and_not_followed() {
     let _containerd = node.containerd("1.7.27");
     node.write("/cache/epoch", "");
     node.write("/other", "as it was");
-    let files = ["node-problems.json", "runtime-restart"];
-    let files = files.map(|name| node.root.locate(&Path::new("/cache").join(name)));
-    for file in &files {
-        std::os::unix::fs::symlink("../other", file).unwrap();
-    }
+    let file = node.root.locate(Path::new("/cache/node-problems.json"));
+    std::os::unix::fs::symlink("../other", &file).unwrap();
     node.expect("", &["config_path"]).await;
     assert_eq!(node.read("/other"), "as it was");
-    assert!(
-        files
-            .iter()
-            .all(|file| file.is_file() && !file.is_symlink())
-    );
+    assert!(file.is_file() && !file.is_symlink());
 }
 
 #[tokio::test]
-async fn a_drop_in_is_a_problem_until_containerd_restarts_without_it() {
+async fn a_drop_in_that_empties_config_path_is_named() {
     let node = NodeFixture::new();
     let drop_in = "/etc/containerd/conf.d/99-gpu.toml";
     let _containerd = node.containerd("v1.7.27");
     node.write(MAIN, &main_file(""));
     node.expect("", &[]).await;
-    let text = |path: &str| format!("version = 2\n[{CRI}.registry]\nconfig_path = \"{path}\"\n");
-    node.write(drop_in, &text(""));
+    let text = format!("version = 2\n[{CRI}.registry]\nconfig_path = \"\"\n");
+    node.write(drop_in, &text);
     let remedy = format!("write config_path = \"{CERTS}\" in line 3 of {drop_in}, then systemctl");
     node.expect("", &["containerd 1.7.27", &remedy]).await;
-    node.write(drop_in, &text(CERTS));
-    for _ in 0..2 {
-        node.expect("", &["has not read", "systemctl restart containerd"])
-            .await;
-    }
-    node.restart(SOCKET);
-    node.expect("", &[]).await;
 }
 
 #[tokio::test]
@@ -539,27 +520,61 @@ async fn k3s_gets_logins_without_a_restart() {
 }
 
 #[tokio::test]
-async fn crio_is_a_problem_until_it_has_read_the_drop_in() {
+async fn crio_needs_a_port_for_each_registry() {
     let node = NodeFixture::new();
-    let socket = "/run/crio/crio.sock";
-    node.write(socket, "");
-    node.set_start(socket, SystemTime::UNIX_EPOCH);
-    assert_eq!(RuntimeKind::detect(node.folder.path()), RuntimeKind::Crio);
     let pod = async |yaml| node.pod(RuntimeKind::Crio, yaml).await.concat();
     assert!(pod("").await.contains("crio=true"));
-    for _ in 0..2 {
-        assert!(pod(CONFIG).await.contains("systemctl restart crio"));
-    }
-    node.restart(socket);
     assert_eq!(pod(CONFIG).await, "");
+    node.write("/run/crio/crio.sock", "");
+    assert_eq!(RuntimeKind::detect(node.folder.path()), RuntimeKind::Crio);
+}
+
+#[tokio::test]
+async fn a_registry_with_an_entry_of_its_own_is_named_with_its_mirror() {
+    let mirror = "[host.'http://192.0.2.44:5000']";
+    let agent = format!("[host.'{AGENT}']");
+    let table = format!(
+        "version = 2\n[{CRI}.registry.mirrors]\n'*'.endpoint = ['{AGENT}']\n\
+         'docker.io'.endpoint = ['http://192.0.2.44:5000']"
+    );
+    let main = main_file("");
+    let usual = [
+        (MAIN, &*main),
+        ("/etc/containerd/certs.d/docker.io/hosts.toml", mirror),
+        ("/etc/containerd/certs.d/_backup/hosts.toml", mirror),
+    ];
+    let talos = [
+        ("/etc/cri/containerd.toml", ""),
+        ("/etc/cri/conf.d/hosts/_default/hosts.toml", &*agent),
+        ("/etc/cri/conf.d/hosts/docker.io/hosts.toml", mirror),
+    ];
+    for (files, words) in [
+        (&usual[..], "uses http://192.0.2.44:5000"),
+        (&talos, "an entry for docker.io without the agent"),
+        (&[(MAIN, &*table)], "Its own entry in registry.mirrors"),
+    ] {
+        let node = NodeFixture::new();
+        for (path, text) in files {
+            node.write(path, text);
+        }
+        let report = node.report("").await;
+        assert!(report.starts_with("left out: docker.io"), "{report}");
+        assert!(report.contains(words) && report.contains("via"), "{report}");
+        assert!(!report.contains("_backup"), "{report}");
+    }
+}
+
+#[tokio::test]
+async fn the_proxy_of_the_runtime_is_named_without_its_password() {
+    let node = NodeFixture::new();
+    node.write(MAIN, &main_file(""));
     node.write(
-        "/etc/crio/crio.conf.d/99-own.conf",
-        "[crio.image]\nauto_reload_registries = true\n",
+        "/etc/systemd/system/containerd.service.d/proxy.conf",
+        "[Service]\nEnvironment=https_proxy=a:hunter2@proxy.example:3128\n",
     );
-    assert_eq!(
-        pod("registry_mirror: {remote: https://b.example}").await,
-        ""
-    );
+    let report = node.report("").await;
+    assert!(report.contains("proxy.example:3128"), "{report}");
+    assert!(!report.contains("hunter2"), "{report}");
 }
 
 #[tokio::test]
@@ -568,21 +583,6 @@ async fn the_verdict_quotes_no_file() {
     node.write(MAIN, "password = \"hunter2\n");
     let told = node.expect("", &[MAIN, "not TOML"]).await;
     assert!(!told.contains("hunter2"), "{told}");
-}
-
-#[tokio::test]
-async fn a_host_without_a_kubelet_needs_no_config_path() {
-    let node = NodeFixture::new();
-    let _containerd = node.containerd("1.6.20~ds1");
-    node.write("/config.yaml", "cache: {dir: /cache}\n");
-    node.write("/cache/epoch", "");
-    let args = node.args(RuntimeKind::Containerd);
-    configure(&args).await.unwrap();
-    assert_eq!(node.read("/cache/node-problems.json"), "[]");
-    node.write("/var/lib/kubelet/config.yaml", "");
-    configure(&args).await.unwrap();
-    let verdict = node.read("/cache/node-problems.json");
-    assert!(verdict.contains("then run `darter node configure --runtime containerd` again"));
 }
 
 #[test]
@@ -661,82 +661,5 @@ async fn an_embedded_mirror_is_named_and_not_offered_as_a_cache() {
         node.write(&format!("{folder}/certs.d/{name}/hosts.toml"), &hosts);
         let told = node.expect(yaml, &["embedded-registry"]).await;
         assert!(!told.contains("via"), "{told}");
-    }
-}
-
-#[tokio::test]
-async fn a_runtimes_ca_is_adopted_for_its_own_server() {
-    let ca = rcgen::generate_simple_self_signed([]).unwrap();
-    let mirror = "[host.'https://m.example:5000']\nca = ['../own.pem']";
-    for (runtime, folder, hosts, server) in [
-        (
-            RuntimeKind::Docker,
-            "/etc/docker/certs.d/a.example",
-            "",
-            "a.example:443",
-        ),
-        (
-            RuntimeKind::Crio,
-            "/etc/containers/certs.d/a.example:5000",
-            "",
-            "a.example:5000",
-        ),
-        (
-            RuntimeKind::Crio,
-            "/etc/docker/certs.d/a.example",
-            "",
-            "a.example:443",
-        ),
-        (
-            RuntimeKind::Containerd,
-            "/etc/containerd/certs.d/_default",
-            "",
-            "a.example:443",
-        ),
-        (
-            RuntimeKind::Containerd,
-            "/etc/containerd/certs.d/b.example",
-            mirror,
-            "m.example:5000",
-        ),
-    ] {
-        let node = NodeFixture::new();
-        let own = format!("{CERTS}/own.pem");
-        node.write(MAIN, &main_file(""));
-        node.write(&own, &(ca.cert.pem() + &ca.signing_key.serialize_pem()));
-        node.write(&format!("{folder}/hosts.toml"), hosts);
-        let link = node.root.locate(&Path::new(folder).join("ca.crt"));
-        std::os::unix::fs::symlink(own, link).unwrap();
-        let yaml = node.hijack("a.example") + "\nregistry_mirror: {remote: https://a.example}";
-        let cache = node.root.locate(Path::new("/cache"));
-        node.write(
-            "/config.yaml",
-            &format!("{yaml}\ncache: {{dir: {}}}", cache.display()),
-        );
-        let args = node.args(runtime);
-        let config = || Config::load(&args.config, std::iter::empty()).unwrap();
-        let expected = [(server.parse().unwrap(), vec![ca.cert.der().clone()])];
-
-        configure(&args).await.unwrap();
-        assert_eq!(config().adopted.by_server(), expected, "{folder}");
-        assert!(!node.read("/node-cas.json").contains("KEY"));
-        configure(&NodeConfigureArgs {
-            undo: true,
-            ..args.clone()
-        })
-        .await
-        .unwrap();
-        assert_eq!(config().adopted.by_server(), []);
-
-        let running = config();
-        node.pod(runtime, &yaml).await;
-        assert_eq!(
-            running.reload_files().unwrap().adopted.by_server(),
-            expected
-        );
-        let list = cache.join(adopted::FILE_NAME);
-        assert!(config().credential_files().contains(&list));
-        fs::set_permissions(list, fs::Permissions::from_mode(0o666)).unwrap();
-        assert_eq!(config().adopted.by_server(), []);
     }
 }

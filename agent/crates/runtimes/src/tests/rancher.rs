@@ -148,10 +148,9 @@ fn existing_k3s_mirrors_are_kept() {
 #[test]
 fn a_restart_is_named_where_one_is_needed() {
     let stage = stage(None);
-    let told = |runtime, file: &str| {
-        restart::instructions(&stage.root, runtime, &[Path::new(file)]).unwrap()
-    };
-    assert!(told(RuntimeKind::Containerd, HOSTS_FILE).contains("systemctl restart k3s "));
+    let told =
+        |runtime, file: &str| restart::instructions(&stage.root, runtime, &[Path::new(file)]);
+    assert!(told(RuntimeKind::Containerd, HOSTS_FILE).contains("systemctl restart k3s`"));
     assert!(
         told(RuntimeKind::Containerd, "/etc/rancher/rke2/registries.yaml").contains("rke2-agent")
     );

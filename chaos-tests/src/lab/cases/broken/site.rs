@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::lab::agent::LabAgent;
 use crate::lab::cluster::LabCluster;
 use crate::lab::containerd::{CONFIG, Containerd};
+use crate::lab::containers::POLICY;
 use crate::lab::etc::Etc;
 use crate::lab::image::LabImage;
 use crate::lab::ports::{ADMIN_PORT, GOSSIP_PORT};
@@ -80,7 +81,7 @@ impl Site {
         let agent = &mut self.cluster.agents[at];
         let etc = Etc::new(world, &agent.host).await?;
         etc.trust(self.registry.ca.as_deref().context("no CA")?)?;
-        etc.write("crictl.yaml", "")?;
+        etc.write("containers/policy.json", POLICY)?;
         let config = Containerd::config(world, &agent.host)?;
         let config = config.lines().filter(|it| !it.starts_with("disabled_"));
         let config = config.collect::<Vec<_>>().join("\n");

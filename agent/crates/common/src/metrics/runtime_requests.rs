@@ -1,0 +1,71 @@
+//! Records which container runtime has asked this agent for images of which registry. That is the
+//! only proof that a runtime is connected, because its files may not say what it does.
+
+use std::num::NonZeroUsize;
+use std::sync::Mutex;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use lru::LruCache;
+use serde::{Deserialize, Serialize};
+
+use crate::lock::lock;
+use crate::runtime::Runtime;
+
+/// The most pairs of a runtime and a registry. Clients choose the registries, so the pair with the
+/// oldest request is evicted.
+const PAIRS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+
+/// The latest request of one runtime for one registry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuntimeRequest {
+    /// The runtime that has sent it.
+    pub runtime: Runtime,
+    /// The registry, as image names spell it.
+    pub registry: String,
+    /// The time of its arrival, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+}
+
+impl RuntimeRequest {
+    /// Returns whether the request has arrived at `time` or later.
+    #[must_use]
+    pub fn is_since(&self, time: SystemTime) -> bool {
+        self.at_ms >= unix_ms(time)
+    }
+}
+
+/// The latest requests of all runtimes.
+#[derive(Debug)]
+pub struct RuntimeRequests(Mutex<LruCache<(Runtime, String), u64>>);
+
+impl Default for RuntimeRequests {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::new(PAIRS_MAX)))
+    }
+}
+
+impl RuntimeRequests {
+    /// Records a request that arrives now.
+    pub fn record(&self, runtime: Runtime, registry: String) {
+        lock(&self.0).put((runtime, registry), unix_ms(SystemTime::now()));
+    }
+
+    /// Returns the latest request of each runtime for each registry, newest first.
+    #[must_use]
+    pub fn latest(&self) -> Vec<RuntimeRequest> {
+        let pairs = lock(&self.0);
+        let requests = pairs
+            .iter()
+            .map(|((runtime, registry), at_ms)| RuntimeRequest {
+                runtime: *runtime,
+                registry: registry.clone(),
+                at_ms: *at_ms,
+            });
+        requests.collect()
+    }
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    let elapsed = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,47 @@
+//! The container runtimes that the agent tells apart, and the image with which
+//! `darter node configure` tests whether one of them uses the agent.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The repository of the test image. The agent answers for it without asking the registry.
+pub const TEST_REPOSITORY: &str = "darter/connection-test";
+
+/// The digest of the test image. Nobody can make content with this digest, so no registry can make
+/// the test download or store anything.
+pub const TEST_DIGEST: &str =
+    "sha256:0000000000000000000000000000000000000000000000000000000000000000";
+
+/// A container runtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Runtime {
+    /// containerd, and the programs that pull with its library, such as nerdctl.
+    Containerd,
+    /// dockerd.
+    Docker,
+    /// CRI-O.
+    Crio,
+    /// podman and buildah.
+    Podman,
+}
+
+impl fmt::Display for Runtime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Containerd => "containerd",
+            Self::Docker => "docker",
+            Self::Crio => "CRI-O",
+            Self::Podman => "podman",
+        })
+    }
+}
+
+/// Returns whether a request's path lies in the test image's repository.
+#[must_use]
+pub fn is_test_path(path: &str) -> bool {
+    path.strip_prefix("/v2/")
+        .and_then(|rest| rest.strip_prefix(TEST_REPOSITORY))
+        .is_some_and(|rest| rest.ends_with(TEST_DIGEST) && rest.starts_with('/'))
+}

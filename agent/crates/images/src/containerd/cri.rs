@@ -1,0 +1,47 @@
+//! The image service of Kubernetes' container runtime interface (CRI), which CRI-O has too.
+
+use std::io;
+use std::path::Path;
+
+use prost::Message;
+
+use super::grpc::Channel;
+
+/// The part of `runtime.v1.PullImageRequest` that is needed here.
+#[derive(Message)]
+struct PullImageRequest {
+    #[prost(message, optional, tag = "1")]
+    image: Option<ImageSpec>,
+}
+
+#[derive(Message)]
+struct ImageSpec {
+    #[prost(string, tag = "1")]
+    image: String,
+}
+
+/// Checks that the runtime at `socket` accepts pulls.
+///
+/// # Errors
+/// Fails with [`io::ErrorKind::Unsupported`] if the runtime has no image service, and with another
+/// kind if it is not running or still starting.
+pub async fn check(socket: &Path) -> io::Result<()> {
+    let channel = Channel::connect(socket, "default").await?;
+    channel
+        .call("runtime.v1.ImageService/ImageFsInfo", ())
+        .await
+}
+
+/// Has the runtime pull an image, as a kubelet does for a pod without a pull secret.
+///
+/// # Errors
+/// Fails if the runtime is not running, or if the pull fails.
+pub async fn pull(socket: &Path, image: String) -> io::Result<()> {
+    let channel = Channel::connect(socket, "default").await?;
+    let request = PullImageRequest {
+        image: Some(ImageSpec { image }),
+    };
+    channel
+        .call("runtime.v1.ImageService/PullImage", request)
+        .await
+}

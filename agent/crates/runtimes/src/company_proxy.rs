@@ -1,0 +1,42 @@
+//! Finds a proxy through which the runtime reaches its registries. The agent contacts them in the
+//! runtime's place, so it probably needs that proxy too.
+
+use super::args::RuntimeKind;
+use super::problem::{Condition, Problem};
+use super::setup::RuntimeSetup;
+use super::unit::Unit;
+use super::upstream::shown_host;
+use super::{containerd, crio};
+
+/// Returns the problem that the agent has if it lacks the runtime's proxy.
+pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
+    let service = match setup.args.runtime {
+        RuntimeKind::Containerd => {
+            containerd::restart_command(setup).strip_prefix("systemctl restart ")?
+        }
+        RuntimeKind::Crio => crio::SERVICE,
+        // `proxy::refuse_other` covers docker.
+        RuntimeKind::Docker => return None,
+    };
+    let unit = Unit::read(&setup.root, service).ok()?;
+    let proxy = unit.proxy_variable("HTTPS_PROXY")?;
+    if proxy.value.is_empty() || proxy.value == setup.agent_url() {
+        return None;
+    }
+    let place = if setup.is_in_pod {
+        "the chart's `env`"
+    } else {
+        "the agent's environment with `systemctl edit darter.service`, and restart the agent"
+    };
+    Some(Problem {
+        cause: format!(
+            "{} reaches registries through the proxy {}, which {} sets. Without that proxy, the \
+             agent may reach no registry",
+            setup.runtime(),
+            shown_host(&proxy.value),
+            proxy.file.display()
+        ),
+        remedy: format!("put the same HTTPS_PROXY and NO_PROXY into {place}"),
+        condition: Condition::AgentLacksProxy,
+    })
+}

@@ -1,0 +1,214 @@
+//! Finds out whether the running runtime is connected to the agent, registry by registry.
+//!
+//! The runtime's files cannot tell: it may not have read them, or may have settings that override
+//! them. So the runtime is told to pull an image that cannot exist, and `observer` reports whether
+//! its request has arrived. The files only supply the likely cause if it has not.
+
+mod api;
+mod observer;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use darter_common::readable::abbreviated_list;
+use darter_common::runtime::{Runtime, TEST_DIGEST, TEST_REPOSITORY};
+use darter_config::HostPort;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use self::api::RuntimeApi;
+use self::observer::Observer;
+use super::args::RuntimeKind;
+use super::names::registry_name;
+use super::problem::{
+    Condition, LikelyCause, Problem, UNNAMED_TEST_REGISTRY, registry_label, unnamed_test_host,
+};
+use super::setup::{ALL_REGISTRIES, RuntimePlan, RuntimeSetup};
+use super::{containerd, docker, restart};
+
+/// How long the runtime's requests may take to arrive. The test ends earlier once all have arrived,
+/// or all its pulls have failed.
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The result of the test.
+#[derive(Debug, Default)]
+pub(super) struct Connection {
+    /// Whether the test has run. If so, `problems` has all steps that remain.
+    pub(super) is_tested: bool,
+    /// The registries that are connected, or the reason for which the test was left out.
+    pub(super) summary: Option<String>,
+    /// The registries that are not connected yet, by likely cause.
+    pub(super) problems: Vec<Problem>,
+}
+
+/// Tests each registry of `setup`, after the files of `plan` were written.
+pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connection {
+    let runtime = setup.runtime();
+    let hosts = hosts_to_test(setup, plan);
+    let mut pending: Vec<_> = hosts.iter().map(HostPort::image_name_host).collect();
+    let mut causes = [&plan.preceded[..], &plan.likely_causes].concat();
+    let mut connection = Connection::default();
+    match run(setup, &hosts).await {
+        Ok(Tested {
+            mut seen,
+            more_causes,
+        }) => {
+            seen.retain(|name| !plan.preceded.iter().any(|cause| cause.explains(name)));
+            let connected: Vec<_> = pending.extract_if(.., |name| seen.contains(name)).collect();
+            connection.is_tested = true;
+            connection.summary = summary(setup, &connected);
+            causes.extend(more_causes);
+            let default = plan.default_cause.clone();
+            causes.push(LikelyCause::for_all(
+                default.unwrap_or_else(|| usual_cause(setup)),
+            ));
+        }
+        Err(Untested::Failed(reason)) => causes.push(LikelyCause::for_all(Problem::new(
+            format!("no pull has come through this agent, and none could be tested: {reason}"),
+            format!("pull an image with {runtime}, or else start {runtime} and the agent"),
+        ))),
+        Err(Untested::Unobservable) => {
+            connection.summary = Some(format!(
+                "{runtime} was not tested, because the previous agent cannot report its requests"
+            ));
+        }
+        Err(Untested::OnlyFiles) => {}
+    }
+    for cause in causes {
+        let registries: Vec<_> = pending
+            .extract_if(.., |name| cause.explains(name))
+            .collect();
+        if !registries.is_empty() {
+            connection.problems.push(Problem {
+                condition: Condition::NotConnected {
+                    runtime,
+                    registries,
+                },
+                ..cause.problem
+            });
+        }
+    }
+    connection
+}
+
+fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> {
+    let mut hosts = setup.registries.clone();
+    // A runtime takes any other name for a user of Docker Hub, so no image can name such a host.
+    hosts.retain(|host| registry_name(host).contains(['.', ':']) || host.host == "localhost");
+    if setup.covers_all && !plan.skips_unnamed {
+        hosts.push(unnamed_test_host());
+    }
+    hosts
+}
+
+/// The observations of a test.
+struct Tested {
+    /// The registries whose request has arrived, as image names spell them.
+    seen: BTreeSet<String>,
+    /// The likely causes that the runtime's own account of its settings suggests.
+    more_causes: Vec<LikelyCause>,
+}
+
+/// The reason that there was no test.
+enum Untested {
+    /// `--root` names a directory in which no runtime runs, or the host has only clients such as
+    /// skopeo.
+    OnlyFiles,
+    /// The agent's ports belong to an agent that reports no requests, such as one of release 0.4.0
+    /// during an upgrade. That is no sign of a fault.
+    Unobservable,
+    /// The runtime or the agent does not respond.
+    Failed(String),
+}
+
+async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Untested> {
+    let api = RuntimeApi::find(setup);
+    let needs_runtime = setup.root.is_host() && setup.runtime() != Runtime::Podman;
+    if !api.exists() && !needs_runtime {
+        return Err(Untested::OnlyFiles);
+    }
+    let failed = |error: anyhow::Error| Untested::Failed(format!("{error:#}"));
+    let unobserved = |error| {
+        if setup.is_in_pod {
+            Untested::Unobservable
+        } else {
+            failed(error)
+        }
+    };
+    let docker_info = api.check().await.map_err(failed)?;
+    let observer = Observer::start(setup).await.map_err(unobserved)?;
+    let mut pulls = JoinSet::new();
+    for host in hosts {
+        let repository = format!("{}/{TEST_REPOSITORY}", registry_name(host));
+        pulls.spawn(api.clone().pull(repository, TEST_DIGEST));
+    }
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    let seen = loop {
+        sleep(POLL_INTERVAL).await;
+        while pulls.try_join_next().is_some() {}
+        let seen = observer.registries().await.map_err(unobserved)?;
+        let has_all = hosts
+            .iter()
+            .all(|host| seen.contains(&host.image_name_host()));
+        // The further requests of CRI-O and podman must come before `Observer::finish`.
+        let may_cancel = has_all && setup.args.runtime != RuntimeKind::Crio;
+        if may_cancel || pulls.is_empty() || Instant::now() > deadline {
+            break seen;
+        }
+    };
+    observer.finish().await;
+    let more_causes = docker_info.map(|info| docker::likely_causes(setup, &info));
+    Ok(Tested {
+        seen,
+        more_causes: more_causes.unwrap_or_default(),
+    })
+}
+
+fn summary(setup: &RuntimeSetup<'_>, connected: &[String]) -> Option<String> {
+    let names = match connected {
+        [] => return None,
+        [last] if last == UNNAMED_TEST_REGISTRY && setup.registries.is_empty() => {
+            ALL_REGISTRIES.to_owned()
+        }
+        [named @ .., last] if last == UNNAMED_TEST_REGISTRY && !named.is_empty() => {
+            format!("{} and {}", abbreviated_list(named), registry_label(last))
+        }
+        _ => abbreviated_list(connected.iter().map(|name| registry_label(name))),
+    };
+    let runtime = setup.runtime();
+    Some(format!("{runtime} now pulls through darter from {names}"))
+}
+
+/// Returns the likely cause for a registry whose settings look right.
+fn usual_cause(setup: &RuntimeSetup<'_>) -> Problem {
+    let (cause, remedy) = match setup.runtime() {
+        Runtime::Containerd => (
+            "containerd has not read its settings since they changed, was started with others, or \
+             rejects the agent's entry in hosts.toml",
+            format!(
+                "look for errors in containerd's log, check config_path in `crictl info`, and run \
+                 on the node: {} (containers keep running)",
+                containerd::restart_command(setup)
+            ),
+        ),
+        Runtime::Docker => (
+            "docker has the agent as its proxy, so the agent has probably not loaded hijack.hosts \
+             or its CA since they changed",
+            "run `systemctl reload darter`".to_owned(),
+        ),
+        Runtime::Crio if setup.uses_proxy() => (
+            "CRI-O or the agent has not read its settings since they changed",
+            format!("reload the agent, and {}", restart::CRIO_RESTART_STEP),
+        ),
+        Runtime::Podman => (
+            "podman has other settings for it, or the agent has not opened its mirror port",
+            "check the registries that `podman info` shows, and reload the agent".to_owned(),
+        ),
+        Runtime::Crio => (
+            "CRI-O has not read its settings since they changed",
+            "run on the node: systemctl restart crio (containers keep running)".to_owned(),
+        ),
+    };
+    Problem::new(cause.to_owned(), remedy)
+}

@@ -1,0 +1,158 @@
+//! Tells a runtime to pull an image: docker through its Engine API, containerd and CRI-O through
+//! the CRI as a kubelet does, and podman by running it.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, bail};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE;
+use darter_common::http::send;
+use darter_common::runtime::Runtime;
+use darter_images::cri;
+use http::Request;
+use http::header::HOST;
+use http::request::Builder;
+use http_body_util::{BodyExt as _, Limited};
+use serde_json::Value;
+use tokio::net::UnixStream;
+use tokio::process::Command;
+use tokio::time::{sleep, timeout};
+use url::form_urlencoded;
+
+use crate::setup::RuntimeSetup;
+use crate::{containerd, crio};
+
+const DOCKER_SOCKET: &str = "/run/docker.sock";
+const DOCKER_PID_FILE: &str = "/run/docker.pid";
+
+/// A longer response of docker is an error. Those of the test have a few KiB.
+const DOCKER_RESPONSE_BYTES_MAX: usize = 1 << 20;
+
+/// With a token of its own, docker signs in nowhere, and so sends no registry a wrong password. See
+/// `RegistryToken` in <https://github.com/moby/moby/blob/v20.10.24/distribution/registry.go>
+const DOCKER_CREDENTIALS: &str = r#"{"registrytoken":"none"}"#;
+
+/// How long a runtime may take to accept pulls. containerd refuses them for a moment after its
+/// start.
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A way to give a runtime orders.
+#[derive(Clone, Debug)]
+pub(super) struct RuntimeApi {
+    runtime: Runtime,
+    /// The runtime's socket, or podman's program. `None` if it does not exist.
+    path: Option<PathBuf>,
+}
+
+impl RuntimeApi {
+    pub(super) fn find(setup: &RuntimeSetup<'_>) -> Self {
+        let locate = |path: &str| setup.root.locate(&setup.root.resolved(Path::new(path)));
+        let runtime = setup.runtime();
+        let path = match runtime {
+            Runtime::Containerd => Some(containerd::socket(setup)),
+            Runtime::Docker => {
+                let named = std::env::var("DOCKER_HOST").unwrap_or_default();
+                // A connection to systemd's socket would start a docker that the operator has
+                // stopped, and with it its containers.
+                let default = locate(DOCKER_PID_FILE).exists().then_some(DOCKER_SOCKET);
+                named.strip_prefix("unix://").or(default).map(locate)
+            }
+            Runtime::Crio => Some(locate(crio::SOCKET)),
+            Runtime::Podman if setup.root.is_host() => installed("podman"),
+            Runtime::Podman => None,
+        };
+        Self {
+            runtime,
+            path: path.filter(|path| path.exists()),
+        }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        self.path.is_some()
+    }
+
+    /// Checks that the runtime accepts pulls. For docker, returns what `docker info` prints.
+    pub(super) async fn check(&self) -> anyhow::Result<Option<Value>> {
+        let runtime = self.runtime;
+        let Some(path) = &self.path else {
+            bail!("{runtime} is not running");
+        };
+        if runtime == Runtime::Podman {
+            return Ok(None);
+        }
+        let checked = async {
+            if runtime == Runtime::Docker {
+                let info = ask_docker(path, Request::get("/info")).await?;
+                return Ok(Some(serde_json::from_slice(&info)?));
+            }
+            while let Err(error) = cri::check(path).await {
+                match error.kind() {
+                    ErrorKind::Other => sleep(READY_POLL_INTERVAL).await,
+                    ErrorKind::Unsupported => bail!("its interface for Kubernetes (CRI) is off"),
+                    _ => return Err(error.into()),
+                }
+            }
+            Ok(None)
+        };
+        let checked = timeout(READY_TIMEOUT, checked).await;
+        let checked = checked.unwrap_or_else(|_| Err(anyhow!("it does not respond")));
+        checked.with_context(|| format!("{runtime} accepts no pull"))
+    }
+
+    /// Pulls an image by its digest. The pull is expected to fail, so its result is dropped.
+    pub(super) async fn pull(self, repository: String, digest: &str) {
+        let Some(path) = &self.path else { return };
+        let image = format!("{repository}@{digest}");
+        match self.runtime {
+            Runtime::Containerd | Runtime::Crio => _ = cri::pull(path, image).await,
+            Runtime::Docker => _ = pull_with_docker(path, &repository, digest).await,
+            Runtime::Podman => _ = pull_with_podman(path, &image).await,
+        }
+    }
+}
+
+/// Looks for a program in the directories of `PATH`.
+fn installed(program: &str) -> Option<PathBuf> {
+    let directories = std::env::var_os("PATH")?;
+    let mut paths = std::env::split_paths(&directories).map(|directory| directory.join(program));
+    paths.find(|path| path.is_file())
+}
+
+async fn pull_with_docker(socket: &Path, repository: &str, digest: &str) -> anyhow::Result<()> {
+    let query = form_urlencoded::Serializer::new(String::new())
+        .append_pair("fromImage", repository)
+        .append_pair("tag", digest)
+        .finish();
+    let request = Request::post(format!("/images/create?{query}"))
+        .header("x-registry-auth", URL_SAFE.encode(DOCKER_CREDENTIALS));
+    ask_docker(socket, request).await.map(drop)
+}
+
+/// podman gets a temporary storage, because it would otherwise create one for root.
+async fn pull_with_podman(program: &Path, image: &str) -> anyhow::Result<()> {
+    let storage = tempfile::tempdir()?;
+    let mut podman = Command::new(program);
+    for option in ["root", "runroot", "tmpdir"] {
+        podman
+            .arg(format!("--{option}"))
+            .arg(storage.path().join(option));
+    }
+    podman.args(["--storage-driver", "vfs", "pull", image]);
+    podman.kill_on_drop(true).output().await?;
+    Ok(())
+}
+
+/// Sends docker a request without a body, and returns the body of its response.
+async fn ask_docker(socket: &Path, request: Builder) -> anyhow::Result<Vec<u8>> {
+    let request = request.header(HOST, "docker").body(String::new())?;
+    let response = send(UnixStream::connect(socket).await?, request).await?;
+    // The head owns the connection, so it must outlive the body.
+    let (_head, body) = response.into_parts();
+    let body = Limited::new(body, DOCKER_RESPONSE_BYTES_MAX)
+        .collect()
+        .await;
+    Ok(body.map_err(|error| anyhow!(error))?.to_bytes().to_vec())
+}

@@ -1,0 +1,143 @@
+//! Reports which of a runtime's requests have arrived at the agent's ports.
+//!
+//! A running agent knows that itself. The first pod on a node has no agent yet, so its init
+//! container listens on the free ports for the duration of the test. It closes each connection,
+//! and the runtime turns to the registry as it does while the agent is down.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context as _;
+use darter_common::lock::lock;
+use darter_common::metrics::RuntimeRequest;
+use darter_common::runtime::{Runtime, TEST_DIGEST, TEST_REPOSITORY};
+use darter_config::HostPort;
+use darter_tools::admin_client::AdminArgs;
+use darter_tools::client::RegistryClient;
+use http::{HeaderMap, Method};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use url::form_urlencoded;
+
+use crate::setup::RuntimeSetup;
+use crate::{crio, probe};
+
+/// The time allowed for a response of the agent, and for the first line of a request.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The rest of a longer request line is not read.
+const LINE_BYTES_MAX: u64 = 4096;
+
+type Registries = Arc<Mutex<BTreeSet<String>>>;
+
+/// Watches the agent's ports from its creation on.
+pub(super) struct Observer {
+    runtime: Runtime,
+    started_at: SystemTime,
+    /// `None` if this process listens on all ports itself.
+    agent: Option<AdminArgs>,
+    /// The registries whose requests have arrived at `_listeners`.
+    heard: Registries,
+    _listeners: JoinSet<()>,
+    /// A client for each of CRI-O's mirrors.
+    mirrors: Vec<RegistryClient>,
+}
+
+impl Observer {
+    /// Begins to watch. Fails unless every port that the runtime may use is watched.
+    pub(super) async fn start(setup: &RuntimeSetup<'_>) -> anyhow::Result<Self> {
+        let runtime = setup.runtime();
+        let mirrors = match runtime {
+            Runtime::Crio | Runtime::Podman => crio::mirrors(&setup.config),
+            Runtime::Containerd | Runtime::Docker => Vec::new(),
+        };
+        // CRI-O names no registry, but has a port for each.
+        let mut ports: Vec<(SocketAddr, _)> = mirrors
+            .iter()
+            .map(|mirror| (mirror.address, Some(mirror.registry.clone())))
+            .collect();
+        if ports.is_empty() {
+            ports.push((setup.proxy_address(), None));
+        }
+        let heard = Registries::default();
+        let mut listeners = JoinSet::new();
+        // This process cannot read a request inside TLS.
+        if setup.is_in_pod && setup.tls_cert().is_none() {
+            for (address, registry) in &ports {
+                if let Ok(listener) = TcpListener::bind(address).await {
+                    listeners.spawn(listen(listener, registry.clone(), heard.clone()));
+                }
+            }
+        }
+        let agent = (listeners.len() < ports.len()).then(|| probe::admin(setup));
+        let mirrors = mirrors.iter().filter(|_| agent.is_some());
+        let mirrors = mirrors.filter_map(|mirror| probe::mirror_client(setup, mirror.address).ok());
+        let observer = Self {
+            runtime,
+            started_at: SystemTime::now(),
+            mirrors: mirrors.collect(),
+            agent,
+            heard,
+            _listeners: listeners,
+        };
+        observer.registries().await?;
+        Ok(observer)
+    }
+
+    /// Returns the registries for which the runtime has sent a request, as image names spell them.
+    pub(super) async fn registries(&self) -> anyhow::Result<BTreeSet<String>> {
+        let mut registries = lock(&self.heard).clone();
+        if let Some(agent) = &self.agent {
+            let response = timeout(TIMEOUT, agent.get("/api/v1/runtimes")).await;
+            let response = response.context("the agent does not respond")??;
+            let mut requests: Vec<RuntimeRequest> = serde_json::from_value(response)?;
+            requests.retain(|request| {
+                request.runtime == self.runtime && request.is_since(self.started_at)
+            });
+            registries.extend(requests.into_iter().map(|request| request.registry));
+        }
+        Ok(registries)
+    }
+
+    /// Ends the test. A token service may refuse CRI-O before it has named the test image to the
+    /// agent, which would take that for a private image. Naming the image now corrects that.
+    pub(super) async fn finish(self) {
+        let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
+        for mirror in &self.mirrors {
+            let _ = timeout(
+                TIMEOUT,
+                mirror.request(Method::HEAD, &path, HeaderMap::new()),
+            )
+            .await;
+        }
+    }
+}
+
+/// Notes the registry of each connection: `registry` if the port has one, and otherwise the one
+/// that the request names.
+async fn listen(listener: TcpListener, registry: Option<HostPort>, heard: Registries) {
+    while let Ok((mut stream, _)) = listener.accept().await {
+        let registry = match &registry {
+            Some(registry) => Some(registry.clone()),
+            None => timeout(TIMEOUT, namespace(&mut stream))
+                .await
+                .ok()
+                .flatten(),
+        };
+        lock(&heard).extend(registry.as_ref().map(HostPort::image_name_host));
+    }
+}
+
+/// Returns the `ns` parameter in the first line of a request.
+async fn namespace(stream: &mut TcpStream) -> Option<HostPort> {
+    let mut line = String::new();
+    let mut reader = BufReader::new(stream.take(LINE_BYTES_MAX));
+    reader.read_line(&mut line).await.ok()?;
+    let (_, query) = line.split(' ').nth(1)?.split_once('?')?;
+    let (_, value) = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "ns")?;
+    value.parse().ok()
+}

@@ -1,0 +1,241 @@
+//! Makes the agent a runtime's HTTPS proxy, as docker and CRI-O need it for private images: a
+//! drop-in for the runtime's unit, and the names under which the runtime must trust the agent's CA.
+
+use std::net::IpAddr;
+
+use anyhow::bail;
+use darter_config::{Config, HostPattern, HostPort};
+
+use super::desired::DesiredFile;
+use super::names::{DOCKER_HUB_NAME, api_host, registry_name};
+use super::problem::{LikelyCause, Problem};
+use super::setup::{RuntimePlan, RuntimeSetup};
+use super::unit::{Setting, Unit, drop_in_path};
+use super::upstream::shown_host;
+
+/// The default `NO_PROXY`: requests to the local host bypass the agent.
+const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
+
+const HTTPS_PORT: u16 = 443;
+
+/// Returns whether the agent intercepts a registry's TLS.
+pub(super) fn is_intercepted(config: &Config, host: &HostPort) -> bool {
+    let port = host.port.unwrap_or(HTTPS_PORT);
+    let patterns = config.intercepted_hosts();
+    patterns
+        .iter()
+        .any(|pattern| pattern.intercepts(api_host(host), port))
+}
+
+/// Returns the intercepted hosts that the configuration names singly, and not by a wildcard.
+pub(super) fn intercepted_hosts(config: &Config) -> Vec<HostPort> {
+    let patterns = config.intercepted_hosts().into_iter();
+    let single = patterns.filter(|pattern| !pattern.matches_subdomains);
+    single.map(|pattern| pattern.host).collect()
+}
+
+/// Returns the names of the directories in `certs.d` that need the agent's CA.
+///
+/// The proxy applies to all pulls, so these are the names of `selected` and of every other
+/// intercepted host. An image's name may have `:443` or not, and the runtime looks under that name.
+pub(super) fn names_to_trust(config: &Config, selected: &[HostPort]) -> Vec<String> {
+    let mut hosts = [selected, &intercepted_hosts(config)].concat();
+    hosts.retain(|host| is_intercepted(config, host));
+    let mut names = Vec::new();
+    for host in hosts {
+        let name = host.image_name_host();
+        if names.contains(&name) {
+            continue;
+        }
+        names.push(name.clone());
+        if host.port.unwrap_or(HTTPS_PORT) == HTTPS_PORT && name != DOCKER_HUB_NAME {
+            names.push(format!("{name}:{HTTPS_PORT}"));
+        }
+    }
+    names
+}
+
+/// Fails if a setting names another proxy than the agent. A runtime supports only one, so the agent
+/// must use the existing one itself.
+pub(super) fn refuse_other(
+    setup: &RuntimeSetup<'_>,
+    proxy: Option<&Setting>,
+) -> anyhow::Result<()> {
+    let Some(Setting { file, value }) = proxy.filter(|proxy| proxy.value != setup.agent_url())
+    else {
+        return Ok(());
+    };
+    let value = shown_host(value);
+    bail!(
+        "{} sets HTTPS_PROXY={value}, and the agent must replace that proxy. The agent can use \
+         that proxy itself: put it into the agent's environment (systemctl edit darter.service, \
+         with the lines [Service] and Environment=\"HTTPS_PROXY={value}\"), restart the agent, \
+         then remove it here and run this again",
+        file.display()
+    )
+}
+
+/// Adds the drop-in for the unit of `service` to `plan`. `more` has any further lines for it.
+pub(super) fn add_drop_in(
+    setup: &RuntimeSetup<'_>,
+    service: &str,
+    unit: &Unit,
+    more: &str,
+    plan: &mut RuntimePlan,
+) -> anyhow::Result<()> {
+    refuse_other(setup, unit.proxy_variable("HTTPS_PROXY"))?;
+    let no_proxy = match unit.proxy_variable("NO_PROXY") {
+        // This drop-in must not override the operator's list.
+        Some(Setting { file, value }) => {
+            let file = file.display().to_string();
+            let is_listed = |host: &String| value.split(',').any(|entry| entry.trim() == host);
+            let mut wanted = setup.args.no_proxy.iter().map(HostPort::to_string);
+            if let Some(missing) = wanted.find(|host| !is_listed(host)) {
+                bail!(
+                    "{file} sets NO_PROXY already: add {missing} there, and leave out --no-proxy"
+                );
+            }
+            plan.likely_causes.extend(exception(setup, &file, value));
+            String::new()
+        }
+        None => no_proxy_lines(setup, service)?,
+    };
+    let agent_url = setup.agent_url();
+    let text = format!(
+        "# Written by darter node configure; --undo takes it back.\n[Unit]\n# The socket and not \
+         the service: connections wait in it until the agent is there.\nWants=darter-proxy.socket\n\
+         After=darter-proxy.socket\n\n[Service]\nEnvironment=\"HTTPS_PROXY={agent_url}\"\n\
+         {more}{no_proxy}"
+    );
+    plan.files
+        .push(DesiredFile::exclusive(drop_in_path(service), text));
+    let runtime = setup.runtime();
+    let patterns = setup.config.hijack.hosts.iter();
+    for pattern in patterns.filter(|pattern| pattern.matches_subdomains) {
+        plan.notes.push(format!(
+            "WARNING: hijack.hosts has {pattern}, but {runtime} trusts a CA only for single hosts. \
+             Its pulls fail from each matching registry that is not in the agent's `registries`"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the drop-in's lines for `NO_PROXY`. Hosts that an earlier run has put there stay.
+fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<String> {
+    let earlier = setup.root.read(&drop_in_path(service))?.unwrap_or_default();
+    let earlier = earlier.lines().find_map(|line| {
+        line.strip_prefix("Environment=\"NO_PROXY=")?
+            .strip_suffix('"')
+    });
+    let given: Vec<_> = setup
+        .args
+        .no_proxy
+        .iter()
+        .map(HostPort::to_string)
+        .collect();
+    let earlier = earlier.into_iter().flat_map(|list| list.split(','));
+    let mut hosts: Vec<&str> = NO_PROXY.split(',').collect();
+    for host in earlier.chain(given.iter().map(String::as_str)) {
+        if !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+    let hosts = hosts.join(",");
+    let what = if hosts == NO_PROXY {
+        "this host"
+    } else {
+        "this host, and what --no-proxy named"
+    };
+    Ok(format!(
+        "# Asked without the agent: {what}.\nEnvironment=\"NO_PROXY={hosts}\"\n"
+    ))
+}
+
+/// Returns the likely cause for the registries that a `NO_PROXY` list exempts from the proxy.
+/// `place` says where the list is set.
+pub(super) fn exception(setup: &RuntimeSetup<'_>, place: &str, list: &str) -> Option<LikelyCause> {
+    let mut entries: Vec<_> = list.split(',').map(str::trim).collect();
+    entries.retain(|entry| setup.registries.iter().any(|host| covers(entry, host)));
+    if entries.is_empty() {
+        return None;
+    }
+    let mut hosts = setup.registries.clone();
+    hosts.retain(|host| entries.iter().any(|entry| covers(entry, host)));
+    let runtime = setup.runtime();
+    let names: Vec<_> = hosts.iter().map(registry_name).collect();
+    let problem = Problem::new(
+        format!(
+            "NO_PROXY in {place} has {}, which tells {runtime} to bypass its proxy",
+            entries.join(", ")
+        ),
+        format!(
+            "change that list so that it does not cover {}, and restart {runtime}",
+            names.join(", ")
+        ),
+    );
+    Some(LikelyCause::for_registries(&hosts, problem))
+}
+
+/// Returns whether an entry of `NO_PROXY` covers a registry, by the rules of Go:
+/// <https://pkg.go.dev/golang.org/x/net/http/httpproxy#Config>
+fn covers(entry: &str, registry: &HostPort) -> bool {
+    if let Some((network, bits)) = entry.split_once('/') {
+        return is_in_network(&registry.host, network, bits) == Some(true);
+    }
+    let domain = entry.trim_start_matches(['*', '.']);
+    let is_match = |matches_subdomains| {
+        domain.parse().is_ok_and(|host| {
+            let pattern = HostPattern {
+                host,
+                matches_subdomains,
+            };
+            pattern.matches(api_host(registry), registry.port.unwrap_or(HTTPS_PORT))
+        })
+    };
+    // With a leading dot, an entry covers only subdomains.
+    entry == "*" || is_match(true) || domain == entry && is_match(false)
+}
+
+/// Returns whether `host` lies in a network, or `None` unless both are addresses of one family.
+fn is_in_network(host: &str, network: &str, bits: &str) -> Option<bool> {
+    let common_bits = match (host.parse().ok()?, network.parse().ok()?) {
+        (IpAddr::V4(host), IpAddr::V4(network)) => {
+            (host.to_bits() ^ network.to_bits()).leading_zeros()
+        }
+        (IpAddr::V6(host), IpAddr::V6(network)) => {
+            (host.to_bits() ^ network.to_bits()).leading_zeros()
+        }
+        _ => return None,
+    };
+    Some(common_bits >= bits.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_proxy_is_read_as_go_reads_it() {
+        for (entry, registry, expected) in [
+            ("*", "a.example", true),
+            ("", "a.example", false),
+            ("a.example", "a.example:5000", true),
+            ("a.example", "r.a.example", true),
+            ("a.example", "ba.example", false),
+            (".a.example", "r.a.example", true),
+            (".a.example", "a.example", false),
+            ("*.a.example", "r.a.example", true),
+            ("a.example:443", "a.example", true),
+            ("a.example:5000", "a.example", false),
+            (".docker.io", "docker.io", true),
+            ("10.0.0.1", "10.0.0.1:5000", true),
+            ("10.0.0.0/8", "10.77.0.1:5000", true),
+            ("10.0.0.0/16", "10.77.0.1:5000", false),
+            ("fd00::/8", "[fd00::1]:5000", true),
+            ("10.0.0.0/8", "a.example", false),
+        ] {
+            let host = registry.parse().unwrap();
+            assert_eq!(covers(entry, &host), expected, "{entry} {registry}");
+        }
+    }
+}

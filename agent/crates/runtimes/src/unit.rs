@@ -1,0 +1,127 @@
+//! Reads a runtime's systemd unit: its environment and its command line.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use super::root::FsRoot;
+
+/// systemd's unit directories, lowest precedence first.
+const DIRECTORIES: [&str; 4] = [
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+    "/run/systemd/system",
+    "/etc/systemd/system",
+];
+
+/// The value of a setting, and the file that sets it.
+#[derive(Clone, Debug)]
+pub(super) struct Setting {
+    pub(super) file: PathBuf,
+    pub(super) value: String,
+}
+
+/// A service, such as `docker`, without the drop-in that this command writes for it.
+#[derive(Debug, Default)]
+pub(super) struct Unit {
+    environment: BTreeMap<String, Setting>,
+    /// The words of each `ExecStart=`, before their variables are expanded.
+    words: Vec<String>,
+}
+
+/// Returns the path of this command's drop-in for a service.
+pub(super) fn drop_in_path(service: &str) -> PathBuf {
+    format!("/etc/systemd/system/{service}.service.d/darter.conf").into()
+}
+
+impl Unit {
+    /// Reads a service's files. A service that does not exist has no settings.
+    pub(super) fn read(root: &FsRoot, service: &str) -> anyhow::Result<Self> {
+        let mut unit = Self::default();
+        for directory in DIRECTORIES.map(Path::new) {
+            let mut files = vec![directory.join(format!("{service}.service"))];
+            files.extend(root.list(&directory.join(format!("{service}.service.d")), "conf")?);
+            files.retain(|file| *file != drop_in_path(service));
+            for file in files {
+                unit.add_file(root, &file)?;
+            }
+        }
+        Ok(unit)
+    }
+
+    fn add_file(&mut self, root: &FsRoot, file: &Path) -> anyhow::Result<()> {
+        let text = root.read(file)?.unwrap_or_default().replace("\\\n", " ");
+        for line in text.lines().map(str::trim) {
+            if let Some(command) = line.strip_prefix("ExecStart=") {
+                self.words.extend(words(command));
+            } else if let Some(assignments) = line.strip_prefix("Environment=") {
+                for assignment in words(assignments) {
+                    self.assign(file, &assignment);
+                }
+            } else if let Some(named) = line.strip_prefix("EnvironmentFile=") {
+                let named = Path::new(named.trim_start_matches('-'));
+                if named.is_absolute() {
+                    for assignment in root.read(named)?.unwrap_or_default().lines() {
+                        self.assign(named, assignment.trim());
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn assign(&mut self, file: &Path, assignment: &str) {
+        if let Some((name, value)) = assignment.split_once('=') {
+            let setting = Setting {
+                file: file.to_owned(),
+                value: value.trim_matches(['"', '\'']).to_owned(),
+            };
+            self.environment.insert(name.to_owned(), setting);
+        }
+    }
+
+    /// Returns a proxy variable as Go reads it: under its name in upper case, or else in lower
+    /// case.
+    pub(super) fn proxy_variable(&self, name: &str) -> Option<&Setting> {
+        let upper = self.environment.get(name);
+        upper.or_else(|| self.environment.get(&name.to_ascii_lowercase()))
+    }
+
+    /// Returns the words of the command line, with the unit's variables expanded.
+    pub(super) fn command_line(&self) -> Vec<String> {
+        self.words
+            .iter()
+            .flat_map(|word| self.expand(word))
+            .collect()
+    }
+
+    /// systemd splits `$NAME` into words, and puts `${NAME}` into its word as it is.
+    fn expand(&self, word: &str) -> Vec<String> {
+        let name = word.strip_prefix('$');
+        if let Some(setting) = name.and_then(|name| self.environment.get(name)) {
+            return words(&setting.value);
+        }
+        let mut word = word.to_owned();
+        for (name, setting) in &self.environment {
+            word = word.replace(&format!("${{{name}}}"), &setting.value);
+        }
+        vec![word]
+    }
+}
+
+/// Splits a line of a unit file into words and removes the quotes.
+fn words(line: &str) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
+    for c in line.chars() {
+        match (quote, c) {
+            (None, '"' | '\'') => quote = Some(c),
+            (Some(open), c) if open == c => quote = None,
+            (None, c) if c.is_whitespace() => words.push(std::mem::take(&mut word)),
+            (_, c) => word.push(c),
+        }
+    }
+    words.push(word);
+    words.retain(|word| !word.is_empty());
+    words
+}
