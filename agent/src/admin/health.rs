@@ -35,7 +35,7 @@ const MISS_WINDOW: Duration = Duration::from_secs(60 * 60);
 /// How long the runtime may take to pull a layer from a registry on this host.
 const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
 
-/// The most hosts whose missed requests the check `requests` lists. `darter status` shows more.
+/// The most hosts whose missed requests the check `requests` lists.
 const HOSTS_MAX: usize = 3;
 
 /// The names of the checks that are listed only while they fail.
@@ -252,7 +252,9 @@ impl NodeHealth {
     pub(super) fn lines(&self) -> Vec<HealthCheck> {
         let mut proxy = format!("listens on {}", self.proxy);
         if let Some(count) = self.draining {
-            proxy += &format!("; stopping once its transfers ({count}) have ended, or drain has");
+            proxy += &format!(
+                "; it stops when its {count} transfers have ended, or after the time in `drain`"
+            );
         }
         let mut lines = vec![("proxy", Ok(proxy))];
         match &self.peers {
@@ -525,12 +527,14 @@ impl NodeHealth {
     /// Checks that no recent request has failed or bypassed the swarm.
     fn requests(&self) -> CheckResult {
         if self.missed.is_empty() {
-            return Ok("no image has failed or bypassed darter because of this node".to_owned());
+            return Ok(
+                "no recent pull has failed or bypassed darter because of this node".to_owned(),
+            );
         }
         let line = |record: &MissRecord| {
             let what = record.names.back().unwrap_or(&record.item.host);
             let outcome = if record.reason.is_bypass() {
-                "bypassed the swarm"
+                "was not shared"
             } else {
                 "failed"
             };
@@ -538,7 +542,10 @@ impl NodeHealth {
         };
         let mut lines: Vec<_> = self.missed.iter().take(HOSTS_MAX).map(line).collect();
         if self.missed.len() > HOSTS_MAX {
-            lines.push("`darter status` has more".to_owned());
+            let more = self.missed.len() - HOSTS_MAX;
+            lines.push(format!(
+                "and {more} more, which `darter why IMAGE` explains"
+            ));
         }
         Err(lines.join("; "))
     }

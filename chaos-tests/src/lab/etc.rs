@@ -94,9 +94,12 @@ impl Etc {
     }
 
     /// Gives `run` the variables that the drop-ins of a systemd service set.
-    pub(crate) fn with_environment_of(&self, service: &str, run: Invocation) -> Result<Invocation> {
+    pub(crate) fn with_environment_of(
+        &self,
+        service: &str,
+        mut run: Invocation,
+    ) -> Result<Invocation> {
         let drop_ins = format!("systemd/system/{service}.service.d");
-        let mut run = run;
         for (path, bytes) in self.files()? {
             if !path.starts_with(&drop_ins) {
                 continue;

@@ -1,7 +1,7 @@
-//! Finds the hosts whose TLS the agent intercepts, and checks whether clients will accept its
-//! certificates for them.
+//! Checks whether clients will accept the agent's certificates for the hosts whose TLS it
+//! intercepts.
 //!
-//! The findings are only warnings. A proxy that does not start fails every pull, while a wrong CA
+//! Its findings are only warnings. A proxy that does not start fails every pull, while a wrong CA
 //! only affects the intercepted hosts.
 
 use std::error::Error;
@@ -17,30 +17,7 @@ use rustls::server::ParsedCertificate;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::Config;
 use super::types::TlsIdentity;
-
-impl Config {
-    /// Returns `hijack.hosts`, followed by each entry of `registries` that one of them matches
-    /// without naming it. So a registry on another port than 443 is intercepted only if the
-    /// configuration names that port, and `darter node configure` can install the CA for it.
-    #[must_use]
-    pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
-        let mut hosts = self.hijack.hosts.clone();
-        for registry in self.registries.keys() {
-            let port = registry.port.unwrap_or(443);
-            let mut patterns = self.hijack.hosts.iter();
-            let is_matched = patterns.any(|pattern| pattern.matches(&registry.host, port));
-            let is_named = hosts.iter().any(|pattern| {
-                !pattern.matches_subdomains && pattern.intercepts(&registry.host, port)
-            });
-            if is_matched && !is_named {
-                hosts.push(registry.clone().into());
-            }
-        }
-        hosts
-    }
-}
 
 /// Returns the reasons for which clients would reject `identity` for `hosts`.
 pub(super) fn warnings(identity: &TlsIdentity, hosts: &[HostPattern]) -> Vec<String> {

@@ -361,6 +361,26 @@ impl Config {
             Err(self.problems(problems))
         }
     }
+
+    /// Returns `hijack.hosts`, followed by each entry of `registries` that one of them matches
+    /// without naming it. So a registry on another port than 443 is intercepted only if the
+    /// configuration names that port, and `darter node configure` can install the CA for it.
+    #[must_use]
+    pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
+        let mut hosts = self.hijack.hosts.clone();
+        for registry in self.registries.keys() {
+            let port = registry.port.unwrap_or(443);
+            let mut patterns = self.hijack.hosts.iter();
+            let is_matched = patterns.any(|pattern| pattern.matches(&registry.host, port));
+            let is_named = hosts.iter().any(|pattern| {
+                !pattern.matches_subdomains && pattern.intercepts(&registry.host, port)
+            });
+            if is_matched && !is_named {
+                hosts.push(registry.clone().into());
+            }
+        }
+        hosts
+    }
 }
 
 /// Reads a configuration file of any supported format as text.

@@ -65,8 +65,10 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
             ));
         }
         Err(Untested::Failed(reason)) => causes.push(LikelyCause::for_all(Problem::new(
-            format!("no pull has come through this agent, and none could be tested: {reason}"),
-            format!("pull an image with {runtime}, or else start {runtime} and the agent"),
+            format!("{reason}, so the connection could not be tested"),
+            format!(
+                "make sure that {runtime} and the agent run, or pull an image from each registry"
+            ),
         ))),
         Err(Untested::Unobservable) => {
             connection.summary = Some(format!(

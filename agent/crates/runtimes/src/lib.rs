@@ -94,14 +94,17 @@ impl<'a> RuntimeSetup<'a> {
 /// Fails on a conflict or an I/O error. Some files may already be written; `--undo` restores them.
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     let config = Config::load(&args.config, darter_config::variables());
+    let needs_root = FsRoot::new(&args.root).is_host() && !rustix::process::geteuid().is_root();
     let result = match config {
         // An invalid configuration must not prevent an undo.
         config if args.undo => undo(args, config.ok().as_ref()),
         Ok(config) => connect(args, config).await,
+        Err(problems) if needs_root => Err(anyhow!("{problems}")),
         Err(problems) => Err(anyhow!("the agent's configuration is invalid\n{problems}")),
     };
-    if FsRoot::new(&args.root).is_host() && !rustix::process::geteuid().is_root() {
-        return result.context("run this as root, since it changes the runtime's files in /etc");
+    if needs_root {
+        return result
+            .context("run this as root, since it reads secrets and changes files in /etc");
     }
     result
 }

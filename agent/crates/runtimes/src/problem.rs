@@ -95,9 +95,9 @@ impl LikelyCause {
     }
 
     /// Returns whether this may be why `registry` is not connected.
-    pub(crate) fn explains(&self, registry: &String) -> bool {
+    pub(crate) fn explains(&self, registry: &str) -> bool {
         let registries = self.registries.as_ref();
-        registries.is_none_or(|registries| registries.contains(registry))
+        registries.is_none_or(|registries| registries.iter().any(|name| name == registry))
     }
 }
 

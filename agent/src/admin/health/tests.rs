@@ -69,7 +69,7 @@ fn a_healthy_node_has_a_line_per_check() {
                     [+]tcp ok: no peer has refused a TCP connection\n\
                     [+]cache ok: 1.2 GiB of 20.0 GiB, 55.0 GiB free on the disk\n\
                     [+]clients ok: docker pulls through this agent from quay.io\n\
-                    [+]requests ok: no image has failed or bypassed darter because of \
+                    [+]requests ok: no recent pull has failed or bypassed darter because of \
                     this node\n\
                     [+]tunnels ok: no host has sent 10.0 MiB or more through the proxy \
                     without being shared\n\
@@ -140,7 +140,7 @@ fn failed_checks_include_advice() {
                 missed: misses.records(),
                 ..well()
             },
-            "registry.example.org/app:1.2 bypassed the swarm: no pull could begin",
+            "registry.example.org/app:1.2 was not shared: no pull could begin",
         ),
         (
             NodeHealth {

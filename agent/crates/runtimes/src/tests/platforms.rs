@@ -42,7 +42,7 @@ impl NodeFixture {
         unattended::configure(&args, config, "restart the pod").await;
         let problems = problem::load(&cache).unwrap().problems.into_iter();
         problems
-            .filter(|problem| !problem.cause.contains("none could be tested"))
+            .filter(|problem| !problem.cause.contains("could not be tested"))
             .map(|problem| format!("{}: {}", problem.cause, problem.remedy))
             .collect()
     }
