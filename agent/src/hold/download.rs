@@ -268,7 +268,7 @@ impl<'a> Download<'a> {
             let mut length = 0;
             let from = writer.written;
             while length < WRITE_BYTES
-                && let Some(chunk) = body.next(self.progress).await?
+                && let Some(chunk) = body.next(&self.progress.done).await?
             {
                 length += chunk.len();
                 batch.push(chunk);

@@ -235,7 +235,7 @@ impl PreheatClient {
             progress.done.fetch_add(size, Ordering::Relaxed);
             return Ok(Some((task, size)));
         }
-        while body.next(progress).await?.is_some() {}
+        while body.next(&progress.done).await?.is_some() {}
         Ok(task.zip(size))
     }
 

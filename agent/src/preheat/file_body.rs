@@ -3,7 +3,7 @@
 //! A gateway may answer expired credentials with its sign-in page and status 200. If no listing says
 //! what the file must be, the body itself is checked, so that such a page never counts as the file.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use darter_common::headers::list_elements;
@@ -16,7 +16,6 @@ use http::{Response, StatusCode, Uri};
 use http_body_util::{BodyDataStream, BodyExt as _};
 use hyper::body::Body as _;
 
-use super::client::PreheatProgress;
 use super::error::FetchError;
 
 /// The extensions of files that may be HTML.
@@ -50,11 +49,8 @@ impl FileBody {
         }
     }
 
-    /// Returns the next bytes, and counts them in `progress`.
-    pub(crate) async fn next(
-        &mut self,
-        progress: &PreheatProgress,
-    ) -> Result<Option<Bytes>, FetchError> {
+    /// Returns the next bytes, and adds their number to `done`.
+    pub(crate) async fn next(&mut self, done: &AtomicU64) -> Result<Option<Bytes>, FetchError> {
         let path = || redact(&self.url);
         let chunk = self.chunks.try_next().await;
         let Some(chunk) = chunk.map_err(|_| FetchError::Broken { path: path() })? else {
@@ -71,9 +67,7 @@ impl FileBody {
                 status: StatusCode::OK,
             });
         }
-        progress
-            .done
-            .fetch_add(chunk.len() as u64, Ordering::Relaxed);
+        done.fetch_add(chunk.len() as u64, Ordering::Relaxed);
         Ok(Some(chunk))
     }
 }

@@ -214,7 +214,7 @@ impl<'a> HubModel<'a> {
         let mut body = client.open_file(&file.url, file.size).await?;
         let mut bytes = Vec::new();
         while HubDocuments::is_small_file(bytes.len() as u64)
-            && let Some(chunk) = body.next(progress).await?
+            && let Some(chunk) = body.next(&progress.done).await?
         {
             bytes.extend_from_slice(&chunk);
         }

@@ -18,7 +18,7 @@ mod probe;
 mod redirect;
 mod refs;
 mod resource;
-mod saved;
+pub(crate) mod saved;
 mod stale;
 mod tree;
 
@@ -46,7 +46,6 @@ use self::metadata::{ERROR_CODE, HubFile};
 use self::outage::HubFacts;
 use self::prepare::Preparation;
 pub(crate) use self::resource::HubResource;
-pub use self::saved::HubDocuments;
 use self::stale::{FileBody, StaleContent, StaleHubResponse, StaleSearch};
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
 use crate::client_request::{CONDITIONS, ClientRequest, FileHints};

@@ -62,7 +62,7 @@ mod signed;
 mod tests;
 
 pub use body::ResponseBody;
-pub use hub::HubDocuments;
+pub use hub::saved::HubDocuments;
 pub use identify::node_credentials::{PasswordSealer, SEALED_PASSWORD};
 pub use listener::transfers::{NEXT_REQUEST_MAX, Transfer, TransferPurpose, Transfers};
 pub use listener::{ListenerKind, Proxy};

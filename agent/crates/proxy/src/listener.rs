@@ -49,7 +49,7 @@ use crate::body::{self, ResponseBody};
 use crate::clients::activity::{Activity, WatchedConnection};
 use crate::clients::{self, is_loopback};
 use crate::hijack::TlsInterceptor;
-use crate::hub::HubDocuments;
+use crate::hub::saved::HubDocuments;
 use crate::identify::inbound::Inbound;
 use crate::identify::mirror::api_server;
 use crate::open::FILE_BYTES_MIN;

@@ -24,7 +24,7 @@ use crate::authorize::Authorizer;
 use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, FileHints};
 use crate::forward::Forwarder;
-use crate::hub::HubDocuments;
+use crate::hub::saved::HubDocuments;
 use crate::identify::Identifier;
 use crate::identify::forget::tags_of;
 use crate::identify::inbound::Inbound;

@@ -107,7 +107,9 @@ fn record_withheld(requested: &RequestedItem, failure: &Failure, why: &str, metr
         None => why.to_owned(),
     };
     // A client that is rightly refused is no fault of this node, so it fails no health check.
-    metrics.misses.record_miss(requested, MissReason::Denied, &detail);
+    metrics
+        .misses
+        .record_miss(requested, MissReason::Denied, &detail);
 }
 
 /// Records an upstream's response that is not the content. `status` is the status at the end of any

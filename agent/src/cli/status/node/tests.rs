@@ -12,7 +12,7 @@ const HEALTHY: &str = "\
 [+]isolation ok: none
 [+]tcp ok: open on all members tried
 [+]cache ok: 1.2 GiB of 20.0 GiB, 61.5 GiB free on the disk
-[+]clients ok: clients are using this agent
+[+]clients ok: containerd pulls through this agent from registry.example.org
 [+]requests ok: no recent request for an image needs a fix
 [+]tunnels ok: 0 hosts, each with little traffic
 readyz check passed
