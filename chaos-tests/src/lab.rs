@@ -21,6 +21,7 @@ pub(crate) mod cluster;
 pub(crate) mod containerd;
 pub(crate) mod containers;
 pub(crate) mod cri;
+pub(crate) mod crio;
 pub(crate) mod debian;
 pub(crate) mod disk;
 pub(crate) mod dnsmasq;

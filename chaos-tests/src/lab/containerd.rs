@@ -142,7 +142,7 @@ impl Containerd {
 
     /// Pulls an image as a kubelet does, with the CRI's gRPC call `PullImage`.
     pub(crate) async fn pull_as_kubernetes(&self, name: &str) -> Result<()> {
-        cri::pull(&self.socket(), name, PULL_DEADLINE).await
+        cri::pull(&self.socket(), name, None, PULL_DEADLINE).await
     }
 
     /// Builds a `ctr` command. It runs inside the host because `ctr` fetches images itself.

@@ -1,4 +1,4 @@
-//! Calls containerd's image service as a kubelet does: with gRPC, on the runtime's socket.
+//! Calls a runtime's image service as a kubelet does: with gRPC, on the runtime's socket.
 
 use std::fs;
 use std::path::Path;
@@ -17,16 +17,46 @@ pub(crate) async fn answers(socket: &Path) -> bool {
     call(socket, "ListImages", &[], CALL_DEADLINE).await.is_ok()
 }
 
+/// The credentials of a pod's imagePullSecret.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PullSecret<'a> {
+    pub(crate) user: &'a str,
+    pub(crate) password: &'a str,
+}
+
 /// Pulls and unpacks the image `name`.
-pub(crate) async fn pull(socket: &Path, name: &str, deadline: Duration) -> Result<()> {
-    // PullImageRequest{image: ImageSpec{image: name}}, each a field 1 with a length below 128.
-    let field = |value: &[u8]| {
-        Ok::<_, anyhow::Error>([&[0x0a, u8::try_from(value.len())?], value].concat())
-    };
-    let message = field(&field(name.as_bytes())?)?;
+pub(crate) async fn pull(
+    socket: &Path,
+    name: &str,
+    secret: Option<PullSecret<'_>>,
+    deadline: Duration,
+) -> Result<()> {
+    let mut message = image_field(name)?;
+    if let Some(secret) = secret {
+        let user = field(1, secret.user.as_bytes())?;
+        let password = field(2, secret.password.as_bytes())?;
+        message.extend(field(2, &[user, password].concat())?);
+    }
     call(socket, "PullImage", &message, deadline)
         .await
-        .with_context(|| format!("containerd did not pull {name}"))
+        .with_context(|| format!("the runtime did not pull {name}"))
+}
+
+/// Removes the image `name`.
+pub(crate) async fn remove(socket: &Path, name: &str) -> Result<()> {
+    call(socket, "RemoveImage", &image_field(name)?, CALL_DEADLINE).await
+}
+
+/// Encodes the `ImageSpec` with which a request about an image begins.
+fn image_field(name: &str) -> Result<Vec<u8>> {
+    field(1, &field(1, name.as_bytes())?)
+}
+
+/// Encodes a protobuf field of fewer than 128 bytes, whose length then takes one byte.
+fn field(number: u8, value: &[u8]) -> Result<Vec<u8>> {
+    const LENGTH_DELIMITED: u8 = 2;
+    let length = i8::try_from(value.len())?.unsigned_abs();
+    Ok([&[number << 3 | LENGTH_DELIMITED, length], value].concat())
 }
 
 /// Times a pull that starts at `at` or immediately. The parent process enforces the time limit.
@@ -40,7 +70,7 @@ pub(crate) async fn timed_pull(
     }
     let began = SystemTime::now();
     let begin = Instant::now();
-    pull(socket, name, Duration::MAX).await?;
+    pull(socket, name, None, Duration::MAX).await?;
     Ok(CompletedPull {
         blobs: Vec::new(),
         began,
