@@ -203,11 +203,7 @@ impl FolderDisk {
         make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
         make_directory(&staged, PRIVATE_DIRECTORY_MODE)?;
         make_directory(&self.files(), PRIVATE_DIRECTORY_MODE)?;
-        let lengths = list(&staged)?
-            .into_iter()
-            .filter_map(|path| path.metadata().ok());
-        // Files from an earlier attempt have their space already.
-        let bytes = bytes.saturating_sub(lengths.map(|metadata| metadata.len()).sum());
+        let bytes = bytes.saturating_sub(self.unfinished_bytes(&staged)?);
         // Revisions that no pod uses give way before the cache does.
         if bytes > self.room()? {
             self.delete_unused_revisions()?;
@@ -216,6 +212,21 @@ impl FolderDisk {
         let reserve = File::create(self.reserve(name))?;
         self.ensure_room(bytes)?;
         Ok(allocate(&reserve, bytes)?)
+    }
+
+    /// Returns the space that an earlier attempt has allocated for files that it has not finished.
+    fn unfinished_bytes(&self, staged: &Path) -> io::Result<u64> {
+        let staged = list(staged)?.into_iter();
+        let staged: BTreeSet<u64> = staged
+            .filter_map(|path| Some(path.metadata().ok()?.ino()))
+            .collect();
+        let files = list(&self.files())?.into_iter();
+        Ok(files
+            .filter(|path| !path.with_extension(HASH_EXTENSION).exists())
+            .filter_map(|path| path.metadata().ok())
+            .filter(|metadata| staged.contains(&metadata.ino()))
+            .map(|metadata| metadata.len())
+            .sum())
     }
 
     /// Frees the reserved space and the temporary files of an attempt. The staged files stay for
@@ -376,8 +387,15 @@ impl FolderDisk {
     }
 
     /// Removes a damaged file from `files`, so that it is fetched again. The revisions that link to
-    /// it keep it.
+    /// it keep it, so they are unpublished, and no new pod gets them.
     pub(super) fn forget(&self, key: &str) -> io::Result<()> {
+        let _revisions = lock(&self.revisions);
+        for name in self.names()? {
+            let files = self.record(&name).unwrap_or_default().files;
+            if files.iter().any(|file| file.key == key) {
+                self.unpublish(&name)?;
+            }
+        }
         let _links = lock(&self.links);
         remove_file_and_hash(&self.file(key))
     }

@@ -116,7 +116,7 @@ impl Destination for Download<'_> {
             hash: blake3::Hasher::new(),
             sha256: needs_digest.then(DigestHasher::sha256),
         };
-        let mut writer = self.write(body, &held, task, writer).await?;
+        let mut writer = self.write(body, listed, &held, task, writer).await?;
         let digest = writer.sha256.take().map(DigestHasher::finish);
         listed.verify(Some(writer.written), digest)?;
         held.length = writer.written;
@@ -258,6 +258,7 @@ impl<'a> Download<'a> {
     async fn write(
         &self,
         mut body: FileBody,
+        listed: &RevisionFile,
         held: &HeldFile,
         task: Option<TaskId>,
         mut writer: FileWriter,
@@ -276,10 +277,15 @@ impl<'a> Download<'a> {
             if length == 0 {
                 return Ok(writer);
             }
+            let end = from + length as u64;
+            // A response without a length must not fill the disk.
+            if listed.size.is_some_and(|size| end > size) {
+                listed.verify(Some(end), None)?;
+            }
             writer = self
                 .context
                 .on_disk(move |disk| {
-                    if from + length as u64 > writer.reserved {
+                    if end > writer.reserved {
                         disk.ensure_room(length as u64)?;
                     }
                     batch.iter().try_for_each(|chunk| writer.append(chunk))?;

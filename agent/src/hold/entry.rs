@@ -47,7 +47,7 @@ pub(super) struct HeldEntry {
     state: EntryState,
     /// Whether this run of the agent has listed the recorded commit, and got all its documents. The
     /// record of an earlier release may lack files and documents.
-    is_listed: bool,
+    has_checked_listing: bool,
 }
 
 impl HeldEntry {
@@ -66,7 +66,7 @@ impl HeldEntry {
             entry,
             record,
             state,
-            is_listed: false,
+            has_checked_listing: false,
         }
     }
 
@@ -185,7 +185,7 @@ impl HeldEntry {
         let fetched = timeout(PREHEAT_TIMEOUT, Box::pin(fetch)).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
         // Whether the upstream has shown a revision that differs from the one on this node.
-        let is_new = match &record.commit {
+        let has_upstream_moved = match &record.commit {
             Some(_) => record.commit != self.record.commit,
             // A file without a task is never served from the cache, so its download does not
             // show that it has changed.
@@ -217,7 +217,7 @@ impl HeldEntry {
             state.is_refused = outcome.as_ref().is_err_and(HoldError::is_refusal);
             state.is_behind = outcome
                 .as_ref()
-                .is_err_and(|error| is_new || !error.is_outage() || state.is_behind);
+                .is_err_and(|error| has_upstream_moved || !error.is_outage() || state.is_behind);
             state.got_stale_response = got_stale_response.load(Ordering::Relaxed);
         });
         outcome
@@ -338,7 +338,7 @@ impl HeldEntry {
             .filter(|_| self.record.subject == record.subject);
         let largest = held.max_by_key(|file| file.length);
         record.commit = model.commit(largest.map(|file| file.path.as_str())).await?;
-        if let Some(file) = largest.filter(|_| self.is_listed && self.holds(record)) {
+        if let Some(file) = largest.filter(|_| self.has_checked_listing && self.holds(record)) {
             model
                 .authorize(record.commit.as_deref(), &file.path, Some(file.length))
                 .await?;
@@ -364,7 +364,7 @@ impl HeldEntry {
         } else {
             fetch.into_cache(&revision, record).await?;
         }
-        self.is_listed = !model.lacks_documents();
+        self.has_checked_listing = !model.lacks_documents();
         Ok(())
     }
 

@@ -84,9 +84,7 @@ impl FetchError {
     /// Returns whether the upstream is down or rate-limited, so that a later request may succeed.
     pub(crate) fn is_outage(&self) -> bool {
         match self {
-            Self::Status { status, .. } => {
-                status.is_server_error() || *status == StatusCode::TOO_MANY_REQUESTS
-            }
+            Self::Status { status, .. } => darter_tools::revision::is_outage(*status),
             error => matches!(error, Self::Broken { .. }),
         }
     }

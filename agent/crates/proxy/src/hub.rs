@@ -7,6 +7,7 @@
 //! swarm. A client that would resume at the redirect's target is given the file's URL at its commit
 //! instead.
 
+mod description;
 mod grants;
 mod listing;
 mod metadata;

@@ -28,6 +28,8 @@ pub struct FakeHub {
     pub storage: Option<String>,
     /// The entries on one page of a listing. With `None`, a listing has one page.
     pub page_entries: Option<usize>,
+    /// The counter in a description, which changes at the public hub while the commit does not.
+    pub downloads: u64,
 }
 
 struct ModelFile {
@@ -121,7 +123,8 @@ impl FakeHub {
             json!({"rfilename": path, "size": file.bytes.len(), "lfs": lfs})
         });
         let siblings: Value = siblings.collect();
-        let description = json!({"sha": Self::commit(number), "siblings": siblings});
+        let description =
+            json!({"sha": Self::commit(number), "siblings": siblings, "downloads": self.downloads});
         reply(200, &[JSON], description.to_string().as_bytes())
     }
 

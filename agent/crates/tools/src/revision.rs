@@ -20,7 +20,9 @@ use darter_tracker::Digest;
 use http::Uri;
 
 pub use self::formats::FormatAdvice;
-pub use self::listing::{ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, next_page};
+pub use self::listing::{
+    ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, is_outage, next_page,
+};
 pub use self::rate_limit::{RateLimitWaits, RateLimited};
 use crate::get::name;
 

@@ -1,7 +1,7 @@
 //! Deletes the *old revisions*: those that a newer one has replaced, and those of removed entries.
 //!
 //! A revision stays while a pod has it mounted. If the agent cannot know that, the revision stays
-//! until the node has restarted, which ends all mounts, or for the entry's `keep_old`.
+//! until the node has rebooted, which ends all mounts, or until the entry's `keep_old` has passed.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,9 +49,12 @@ struct OldRevision {
     /// The time since it was replaced.
     age: Duration,
     /// Whether this sweep is the first to see it as old.
-    is_new: bool,
-    /// Whether the node has restarted since then.
-    has_restarted: bool,
+    is_first_sweep: bool,
+    /// Whether its entry has no current revision yet, as after a rename or damage. The next one
+    /// may reuse its files.
+    awaits_successor: bool,
+    /// Whether the node has rebooted since then.
+    has_rebooted: bool,
     /// Whether its entry has been removed, or no longer selects this node.
     is_removed: bool,
 }
@@ -75,8 +78,8 @@ impl Retention {
             _ if mounts.revisions.contains(id) => Usage::Mounted,
             Visibility::Claims if self.has_claims => Usage::Unused,
             // A program outside any container reads a folder without a mount. It may rely on a
-            // replaced revision, but not on an entry that the operator has removed.
-            Visibility::Containers if is_removed => Usage::Unused,
+            // replaced revision, but on a removed entry only for `keep_old`.
+            Visibility::Containers if is_removed && self.keep_old.is_none() => Usage::Unused,
             _ => Usage::Unknown,
         }
     }
@@ -86,10 +89,11 @@ impl Retention {
         let is_older_than = |limit| revision.age >= limit;
         match usage {
             Usage::Mounted => false,
-            _ if revision.has_restarted => true,
+            _ if revision.has_rebooted => true,
             // The kubelet may have resolved the link just before it moved.
-            Usage::Unused if revision.is_new && self.has_claims => false,
+            Usage::Unused if revision.is_first_sweep && self.has_claims => false,
             Usage::Unused if revision.is_removed || needs_space => true,
+            Usage::Unused if revision.awaits_successor => false,
             Usage::Unused => is_older_than(self.keep_old.unwrap_or(GRACE_PERIOD)),
             Usage::Unknown => self.keep_old.is_some_and(is_older_than),
         }
@@ -120,7 +124,7 @@ impl FolderSpace {
             let names = abbreviated_list(&self.unknown);
             text += &format!(
                 " The agent cannot see whether those of {names} are in use, so they stay until the \
-                 node restarts, or for keep_old."
+                 node reboots, or until keep_old has passed if that is set."
             );
         }
         Some(text)
@@ -189,34 +193,61 @@ impl FolderDisk {
         let mounts = LazyCell::new(|| self.mount_table.read());
         let mut kept = FolderSpace::default();
         for name in self.names()? {
-            let directory = self.entry(&name);
-            let saved = fs::read(directory.join("retention")).unwrap_or_default();
-            let retention: Retention = serde_json::from_slice(&saved).unwrap_or_default();
-            let is_removed = directory.join("removed").exists();
-            let trash = directory.join("trash");
-            remove_tree(&trash)?;
-            for path in self.old_revisions(&name)? {
-                let id = path.file_name().unwrap_or_default().to_string_lossy();
-                let marker = directory.join("retired").join(&*id);
-                let usage = retention.usage(&id, is_removed, &mounts);
-                if retention.is_due(old_revision(&marker, is_removed), usage, needs_space) {
-                    // The revision is renamed first, so that a crash leaves no partial revision
-                    // under its name.
-                    fs::rename(&path, &trash)?;
-                    remove_tree(&trash)?;
-                    unless_missing(fs::remove_file(&marker))?;
-                } else if usage == Usage::Mounted {
-                    kept.mounted.insert(name.clone());
-                } else if usage == Usage::Unknown {
-                    kept.unknown.insert(name.clone());
-                }
-            }
-            if is_removed && list(&directory.join("revisions"))?.is_empty() {
-                remove_tree(&directory)?;
+            if let Err(error) = self.sweep_entry(&name, needs_space, &mounts, &mut kept) {
+                tracing::warn!(entry = name, %error, "old revisions cannot be deleted");
             }
         }
         self.remove_unlinked()?;
         Ok(kept)
+    }
+
+    /// Deletes one entry's old revisions that are due, and notes in `kept` why the others stay.
+    fn sweep_entry(
+        &self,
+        name: &str,
+        needs_space: bool,
+        mounts: &LazyCell<Mounts, impl FnOnce() -> Mounts>,
+        kept: &mut FolderSpace,
+    ) -> io::Result<()> {
+        let directory = self.entry(name);
+        let saved = fs::read(directory.join("retention")).unwrap_or_default();
+        let retention: Retention = serde_json::from_slice(&saved).unwrap_or_default();
+        let is_removed = directory.join("removed").exists();
+        let trash = directory.join("trash");
+        remove_tree(&trash)?;
+        for path in self.old_revisions(name)? {
+            let id = path.file_name().unwrap_or_default().to_string_lossy();
+            let marker = directory.join("retired").join(&*id);
+            let usage = retention.usage(&id, is_removed, mounts);
+            let revision = OldRevision {
+                is_removed,
+                awaits_successor: self.awaits_folder(name),
+                ..old_revision(&marker)
+            };
+            if retention.is_due(revision, usage, needs_space) {
+                // The revision is renamed first, so that a crash leaves no partial revision
+                // under its name.
+                fs::rename(&path, &trash)?;
+                remove_tree(&trash)?;
+                unless_missing(fs::remove_file(&marker))?;
+            } else if usage == Usage::Mounted {
+                kept.mounted.insert(name.to_owned());
+            } else if usage == Usage::Unknown {
+                kept.unknown.insert(name.to_owned());
+            }
+        }
+        if is_removed && list(&directory.join("revisions"))?.is_empty() {
+            remove_tree(&directory)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether an entry's last fetch made a folder, and none is published now.
+    fn awaits_folder(&self, name: &str) -> bool {
+        self.current_directory(name).is_none()
+            && self
+                .record(name)
+                .is_some_and(|record| record.stored_files().next().is_some())
     }
 
     /// Returns the directory of an entry's current revision.
@@ -257,16 +288,16 @@ impl FolderDisk {
 }
 
 /// Reads when a revision was replaced. If `marker` does not say that yet, it was just now.
-fn old_revision(marker: &Path, is_removed: bool) -> OldRevision {
+fn old_revision(marker: &Path) -> OldRevision {
     let boot = fs::read(BOOT_ID_FILE).unwrap_or_default();
-    let mut is_new = false;
-    if !marker.exists()
-        && let Some(retired) = marker.parent()
-    {
+    let mut is_first_sweep = false;
+    // A full disk or a power loss may have left the marker empty.
+    let is_marked = fs::read(marker).is_ok_and(|marked| marked.len() == boot.len());
+    if !is_marked && let Some(retired) = marker.parent() {
         // This fails on a full disk, where deleting the revision is all the more urgent.
         let written =
             make_directory(retired, PRIVATE_DIRECTORY_MODE).and_then(|()| fs::write(marker, &boot));
-        is_new = written.is_ok();
+        is_first_sweep = written.is_ok();
     }
     let replaced_in = fs::read(marker).unwrap_or_default();
     let replaced_at = marker.metadata().and_then(|metadata| metadata.modified());
@@ -275,9 +306,9 @@ fn old_revision(marker: &Path, is_removed: bool) -> OldRevision {
             .ok()
             .and_then(|at| at.elapsed().ok())
             .unwrap_or_default(),
-        has_restarted: !boot.is_empty() && replaced_in.len() == boot.len() && replaced_in != boot,
-        is_new,
-        is_removed,
+        has_rebooted: !boot.is_empty() && replaced_in.len() == boot.len() && replaced_in != boot,
+        is_first_sweep,
+        ..OldRevision::default()
     }
 }
 
@@ -329,6 +360,19 @@ mod tests {
     }
 
     #[test]
+    fn keep_old_protects_a_removed_entry_that_may_be_read_without_a_mount() {
+        let mounts = Mounts {
+            revisions: BTreeSet::new(),
+            visibility: Visibility::Containers,
+        };
+        let retention = Retention {
+            has_claims: false,
+            keep_old: Some(GRACE_PERIOD),
+        };
+        assert_eq!(retention.usage("any", true, &mounts), Usage::Unknown);
+    }
+
+    #[test]
     fn an_old_revision_is_deleted_when_nobody_can_need_it() {
         use Usage::{Mounted, Unknown, Unused};
         for (usage, age, keep_old, event, expected) in [
@@ -338,12 +382,13 @@ mod tests {
             (Unused, 119, None, "", false),
             (Unused, 120, None, "", true),
             (Unused, 120, Some(3600), "", false),
+            (Unused, 9999, None, "renamed", false),
             (Unused, 0, Some(3600), "needs space", true),
             (Unused, 0, None, "removed", true),
             (Unknown, 9999, None, "needs space", false),
             (Unknown, 9999, None, "removed", false),
             (Unknown, 3600, Some(3600), "", true),
-            (Unknown, 0, None, "restarted", true),
+            (Unknown, 0, None, "rebooted", true),
         ] {
             let retention = Retention {
                 has_claims: true,
@@ -351,8 +396,9 @@ mod tests {
             };
             let revision = OldRevision {
                 age: Duration::from_secs(age),
-                is_new: event == "just replaced",
-                has_restarted: event == "restarted",
+                is_first_sweep: event == "just replaced",
+                awaits_successor: event == "renamed",
+                has_rebooted: event == "rebooted",
                 is_removed: event == "removed",
             };
             let is_due = retention.is_due(revision, usage, event == "needs space");

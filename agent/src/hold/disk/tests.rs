@@ -45,6 +45,11 @@ impl Rig {
         }
         self.disk.publish(name, &held)?;
         self.disk.unstage(name)?;
+        let record = HoldRecord {
+            files: held,
+            ..HoldRecord::default()
+        };
+        self.disk.save(name, &record)?;
         Ok(self.root.path().join(name).canonicalize()?)
     }
 
@@ -219,4 +224,33 @@ fn an_unused_revision_gives_way_to_a_new_one_within_its_grace_period() {
     assert_eq!(rig.keys(), ["one", "two"]);
     assert!(rig.disk.begin("other", u64::MAX).is_err());
     assert_eq!(rig.keys(), ["two"]);
+}
+
+#[test]
+fn a_resumed_download_reserves_what_its_unfinished_files_lack() {
+    let rig = Rig::new();
+    rig.disk.begin("m", 3 * 4096).unwrap();
+    let done = rig.disk.stage("m", "a", "done", 4096).unwrap().unwrap();
+    let hash = blake3::hash(&[0; 4096]);
+    rig.disk.finish("done", &done, 4096, &hash).unwrap();
+    rig.disk.stage("m", "b", "begun", 4096).unwrap();
+    rig.disk.release_reservation("m").unwrap();
+    rig.disk.begin("m", 2 * 4096).unwrap();
+    assert_eq!(rig.disk.reserve("m").metadata().unwrap().len(), 4096);
+}
+
+#[test]
+fn a_damaged_revision_is_unpublished_and_its_good_files_await_the_next() {
+    let rig = Rig::new();
+    rig.mount(&[]);
+    rig.publish("m", &[("a", "good"), ("b", "bad")]).unwrap();
+    rig.publish("other", &[("a", "own")]).unwrap();
+    rig.configure("m", "namespaces: [a], keep_old: 0s");
+    rig.disk.forget("bad").unwrap();
+    for _ in 0..2 {
+        rig.disk.sweep().unwrap();
+    }
+    assert!(rig.disk.current("m").unwrap().is_none());
+    assert!(rig.disk.current("other").unwrap().is_some());
+    assert_eq!(rig.keys(), ["good", "own"]);
 }

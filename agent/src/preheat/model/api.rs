@@ -122,6 +122,10 @@ impl HubApi for SharedApi<'_> {
         }
         Ok(response)
     }
+
+    fn is_outage(error: &FetchError) -> bool {
+        error.is_outage()
+    }
 }
 
 /// Returns whether a revision is a full commit hash, as opposed to a branch or a tag.

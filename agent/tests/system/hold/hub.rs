@@ -146,6 +146,10 @@ impl ModelHub {
         self.repository.lock().unwrap().content.page_entries = Some(entries);
     }
 
+    pub(super) fn count_download(&self) {
+        self.repository.lock().unwrap().content.downloads += 1;
+    }
+
     pub(super) fn set_quota(&self, requests_max: usize) {
         self.repository.lock().unwrap().quota = Some(Quota {
             requests_max,

@@ -99,6 +99,14 @@ async fn a_model_loads_in_an_outage_after_the_cache_has_been_filled_and_reaches_
         }
         hold(&mut stage, &entry).await;
         ready_on(&stage, "model", 1).await;
+        // A client's call replaces the pinned descriptions with ones that the cache may evict.
+        hub.count_download();
+        let token = format!("Bearer {TOKEN}");
+        for query in ["", "?blobs=true"] {
+            let path = format!("/hf/api/models/org/model/revision/main{query}");
+            let response = wire::get(&stage.mirror(0), &path, &[("authorization", &token)]).await;
+            response.whole().await;
+        }
         let data = bytes(7, 2 * MIB);
         let site = stage
             .origin(move |seen| serve(seen, &data, &[("etag", "\"1\"")]))
@@ -139,6 +147,17 @@ async fn a_cluster_calls_the_api_once_for_each_page_and_not_for_a_refresh() {
     }
     assert!(hub.api_calls().iter().all(|call| call.contains("aaaaaa")));
     assert!(read(&folder(&stage, 5, "model")) == hub.files);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_calls_for_a_single_file_do_not_grow_with_the_cluster() {
+    let (mut stage, hub) = start(6).await;
+    let mut entry = model(&stage);
+    entry["source"] = json!(format!("{SOURCE}/{WEIGHTS}"));
+    hold(&mut stage, &entry).await;
+    ready_on(&stage, "model", 6).await;
+    // They are the two descriptions, the listing of the file's folder, and the whole listing.
+    assert!(hub.api_calls().len() <= 4, "{:#?}", hub.api_calls());
 }
 
 #[tokio::test(start_paused = true)]
@@ -279,7 +298,10 @@ async fn the_scrub_repairs_every_folder_that_has_a_damaged_file() {
         fs::write(path, damaged).unwrap();
     }
     for name in ["model", "twin"] {
-        let is_whole = async || (read(&folder(&stage, 0, name)) == hub.files).then_some(());
+        let is_whole = async || {
+            let revision = folder(&stage, 0, name).canonicalize().ok()?;
+            (read(&revision) == hub.files).then_some(())
+        };
         wait::within(READY_MAX, "the folder is whole", is_whole).await;
     }
 }

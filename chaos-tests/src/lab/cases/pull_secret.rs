@@ -111,5 +111,7 @@ pub(super) async fn pull_secret(world: &mut World) -> Result<String> {
         Node::Crio(_) => "CRI-O",
         Node::Podman(..) => "podman",
     };
-    Ok(format!("{runtime}: registry {copies:.3} x, and a pull in an outage"))
+    Ok(format!(
+        "{runtime}: registry {copies:.3} x, and a pull in an outage"
+    ))
 }

@@ -121,6 +121,16 @@ impl HubResource {
         })
     }
 
+    /// Returns the repository's name without its kind, such as `org/model`.
+    pub(super) fn name(&self, hub: &Endpoint) -> &str {
+        let path = self.repository.strip_prefix(hub.base_path());
+        let path = path.unwrap_or(&self.repository);
+        let mut kinds = ["/datasets/", "/spaces/", "/"].into_iter();
+        kinds
+            .find_map(|kind| path.strip_prefix(kind))
+            .unwrap_or(path)
+    }
+
     /// Returns how long the hub may be silent before the agent turns to a stale response.
     /// huggingface_hub waits 10 s for a file, but longer for the commit of a branch. The agent then
     /// waits longer too, because the branch may have moved.

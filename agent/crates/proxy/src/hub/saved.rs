@@ -52,7 +52,13 @@ impl HubRequest<'_> {
             return None;
         }
         let found = self.find_stale(WhenRegistryDown::Seen).await?;
-        if matches!(found.content, StaleContent::Absent(_)) {
+        // A composed description has only some of the fields, so the hub's own is preferred.
+        let is_usable = match found.content {
+            StaleContent::Absent(_) => false,
+            StaleContent::Json(_) => resource.item != HubItem::Revision,
+            _ => true,
+        };
+        if !is_usable {
             return None;
         }
         self.serve_stale(found).await?.ok()

@@ -16,6 +16,7 @@ use http::header::{CONTENT_LENGTH, ETAG, LOCATION};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::sync::Semaphore;
 
+use super::description;
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, parse_file};
 use super::outage::HubFacts;
 use super::pin::{self, COMMIT};
@@ -188,7 +189,7 @@ impl StaleSearch<'_> {
             .iter()
             .find(|(name, _)| name == LOCATION.as_str())
         else {
-            return Some(StaleContent::Saved(saved.clone()));
+            return self.api_response(saved.clone()).await;
         };
         let url = self.hub.server.url(path);
         let url = url.filter(|url| self.hub.relative_path(url).is_some())?;
@@ -217,7 +218,8 @@ impl StaleSearch<'_> {
         let parameters: Vec<_> = parameters
             .filter(|parameter| !parameter.starts_with("limit="))
             .collect();
-        let is_basic = |parameter: &&str| ["expand=sha", "expand=siblings"].contains(parameter);
+        let is_basic =
+            |parameter: &&str| ["blobs=true", "expand=sha", "expand=siblings"].contains(parameter);
         let (path, search_kind) = match (&resource.item, &parameters[..]) {
             (HubItem::File(path), _) => (path, SearchKind::File),
             (HubItem::Tree(path), [] | ["recursive=0"]) => (path, SearchKind::Children),
@@ -250,15 +252,40 @@ impl StaleSearch<'_> {
         }
     }
 
-    /// Returns the saved description of a commit.
+    /// Returns a saved response of the API. A description counts only if the cluster still has its
+    /// body, because another one can be composed.
+    async fn api_response(&self, saved: SavedResponse) -> Option<StaleContent> {
+        if self.hub_facts.resource.item == HubItem::Revision {
+            let repository = &self.hub_facts.repository;
+            drop(documents::open(&self.services.blobs, repository, &saved).await?);
+        }
+        Some(StaleContent::Saved(saved))
+    }
+
+    /// Returns the description of a commit that was saved for another query, or else composes one.
     async fn description(&self, commit: &str) -> Option<StaleContent> {
-        for query in DESCRIPTIONS {
+        let resource = &self.hub_facts.resource;
+        let requested = resource.query.as_deref()?;
+        let has_enough = |query: &&str| query.contains("blobs") || !requested.contains("blobs");
+        let others = DESCRIPTIONS.into_iter().filter(|query| *query != requested);
+        for query in others.filter(has_enough) {
             let subject = HubItem::Revision.subject(query, commit);
-            if let Some(saved) = self.hub_facts.document(subject).await {
-                return Some(StaleContent::Saved(saved));
+            if let Some(saved) = self.hub_facts.document(subject).await
+                && let Some(stale_content) = self.api_response(saved).await
+            {
+                return Some(stale_content);
             }
         }
-        None
+        let search = TreeSearch::new("", SearchKind::Descendants)?;
+        let SearchResult::Folder(listing) = self.search_listing(commit, search).await? else {
+            return None;
+        };
+        let _permit = self.read_slots.acquire().await.ok()?;
+        self.json(description::compose(
+            resource.name(self.hub),
+            commit,
+            &listing,
+        )?)
     }
 
     /// Searches the listing, if the cluster has all its pages.

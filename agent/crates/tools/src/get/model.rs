@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::bail;
 use darter_common::hash::DigestHasher;
 use darter_common::model::{FilePatterns, Model};
 use darter_common::readable::error_chain;
@@ -33,7 +33,7 @@ use crate::demo::progress::DisplayMode;
 use crate::hub::{self, TOKEN};
 use crate::revision::{
     ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, RateLimitWaits, RateLimited, Revision,
-    RevisionFile,
+    RevisionFile, is_outage,
 };
 
 /// The timeout for the body of a response of the hub's API.
@@ -50,8 +50,12 @@ struct ApiClient<'a> {
 }
 
 /// A failed request to the hub's API.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 struct ApiError {
     message: String,
+    /// Whether the hub was down or rate-limited.
+    is_outage: bool,
     /// The time until a rate limit ends.
     reset: Option<Duration>,
 }
@@ -191,9 +195,15 @@ impl HubApi for ApiClient<'_> {
             let result = self.get_once(url).await;
             match waits.pause_after(&result) {
                 Some(pause) => wait_for_reset(self.progress, pause).await,
-                None => return result.map_err(|error| anyhow!(error.message)),
+                None => return Ok(result?),
             }
         }
+    }
+
+    fn is_outage(error: &anyhow::Error) -> bool {
+        error
+            .downcast_ref::<ApiError>()
+            .is_some_and(|error| error.is_outage)
     }
 }
 
@@ -201,6 +211,7 @@ impl ApiClient<'_> {
     async fn get_once(&self, url: &Uri) -> Result<ApiResponse, ApiError> {
         let failed = |message| ApiError {
             message,
+            is_outage: true,
             reset: None,
         };
         let headers = self.context.headers.clone();
@@ -209,6 +220,7 @@ impl ApiClient<'_> {
         if !response.status().is_success() {
             return Err(ApiError {
                 message: self.describe(response.status(), hub::explanation(response.headers())),
+                is_outage: is_outage(response.status()),
                 reset: rate_limit_reset(&response),
             });
         }

@@ -10,7 +10,7 @@ use darter_common::server::Server;
 use darter_common::url::redact;
 use darter_upstream::resolve;
 use http::header::LINK;
-use http::{HeaderMap, Uri};
+use http::{HeaderMap, StatusCode, Uri};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -37,6 +37,9 @@ pub trait HubApi {
 
     /// Returns a successful response of up to [`RESPONSE_BYTES_MAX`].
     fn get(&self, url: &Uri) -> impl Future<Output = Result<ApiResponse, Self::Error>>;
+
+    /// Returns whether the hub was down or rate-limited, so that a later request may succeed.
+    fn is_outage(error: &Self::Error) -> bool;
 }
 
 /// A successful response of the hub's API.
@@ -88,7 +91,7 @@ struct LfsObject {
     sha256: Option<String>,
 }
 
-/// The files of a listing, or the reason that the hub has not sent its first page.
+/// The files of a listing, or the reason that the hub has no such listing.
 enum Listing<E> {
     Files(Vec<ListedEntry>),
     Unavailable(E),
@@ -158,14 +161,18 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     /// because a dataset may have millions of files.
     async fn list_path(&self, revision: &str) -> Result<Listing<Api::Error>, Api::Error> {
         let path = self.model.path();
-        let listing = self.list_folder(revision, path, true).await?;
-        let has_files = matches!(&listing, Listing::Files(files) if !files.is_empty());
-        if has_files || self.model.file().is_none() {
-            return Ok(listing);
+        // The hub lists only folders, so a path that may be a file is looked up in its parent. That
+        // comes first, because the cluster shares a listing but not a 404.
+        if self.model.file().is_some() {
+            let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+            let listing = self.list_folder(revision, parent, false).await?;
+            if let Listing::Files(files) = &listing
+                && files.iter().any(|file| file.path == path)
+            {
+                return Ok(listing);
+            }
         }
-        // The hub lists only folders, so a file is looked up in its parent.
-        let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
-        self.list_folder(revision, parent, false).await
+        self.list_folder(revision, path, true).await
     }
 
     /// Reads all pages of a folder's listing.
@@ -183,7 +190,9 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         let mut bytes = 0;
         for page in 0..PAGES_MAX {
             let (entries, response) = match self.read_page(&url).await {
-                Err(error) if page == 0 => return Ok(Listing::Unavailable(error)),
+                Err(error) if page == 0 && !Api::is_outage(&error) => {
+                    return Ok(Listing::Unavailable(error));
+                }
                 read => read?,
             };
             let is_file = |entry: &ListedEntry| entry.kind.as_deref() != Some("directory");
@@ -237,6 +246,14 @@ impl<Api: HubApi> HubRepository<'_, Api> {
             digest,
         })
     }
+}
+
+/// Returns whether a status says that a server is down or rate-limited. With 501, it only lacks
+/// the call.
+#[must_use]
+pub fn is_outage(status: StatusCode) -> bool {
+    let is_down = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
+    is_down || status == StatusCode::TOO_MANY_REQUESTS
 }
 
 fn parse<T: DeserializeOwned>(url: &Uri, response: &ApiResponse) -> Result<T, RevisionError> {

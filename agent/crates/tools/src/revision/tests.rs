@@ -20,6 +20,7 @@ struct MemoryHub {
     paths: Vec<String>,
     described: usize,
     has_tree: bool,
+    is_tree_down: bool,
     requests: RefCell<Vec<String>>,
 }
 
@@ -29,6 +30,7 @@ impl MemoryHub {
             paths: paths.into_iter().map(Into::into).collect(),
             described: 2000,
             has_tree: true,
+            is_tree_down: false,
             requests: RefCell::default(),
         }
     }
@@ -65,6 +67,7 @@ impl HubApi for MemoryHub {
                 let files = files.map(|path| json!({"rfilename": path, "size": 2 << 20}));
                 json!({"sha": COMMIT, "siblings": Value::from_iter(files)})
             }
+            Some(_) if self.is_tree_down => return Err(outage()),
             Some((_, folder)) => {
                 let is_in_folder =
                     |path: &&String| format!("/{path}").starts_with(&format!("{folder}/"));
@@ -87,6 +90,14 @@ impl HubApi for MemoryHub {
         let body = body.to_string().into();
         Ok(ApiResponse { headers, body })
     }
+
+    fn is_outage(error: &RevisionError) -> bool {
+        *error == outage()
+    }
+}
+
+fn outage() -> RevisionError {
+    RevisionError::Malformed { url: "503".into() }
 }
 
 fn paths(revision: &Revision) -> Vec<&str> {
@@ -127,6 +138,15 @@ async fn a_name_and_patterns_select_files() {
         nothing,
         RevisionError::NothingSelected { files: 3, .. }
     ));
+}
+
+#[tokio::test]
+async fn an_outage_of_the_listing_is_not_taken_for_its_absence() {
+    let mut hub = MemoryHub::new(["a.json", "onnx/b.json"]);
+    hub.is_tree_down = true;
+    for name in ["m", "m/onnx", "m/a.json"] {
+        assert_eq!(hub.revision(name, &[]).await.unwrap_err(), outage());
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,47 @@
+//! Composes the description of a commit from its listing, for an outage.
+//!
+//! The hub's own description has counters of downloads and likes, so each call replaces the saved
+//! one with a body that nothing pins. A commit's listing never changes, so `hold` can pin that.
+
+use serde_json::{Value, json};
+
+/// Returns a description with the fields that clients need for a download. `listing` is a JSON
+/// array of all entries of the commit.
+pub(super) fn compose(name: &str, commit: &str, listing: &str) -> Option<String> {
+    let entries: Vec<Value> = serde_json::from_str(listing).ok()?;
+    let files = entries.iter().filter(|entry| entry["type"] != "directory");
+    let siblings: Value = files.map(sibling).collect();
+    Some(json!({"id": name, "sha": commit, "siblings": siblings}).to_string())
+}
+
+/// Converts a listing's entry to the form that a description has with `blobs=true`.
+fn sibling(file: &Value) -> Value {
+    let mut sibling =
+        json!({"rfilename": file["path"], "size": file["size"], "blobId": file["oid"]});
+    let lfs = &file["lfs"];
+    if lfs.is_object() {
+        sibling["lfs"] =
+            json!({"sha256": lfs["oid"], "size": file["size"], "pointerSize": lfs["pointerSize"]});
+    }
+    sibling
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_become_siblings_and_folders_do_not() {
+        let listing = json!([
+            {"type": "directory", "path": "in", "oid": "0", "size": 0},
+            {"type": "file", "path": "in/a", "oid": "1", "size": 2},
+            {"type": "file", "path": "b", "oid": "3", "size": 4, "lfs": {"oid": "5", "pointerSize": 6}},
+        ]);
+        let expected = json!({"id": "org/m", "sha": "c", "siblings": [
+            {"rfilename": "in/a", "blobId": "1", "size": 2},
+            {"rfilename": "b", "blobId": "3", "size": 4, "lfs": {"sha256": "5", "size": 4, "pointerSize": 6}},
+        ]});
+        let composed = compose("org/m", "c", &listing.to_string());
+        assert_eq!(composed, Some(expected.to_string()));
+    }
+}
