@@ -86,6 +86,12 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
         let is_ready = |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready);
         let is_late = args.wait.is_none_or(|wait| began.elapsed() >= wait);
         if is_late || views.as_ref().is_ok_and(is_ready) {
+            // The files of removed entries may still take space.
+            if views.is_err()
+                && let Some(space) = folder_space(&args.agent).await
+            {
+                print_error(&space);
+            }
             let views = views?;
             let printed = if args.json {
                 print(&sanitized_json(&serde_json::to_value(&views)?))

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use darter_common::lock::lock;
@@ -19,6 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::credentials::EntryCredentials;
 use super::disk::{DiskError, FolderDisk};
 use super::status::HoldStatus;
+use crate::preheat::client::StaleResponses;
 use crate::preheat::error::FetchError;
 use crate::preheat::job::PreheatJob;
 use crate::preheat::{PreheatContext, PreheatKind, PreheatRequest};
@@ -155,7 +155,7 @@ impl HoldContext {
         &self,
         entry: &HoldEntry,
         source: &HoldSource,
-        got_stale_response: &Arc<AtomicBool>,
+        stale_responses: &Arc<StaleResponses>,
     ) -> Result<(PreheatJob, Option<Digest>), HoldError> {
         let mut request = match source {
             HoldSource::Image(image) => {
@@ -167,7 +167,7 @@ impl HoldContext {
         request.unpack = Some(entry.unpack);
         let resolve = async |request: &PreheatRequest| {
             let mut job = PreheatJob::new(request, &self.preheats)?;
-            job.client.got_stale_response = got_stale_response.clone();
+            job.client.stale_responses = stale_responses.clone();
             let digest = job.resolve_image().await?;
             Ok::<_, HoldError>((job, digest))
         };

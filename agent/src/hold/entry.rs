@@ -2,7 +2,7 @@
 //! and removes it when it does not.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use darter_common::model::Model;
@@ -22,7 +22,7 @@ use super::resume::Resumption;
 use super::status::{EntryState, REFUSED_RETRY_MIN, content_id, entry_id};
 use super::{cached, folder, upkeep};
 use crate::preheat::PREHEAT_TIMEOUT;
-use crate::preheat::client::{PreheatClient, PreheatProgress};
+use crate::preheat::client::{PreheatClient, PreheatProgress, StaleResponses};
 use crate::preheat::model::HubModel;
 
 /// The pause after the first failure. It doubles with each further one, up to [`RETRY_MAX`].
@@ -180,8 +180,8 @@ impl HeldEntry {
             subject: content_id(&self.entry),
             ..HoldRecord::default()
         };
-        let got_stale_response = Arc::<AtomicBool>::default();
-        let fetch = self.fetch(&mut record, &progress, got_stale_response.clone());
+        let stale_responses = Arc::<StaleResponses>::default();
+        let fetch = self.fetch(&mut record, &progress, stale_responses.clone());
         let fetched = timeout(PREHEAT_TIMEOUT, Box::pin(fetch)).await;
         let fetched = fetched.unwrap_or_else(|_| Err("it has timed out".to_owned().into()));
         // Whether the upstream has shown a revision that differs from the one on this node.
@@ -202,6 +202,9 @@ impl HeldEntry {
         if self.entry.folder {
             upkeep::sweep(&self.context).await;
         }
+        let met_rate_limit = stale_responses.has_rate_limit.load(Ordering::Relaxed)
+            || outcome.as_ref().is_err_and(|error| error.pause().is_some());
+        let is_check_rate_limited = met_rate_limit && self.follows_branch();
         let problem = outcome.as_ref().err().map(|error| self.explain(error));
         if problem.is_some() && problem != self.state.problem {
             tracing::warn!(
@@ -218,15 +221,27 @@ impl HeldEntry {
             state.is_behind = outcome
                 .as_ref()
                 .is_err_and(|error| has_upstream_moved || !error.is_outage() || state.is_behind);
-            state.got_stale_response = got_stale_response.load(Ordering::Relaxed);
+            state.got_stale_response = stale_responses.has_any.load(Ordering::Relaxed);
+            state.is_check_rate_limited = is_check_rate_limited;
         });
         outcome
     }
 
+    /// Returns whether the entry names a model by a branch or tag, which may have moved.
+    fn follows_branch(&self) -> bool {
+        let Ok(HoldSource::Model(model)) = self.entry.parsed_source() else {
+            return false;
+        };
+        self.record.commit.as_deref() != Some(model.revision())
+    }
+
     /// Returns the text for a failure. The remedy comes first, because the text may be truncated.
     fn explain(&self, error: &HoldError) -> String {
-        if error.pause().is_some() {
-            return format!("it waits for the end of its source's rate limit: {error}");
+        if let Some(pause) = error.pause() {
+            let minutes = pause.as_secs().div_ceil(60);
+            return format!(
+                "it waits for the end of its source's rate limit, at most {minutes} min: {error}"
+            );
         }
         if matches!(error, HoldError::Disk(DiskError::Space { .. })) {
             let old = self.context.status.space().describe_old();
@@ -273,15 +288,13 @@ impl HeldEntry {
         &mut self,
         record: &mut HoldRecord,
         progress: &PreheatProgress,
-        got_stale_response: Arc<AtomicBool>,
+        stale_responses: Arc<StaleResponses>,
     ) -> Result<(), HoldError> {
         let context = &*self.context.clone();
         self.activate().await?;
         let name = &self.entry.name;
         let source = self.entry.parsed_source()?;
-        let (mut job, digest) = context
-            .job(&self.entry, &source, &got_stale_response)
-            .await?;
+        let (mut job, digest) = context.job(&self.entry, &source, &stale_responses).await?;
         if !self.entry.folder {
             cached::prepare(context, name, &mut job.client, &self.record.cached);
         }

@@ -76,6 +76,8 @@ pub(super) struct EntryState {
     pub(super) is_behind: bool,
     /// Whether the last attempt got a stale response, because the upstream was down.
     pub(super) got_stale_response: bool,
+    /// Whether the hub's rate limit has kept the last attempt from learning a branch's commit.
+    pub(super) is_check_rate_limited: bool,
     /// A notification starts the next attempt early.
     pub(super) wake: Arc<Notify>,
 }
@@ -98,10 +100,14 @@ impl EntryState {
         let (done, bytes) = self.bytes();
         let problem = self.problem.as_ref().map(truncated);
         let age = self.last_attempt_at.map(|at| at.elapsed());
-        let is_stale = query
-            .age_max
-            .is_some_and(|max| age.is_none_or(|age| age > max));
-        let pause = if self.is_refused {
+        // A rate limit ends within minutes, unlike an outage. So a wait does not accept the last
+        // known revision.
+        let awaits_rate_limit = query.age_max.is_some() && self.is_check_rate_limited;
+        let is_stale = awaits_rate_limit
+            || query
+                .age_max
+                .is_some_and(|max| age.is_none_or(|age| age > max));
+        let pause = if self.is_refused || awaits_rate_limit {
             REFUSED_RETRY_MIN
         } else {
             Duration::ZERO
@@ -112,6 +118,11 @@ impl EntryState {
         let may_start = self.progress.is_none() && !is_rate_limited;
         if is_stale && may_start && age.is_some_and(|age| age >= pause) {
             self.wake.notify_one();
+        }
+        if awaits_rate_limit && self.is_ready && !self.is_behind && done == 0 {
+            return HoldState::Failed(
+                "it keeps its last revision, and waits for the end of the hub's rate limit".into(),
+            );
         }
         let awaits_check = is_stale && self.is_ready && !self.is_behind && !is_rate_limited;
         let is_downloading = done > 0 && done < bytes;
@@ -128,7 +139,9 @@ impl EntryState {
                     .commit
                     .as_ref()
                     .map(|commit| commit.chars().take(7).collect());
-                let is_down = || "its source is down, and may have a newer revision".to_owned();
+                let is_down = || {
+                    "its source is down or rate-limited, and may have a newer revision".to_owned()
+                };
                 let problem = problem.or_else(|| self.got_stale_response.then(is_down));
                 let problem = problem.or_else(|| self.advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }

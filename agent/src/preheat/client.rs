@@ -67,8 +67,8 @@ pub(crate) struct PreheatClient {
     /// Whether the proxy is told to sign in on behalf of this client (delegation). It is set once
     /// the registry has asked for a token.
     delegates: AtomicBool,
-    /// Whether any response was a stale response, served while the upstream was down.
-    pub(crate) got_stale_response: Arc<AtomicBool>,
+    /// What it has got from the cluster while the upstream was down or rate-limited.
+    pub(crate) stale_responses: Arc<StaleResponses>,
     /// The most bytes to download. A download of known length that would exceed this is refused
     /// before it starts.
     pub(crate) room: u64,
@@ -84,7 +84,7 @@ impl PreheatClient {
             proxy,
             headers,
             delegates: AtomicBool::new(false),
-            got_stale_response: Arc::default(),
+            stale_responses: Arc::default(),
             room: u64::MAX,
             cached: BTreeSet::new(),
             keeps_copy: false,
@@ -360,10 +360,28 @@ impl PreheatClient {
     }
 
     fn note_stale(&self, response: &Response<ResponseBody>) {
-        let is_stale = response.headers().contains_key(STALE_RESPONSE);
-        self.got_stale_response
-            .fetch_or(is_stale, Ordering::Relaxed);
+        let Some(reason) = response.headers().get(STALE_RESPONSE) else {
+            return;
+        };
+        let seen = &self.stale_responses;
+        seen.has_any.store(true, Ordering::Relaxed);
+        let is_rate_limit = reason.as_bytes().starts_with(b"limiting");
+        seen.has_rate_limit
+            .fetch_or(is_rate_limit, Ordering::Relaxed);
     }
+
+    /// Returns whether its requests carry credentials.
+    pub(super) fn has_credentials(&self) -> bool {
+        self.headers.contains_key(http::header::AUTHORIZATION)
+    }
+}
+
+/// Whether a client has got stale responses.
+#[derive(Default)]
+pub(crate) struct StaleResponses {
+    pub(crate) has_any: AtomicBool,
+    /// Whether the reason for any of them was a rate limit.
+    pub(crate) has_rate_limit: AtomicBool,
 }
 
 /// Reads a response of the hub's API.

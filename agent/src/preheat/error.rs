@@ -99,12 +99,14 @@ impl RateLimited for FetchError {
     }
 }
 
-/// Returns the start of an error's text, or of its code and message if it has a registry's form.
+/// Returns the start of an error's text, without the JSON that a registry or a hub puts around it.
 pub(super) fn excerpt(body: &[u8]) -> String {
     let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let field = |name: &str| document["errors"][0][name].as_str();
-    let text = match (field("code"), field("message")) {
-        (Some(code), Some(message)) => format!("{code}: {message}").into(),
+    let text = match (field("code"), field("message"), document["error"].as_str()) {
+        (Some(code), Some(message), _) => format!("{code}: {message}").into(),
+        (.., Some(message)) => message.into(),
+        _ if body == b"{}" => "".into(),
         _ => String::from_utf8_lossy(body),
     };
     let start: String = text.chars().take(200).collect();
@@ -120,6 +122,8 @@ mod tests {
     fn a_registrys_error_is_shown_without_its_json() {
         let error = br#"{"errors":[{"code":"DENIED","message":"no\naccess"}]}"#;
         assert_eq!(excerpt(error), r"DENIED: no\naccess");
+        assert_eq!(excerpt(br#"{"error":"too many"}"#), "too many");
+        assert_eq!(excerpt(b"{}"), "");
         assert_eq!(excerpt(b"[1]\n"), "[1]");
     }
 }

@@ -92,18 +92,48 @@ impl<'a> HubModel<'a> {
         let is_refused = status == StatusCode::UNAUTHORIZED
             || status == StatusCode::FORBIDDEN && response.headers().contains_key("x-error-code");
         if is_refused || status == StatusCode::TOO_MANY_REQUESTS {
-            let mut error = status_error(&url, response).await;
-            if let FetchError::Status { path, .. } = &mut error {
-                // The user has not asked for this file.
-                *path = format!("the hub's repository {}", self.model);
-            }
-            return Err(error);
+            return Err(self.explain(status_error(&url, response).await));
         }
         let commit = response.headers().get("x-repo-commit");
         match commit.and_then(|commit| commit.to_str().ok()) {
             Some(commit) if is_commit(commit) => Ok(Some(commit.to_owned())),
-            _ => self.repository().commit().await,
+            _ => self
+                .repository()
+                .commit()
+                .await
+                .map_err(|error| self.explain(error)),
         }
+    }
+
+    /// Words an error status in terms of the model, since the user has not asked for its URL. The
+    /// hub sends the same status for a missing and for a private model.
+    fn explain(&self, mut error: FetchError) -> FetchError {
+        let FetchError::Status {
+            path,
+            status,
+            excerpt,
+            ..
+        } = &mut error
+        else {
+            return error;
+        };
+        *path = format!("the hub's repository {}", self.model);
+        if matches!(status.as_u16(), 401 | 403 | 404) {
+            let token = if self.api.client.has_credentials() {
+                "The token may have no access"
+            } else {
+                "No token was sent"
+            };
+            let revision = self.model.revision();
+            let hint = format!(
+                "It does not exist, has no revision {revision}, or is private or gated. {token}"
+            );
+            *excerpt = match excerpt.trim_end_matches('.') {
+                "" => hint,
+                said => format!("{said}. {hint}"),
+            };
+        }
+        error
     }
 
     /// Lists the selected files of a commit, gets its documents, and has the hub authorize the
@@ -122,9 +152,9 @@ impl<'a> HubModel<'a> {
         Ok(revision)
     }
 
-    /// Returns the advice for a revision that has several formats of its weights.
+    /// Returns the advice for a revision that has several formats of its weights, or none.
     pub(crate) fn format_advice(&self, revision: &Revision) -> Option<String> {
-        let advice = self.repository().format_advice(revision, self.patterns)?;
+        let advice = self.repository().format_advice(revision)?;
         Some(advice.to_string())
     }
 

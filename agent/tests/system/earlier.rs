@@ -231,7 +231,8 @@ async fn an_earlier_member_gets_no_order_for_a_task_of_one_source() {
     let output = run(stage.agent(0), &words).await;
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(said.contains("an earlier release runs there"), "{said}");
-    assert_eq!(cached(&stage, 1, 1).await, [length as u64]);
+    // The two smaller tasks are the hub's listing and its description.
+    assert_eq!(cached(&stage, 1, 3).await[2], length as u64);
     assert_eq!(earlier.commands.load(Ordering::SeqCst), 0);
 }
 

@@ -183,17 +183,21 @@ async fn a_hundred_concurrent_responses_match_http1() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uploads_arrive_as_they_were_sent() {
-    let hosts =
-        json!({"hijack": {"hosts": ["{host}"]}, "registries": {"{host}": {"insecure_http": true}}});
-    let stage = Stage::start(StagePlan {
+    let mut stage = Stage::start(StagePlan {
         agents: 1,
         layers: vec![MIB],
-        overrides: hosts,
         ..StagePlan::default()
     })
     .await;
     let registry = stage
         .origin(|seen| ScriptedReply::Say(reply(202, &[("location", &seen.path)], b"")))
+        .await;
+    let host = registry.address.to_string();
+    stage
+        .restart_all(|config| {
+            config["hijack"]["hosts"] = json!([host]);
+            config["registries"][&host] = json!({"insecure_http": true});
+        })
         .await;
     let client = Http2Client::connect(&stage, 0, registry.address).await;
     let uploads = (0..20_usize).map(|at| {

@@ -214,11 +214,13 @@ async fn the_commands_take_the_names_of_the_hubs_own_tools() {
     };
     stdout("preheat hf://models/old/m@refs/pr/1/Q4").await;
     // A pull is recorded after its last byte has been sent.
-    until("both pulls are listed", async || {
-        let why = stdout("why hf://org/m").await;
-        why.contains("/Q4/a") && why.contains("/Q4/b")
-    })
-    .await;
+    for name in ["org/m", "org/m/Q4/a", "org/m/Q4/b"] {
+        until("the pull is listed", async || {
+            let why = stdout(&format!("why hf://{name}")).await;
+            why.contains("agent-1 pulled")
+        })
+        .await;
+    }
     for other in ["org/m/Q4_K/", "org/n", "datasets/org/m"] {
         let why = stdout(&format!("why hf://{other}")).await;
         assert!(why.contains("HF_ENDPOINT"), "{why}");

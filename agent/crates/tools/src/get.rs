@@ -38,7 +38,9 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use darter_common::model::FilePatterns;
 use futures_util::future::LocalBoxFuture;
+use http::StatusCode;
 use http::{HeaderMap, Uri};
 use url::Url;
 
@@ -276,7 +278,14 @@ async fn run_single(
     let timeout = context.options.timeout;
     let meter = TransferMeter::default();
     let download = fetch_with_progress(&mut context, url, &target, display_mode, &meter);
-    match run_interruptibly(download, timeout).await {
+    let outcome = run_interruptibly(download, timeout).await;
+    // If the hub has no such file, the name may be that of a folder.
+    if let (Some((hub, model)), Ok(Err(error))) = (&source.model, &outcome)
+        && model::status(error) == Some(StatusCode::NOT_FOUND)
+    {
+        return model::run(context, hub, model, &FilePatterns::default(), display_mode).await;
+    }
+    match outcome {
         Ok(Ok(line)) if display_mode != DisplayMode::Silent => terminal::print(&line),
         Ok(Ok(_)) => ExitCode::SUCCESS,
         // No partial file remains after a mismatch or a write error.

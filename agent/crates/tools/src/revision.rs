@@ -20,6 +20,7 @@ use darter_tracker::Digest;
 use http::Uri;
 
 pub use self::formats::FormatAdvice;
+use self::formats::Skipped;
 pub use self::listing::{
     ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, is_outage, next_page,
 };
@@ -39,6 +40,7 @@ pub struct Revision {
     pub commit: Option<String>,
     /// The files, in the order of their paths. There is at least one.
     files: Vec<RevisionFile>,
+    skipped: Skipped,
 }
 
 /// A file of a revision.
@@ -82,7 +84,10 @@ pub enum RevisionError {
         model: String,
     },
     /// The patterns select no file.
-    #[error("include and exclude select none of the {files} files of {model}")]
+    #[error(
+        "include and exclude select none of the {files} files of {model}. A pattern has to match a \
+         file's whole path in the repository"
+    )]
     NothingSelected {
         /// The model's name.
         model: String,
@@ -157,7 +162,11 @@ impl Revision {
                 });
             }
         }
-        Ok(Self { commit, files })
+        Ok(Self {
+            commit,
+            files,
+            skipped: Skipped::Nothing,
+        })
     }
 
     /// Returns a revision whose only file is at `url`. Nothing is known about that file.
@@ -174,6 +183,7 @@ impl Revision {
         Self {
             commit: None,
             files: vec![file],
+            skipped: Skipped::Nothing,
         }
     }
 

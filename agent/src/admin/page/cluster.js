@@ -1,5 +1,6 @@
 // The table of all nodes: the traffic that each has saved, and its problems.
 
+import { withoutEntries } from "./problems.js";
 import { count, host, make, marked, outage, percent, size, write } from "./words.js";
 
 const CLUSTER = "/api/v1/cluster";
@@ -19,7 +20,8 @@ function row(node) {
   const head = make("th", "", node.name || host(node.gossip));
   head.scope = "row";
   const figures = [percent(node.from_members, total(node)), size(node.from_members), size(node.from_registries), size(node.past_swarm)];
-  const problems = node.problems.map(({ name, says }) => make("p", "", make("strong", "", name), " ", ...marked(says)));
+  const problem = ({ name, says }) => make("p", "", make("strong", "", name), " ", ...marked(name === "hold" ? withoutEntries(says) : says));
+  const problems = node.problems.map(problem);
   const cells = [STATES[node.state], ...figures.map((text) => (node.version ? text : "–"))].map((text) => make("td", "", text));
   const element = make("tr", "", head, ...cells, make("td", "says", ...problems, ...node.sources_down.map(outage)));
   element.dataset.state = node.state;

@@ -37,8 +37,8 @@ onMissing((members) => {
 
 // The table of hold.js has each failed entry once for all nodes, so the check only points there. An
 // invalid list of entries is reported at the start of the check, and has no row in that table.
-function withoutEntries(says) {
-  return says.startsWith("the node keeps its earlier entries") ? says : 'See "Images and models that nodes must have" below.';
+export function withoutEntries(says) {
+  return says.startsWith("the node keeps its earlier entries") ? says : 'See "Images and models that nodes must have".';
 }
 
 export function showHealth(lines) {

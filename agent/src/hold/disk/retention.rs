@@ -118,13 +118,13 @@ impl FolderSpace {
         let mut text = format!("Old revisions take {}.", ByteSize(self.old_bytes));
         if !self.mounted.is_empty() {
             let names = abbreviated_list(&self.mounted);
-            text += &format!(" Those of {names} stay while they are mounted.");
+            text += &format!(" Some of {names} are mounted, and stay until they are unmounted.");
         }
         if !self.unknown.is_empty() {
             let names = abbreviated_list(&self.unknown);
             text += &format!(
-                " The agent cannot see whether those of {names} are in use, so they stay until the \
-                 node reboots, or until keep_old has passed if that is set."
+                " Some of {names} may be in use without a mount that the agent can see. They stay \
+                 until the node reboots, or until keep_old has passed if that is set."
             );
         }
         Some(text)

@@ -193,6 +193,28 @@ async fn a_revision_arrives_over_several_windows_of_a_rate_limit_and_a_restart()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_outlasts_a_rate_limit_that_hides_a_new_commit() {
+    let (mut stage, hub) = start(1).await;
+    let entry = model(&stage);
+    hold(&mut stage, &entry).await;
+    ready_on(&stage, "model", 1).await;
+    hub.push(&hub.files);
+    hub.set_quota(0);
+    let began = tokio::time::Instant::now();
+    let as_a_wait_sees_it = async || {
+        let path = format!("/api/v1/hold?age_max_ms={}", began.elapsed().as_millis());
+        ask::<Vec<Value>>(stage.agent(0), &path).await.remove(0)
+    };
+    let is_waiting = async || as_a_wait_sees_it().await.to_string().contains("rate limit");
+    wait::until("the limit is met", is_waiting).await;
+    assert_eq!(as_a_wait_sees_it().await["is_ready"], false);
+    hub.set_quota(1000);
+    let ready = async || Some(as_a_wait_sees_it().await).filter(|view| view["is_ready"] == true);
+    let view = wait::within(2 * QUOTA_WINDOW, "the entry is ready", ready).await;
+    assert!(view.to_string().contains("1aaaaaa"), "{view}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refusal_has_the_hubs_explanation_and_a_token_challenge_is_no_failure() {
     let (mut stage, _hub) = start(1).await;
     let entries = json!({"model": {"source": SOURCE}, "app": image(&stage, "login")});
@@ -200,6 +222,7 @@ async fn a_refusal_has_the_hubs_explanation_and_a_token_challenge_is_no_failure(
         .restart_all(|config| config["hold"] = entries.clone())
         .await;
     says(&stage, "model", EXPLANATION).await;
+    says(&stage, "model", "No token was sent").await;
     ready_on(&stage, "app", 1).await;
     let missed: Vec<Value> = ask(stage.agent(0), "/api/v1/missed").await;
     assert!(missed.is_empty(), "{missed:?}");

@@ -10,6 +10,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{anyhow, bail};
+use darter_common::readable::ByteSize;
 use darter_common::readable::error_chain;
 use darter_common::terminal;
 use darter_common::url::redact;
@@ -60,6 +61,8 @@ pub(super) struct FileCounts {
     /// Files that were already present.
     pub(super) skipped: usize,
     pub(super) failed: usize,
+    /// The bytes of the fetched files and the time taken, if a listing has given their sizes.
+    pub(super) transferred: Option<(u64, Duration)>,
 }
 
 impl FileCounts {
@@ -124,8 +127,13 @@ pub(super) fn print_summary(
         fetched,
         skipped,
         failed,
+        transferred,
     } = *counts;
-    let mut line = format!("{}: {fetched} files fetched", folder.display());
+    let noun = if fetched == 1 { "file" } else { "files" };
+    let mut line = format!("{}: {fetched} {noun} fetched", folder.display());
+    if let Some((bytes, time)) = transferred {
+        line += &format!(" ({} in {:.1} s)", ByteSize(bytes), time.as_secs_f64());
+    }
     for (number, what) in [(skipped, "already present"), (failed, "failed")] {
         if number > 0 {
             line += &format!(", {number} {what}");

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use darter_common::hash::DigestHasher;
@@ -66,6 +66,7 @@ struct FolderDownload<'a> {
     display_mode: DisplayMode,
     progress: &'a ProgressReporter<'a>,
     counts: &'a mut FileCounts,
+    began: Instant,
 }
 
 /// Runs `darter get hf://ORG/MODEL[/FOLDER/]`. Files keep their paths in the repository.
@@ -100,7 +101,7 @@ pub(super) async fn run(
         let revision = repository
             .revision(repository.commit().await?, patterns)
             .await?;
-        if let Some(advice) = repository.format_advice(&revision, patterns) {
+        if let Some(advice) = repository.format_advice(&revision) {
             progress.println(&format!("{model}: {advice}. See --include and --exclude."));
         }
         let mut download = FolderDownload {
@@ -108,6 +109,7 @@ pub(super) async fn run(
             display_mode,
             progress,
             counts: &mut counts,
+            began: Instant::now(),
         };
         download.all(&mut context, &revision).await
     };
@@ -157,8 +159,17 @@ impl FolderDownload<'_> {
             .as_ref()
             .is_err_and(|error| status(error) == Some(StatusCode::TOO_MANY_REQUESTS));
         let result = result.map_err(|error| error_chain(&error));
+        if let (Ok(_), Some(size)) = (&result, file.size) {
+            let (bytes, _) = self.counts.transferred.unwrap_or_default();
+            self.counts.transferred = Some((bytes.saturating_add(size), self.began.elapsed()));
+        }
+        // On a terminal, the bar takes the place of a line for each file.
+        let display_mode = match self.display_mode {
+            DisplayMode::Bars => DisplayMode::Silent,
+            other => other,
+        };
         self.progress
-            .suspend(|| self.counts.report(&url, &result, self.display_mode));
+            .suspend(|| self.counts.report(&url, &result, display_mode));
         if is_refused {
             bail!(token_advice(context));
         }
@@ -287,7 +298,7 @@ async fn wait_for_reset(progress: &ProgressReporter<'_>, pause: Duration) {
 }
 
 /// Returns the status with which the hub has ended a download.
-fn status(error: &TransferError) -> Option<StatusCode> {
+pub(super) fn status(error: &TransferError) -> Option<StatusCode> {
     match error {
         TransferError::Upstream {
             cause: AttemptError::Status { status, .. },

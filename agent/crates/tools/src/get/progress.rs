@@ -155,7 +155,8 @@ impl<'a> ProgressReporter<'a> {
     pub(super) fn new(style: DisplayMode, meter: &'a TransferMeter) -> Self {
         let display = match style {
             DisplayMode::Bars => MeterDisplay::Bar {
-                bar: ProgressBar::new(0),
+                // A message redraws the bar, which has to be blank before the first response.
+                bar: ProgressBar::new(0).with_style(style_of("")),
                 resets: 0,
             },
             DisplayMode::Lines => MeterDisplay::Lines(ProgressLines::new(Instant::now())),
@@ -215,17 +216,11 @@ impl<'a> ProgressReporter<'a> {
                 }
                 if current_resets != *resets {
                     *resets = current_resets;
-                    // The templates are constants, so the fallback is only a safeguard.
-                    let style = ProgressStyle::with_template(if total > 0 {
+                    bar.set_style(style_of(if total > 0 {
                         BAR_TEMPLATE
                     } else {
                         SPINNER_TEMPLATE
-                    });
-                    bar.set_style(
-                        style
-                            .unwrap_or_else(|_| ProgressStyle::default_bar())
-                            .progress_chars("=> "),
-                    );
+                    }));
                     bar.set_length(total);
                     bar.set_position(done);
                     bar.reset_eta();
@@ -246,6 +241,13 @@ impl<'a> ProgressReporter<'a> {
             MeterDisplay::Silent => {}
         }
     }
+}
+
+fn style_of(template: &str) -> ProgressStyle {
+    // The templates are constants, so the fallback is only a safeguard.
+    ProgressStyle::with_template(template)
+        .unwrap_or_else(|_| ProgressStyle::default_bar())
+        .progress_chars("=> ")
 }
 
 /// Reports progress as occasional lines, for output that is not a terminal.

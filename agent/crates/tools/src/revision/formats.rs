@@ -43,9 +43,22 @@ const WEIGHTS_BYTES_MIN: u64 = 1 << 20;
 /// The most patterns in a suggestion, which has to fit into a line of `darter hold`.
 const PATTERNS_MAX: usize = 12;
 
-/// The advice for a revision with several formats.
+/// The quantisation that is suggested if a repository has it. It is llama.cpp's default for `-hf`.
+const USUAL_QUANTISATION: &str = "Q4_K_M";
+
+/// What the user's patterns have left out of a revision.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Skipped {
+    Nothing,
+    SomeFiles,
+    AllWeights,
+}
+
+/// The advice for a revision with several formats, or with none.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FormatAdvice {
+    /// The patterns leave out all weights, which is usually a typo.
+    NoWeights,
     /// The patterns match the copies of weights that are also there as safetensors.
     Exclude {
         /// The patterns.
@@ -61,17 +74,30 @@ pub enum FormatAdvice {
 }
 
 impl Revision {
-    /// Returns advice if the files have the same weights in several formats.
+    /// Returns advice if the patterns have left no weights, or if nothing was left out of several
+    /// formats. A user whose patterns have an effect may want several.
     pub(super) fn format_advice(&self) -> Option<FormatAdvice> {
         let is_large = |file: &&RevisionFile| file.size >= Some(WEIGHTS_BYTES_MIN);
         let large = Vec::from_iter(self.files.iter().filter(is_large));
-        copies(&large).or_else(|| quantisations(&large))
+        match self.skipped {
+            Skipped::Nothing => copies(&large).or_else(|| quantisations(&large)),
+            Skipped::SomeFiles => None,
+            Skipped::AllWeights => Some(FormatAdvice::NoWeights),
+        }
     }
+}
+
+/// Returns whether a file has weights in any format.
+pub(super) fn is_weights(path: &str, size: Option<u64>) -> bool {
+    let extension = extension(path);
+    size >= Some(WEIGHTS_BYTES_MIN)
+        && (extension == SAFETENSORS || OTHER_FORMATS.contains(&extension))
 }
 
 impl fmt::Display for FormatAdvice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
+            Self::NoWeights => "include and exclude select none of its weights".to_owned(),
             Self::Exclude { patterns, bytes } => format!(
                 "it has its weights in several formats. To keep only the safetensors and save {}, \
                  exclude {patterns:?}",
@@ -140,7 +166,10 @@ fn quantisations(files: &[&RevisionFile]) -> Option<FormatAdvice> {
         Some((name, _shard)) => format!("{name}-000*"),
         None => path.to_owned(),
     }));
-    let example = names.first().filter(|_| names.len() > 1)?.clone();
+    let usual = names
+        .iter()
+        .find(|name| name.to_uppercase().contains(USUAL_QUANTISATION));
+    let example = usual.or(names.first()).filter(|_| names.len() > 1)?.clone();
     Some(FormatAdvice::Include { example })
 }
 

@@ -14,6 +14,7 @@ use http::{HeaderMap, StatusCode, Uri};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use super::formats::{Skipped, is_weights};
 use super::{FILES_MAX, FormatAdvice, Revision, RevisionError, RevisionFile};
 
 /// The longest response of the API. A description with 100,000 files takes 10 MiB.
@@ -131,7 +132,20 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         };
         entries.retain(|entry| model.includes(&entry.path));
         let listed = entries.len();
+        let has_weights = |entries: &[ListedEntry]| {
+            entries
+                .iter()
+                .any(|entry| is_weights(&entry.path, entry.size))
+        };
+        let had_weights = has_weights(&entries);
         entries.retain(|entry| patterns.selects(&entry.path));
+        let skipped = if entries.len() == listed {
+            Skipped::Nothing
+        } else if had_weights && !has_weights(&entries) {
+            Skipped::AllWeights
+        } else {
+            Skipped::SomeFiles
+        };
         if entries.is_empty() {
             let model = model.to_string();
             return Err(match listed {
@@ -142,19 +156,19 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         }
         let files = entries.into_iter().map(|entry| self.file(name, entry));
         let files = files.collect::<Result<_, _>>()?;
-        Ok(Revision::new(commit, files)?)
+        Ok(Revision {
+            skipped,
+            ..Revision::new(commit, files)?
+        })
     }
 
-    /// Returns advice if the user has set no `patterns`, and so gets several formats of the weights.
+    /// Returns advice if the revision has several formats of the weights, or none.
     #[must_use]
-    pub fn format_advice(
-        &self,
-        revision: &Revision,
-        patterns: &FilePatterns,
-    ) -> Option<FormatAdvice> {
+    pub fn format_advice(&self, revision: &Revision) -> Option<FormatAdvice> {
         // The files of a dataset have the same extensions, but are no weights.
-        let applies = patterns.is_empty() && self.model.is_model_repository();
-        applies.then(|| revision.format_advice())?
+        self.model
+            .is_model_repository()
+            .then(|| revision.format_advice())?
     }
 
     /// Lists the folder or file that the model names. The rest of the repository is not listed,
