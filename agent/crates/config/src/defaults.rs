@@ -292,7 +292,7 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "null",
         "A file with the host's mounts, in the format of /proc/1/mountinfo. It tells the agent which \
          revisions of a folder the pods use through their claims, so that it can delete the others. \
-         The chart sets it. null: old revisions stay until the node restarts, or for keep_old.",
+         The chart sets it. null: old revisions stay until the node reboots, or for keep_old.",
     ),
     scalar(
         "cache.runtime_blobs",
@@ -481,7 +481,7 @@ pub(super) const KEYS: &[DefaultKey] = &[
          or file appears in cache.folders. unpack: an image is unpacked. refresh: how often each \
          node looks for a new revision; 10m. keep_old: how long an old revision of a folder stays \
          if it is not known to be mounted; 2m with cache.mount_table, and otherwise until the node \
-         restarts. namespaces: set by the chart, for its claims.",
+         reboots. namespaces: set by the chart, for its claims.",
         &["llama: {source: \"hf://org/model\", nodes: gpu=a100, folder: true}"],
     ),
     scalar(

@@ -118,12 +118,12 @@ impl FolderSpace {
         let mut text = format!("Old revisions take {}.", ByteSize(self.old_bytes));
         if !self.mounted.is_empty() {
             let names = abbreviated_list(&self.mounted);
-            text += &format!(" Some of {names} are mounted, and stay until they are unmounted.");
+            text += &format!(" The mounted ones of {names} stay while they are mounted.");
         }
         if !self.unknown.is_empty() {
             let names = abbreviated_list(&self.unknown);
             text += &format!(
-                " Some of {names} may be in use without a mount that the agent can see. They stay \
+                " The agent cannot see whether the unmounted ones of {names} are in use. They stay \
                  until the node reboots, or until keep_old has passed if that is set."
             );
         }

@@ -105,7 +105,11 @@ fn an_old_revision_stays_until_the_node_restarts() {
         rig.configure("m", keys);
         let space = rig.disk.sweep().unwrap();
         assert_eq!((space.bytes, space.old_bytes), (10, 3));
-        assert!(space.to_string().contains("Some of m may be in use"));
+        assert!(
+            space
+                .to_string()
+                .contains("whether the unmounted ones of m")
+        );
         assert_eq!(fs::read_to_string(old.join("b")).unwrap(), "old");
     }
     let mark = list(&rig.disk.entry("m").join("retired"))

@@ -56,7 +56,7 @@ async fn a_pod_keeps_its_revision_through_updates_and_a_rollback() {
     let output = run(stage.agent(0), &["hold"]).await;
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(
-        text.contains("Old revisions take 1.0 MiB. Those of model stay while"),
+        text.contains("Old revisions take 1.0 MiB. The mounted ones of model stay while"),
         "{text}"
     );
 
