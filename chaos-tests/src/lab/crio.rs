@@ -58,7 +58,7 @@ impl Crio {
         etc: &Etc,
         programs: &Path,
     ) -> Result<Self> {
-        etc.write("crio/policy.json", POLICY)?;
+        etc.write("containers/policy.json", POLICY)?;
         etc.write("crio/crio.conf.d/10-lab.conf", CONFIG)?;
         let name = format!("{}-crio", agent.host.name);
         let dir = world.directory(&name)?;
