@@ -32,6 +32,9 @@ pub use self::access::AdminAccess;
 pub use self::certificates::Certificates;
 pub(crate) use self::cluster::{NodeCondition, NodeView};
 pub use self::degradations::{Degradation, Degradations};
+pub(crate) use self::health::TUNNELS_NOTE;
+#[cfg(test)]
+pub(crate) use self::health::tests::example_report;
 pub use self::history::History;
 pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;

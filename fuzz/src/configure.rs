@@ -135,6 +135,7 @@ fn args(runtime: RuntimeKind, agent: &Path, root: &Path) -> NodeConfigureArgs {
         containerd: None,
         no_runtime_blobs: false,
         mirrors_only: false,
+        as_proxy: false,
         no_proxy: Vec::new(),
         probe: None,
         pull: None,

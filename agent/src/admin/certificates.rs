@@ -5,14 +5,14 @@ use darter_common::readable::abbreviated_list;
 use darter_config::validity::{self, Validity};
 use darter_config::{Config, read_authorities};
 
-use darter_runtimes::docker_ca_copies;
+use darter_runtimes::ca_copies;
 
 /// The certificates that this agent has loaded.
 #[derive(Debug)]
 pub struct Certificates {
     /// The validity period of each certificate in the configuration.
     periods: Vec<Validity>,
-    /// The validity periods of docker's copies of the agent's CA, where they differ from the
+    /// The validity periods of the runtimes' copies of the agent's CA, where they differ from the
     /// current CA.
     outdated: Vec<Validity>,
 }
@@ -25,8 +25,8 @@ impl Certificates {
         for period in &periods {
             metrics.set_certificate_expiry(&period.setting, period.expires_at());
         }
-        let setting = "docker's copy of hijack.cert, from `darter node configure`";
-        let outdated = docker_ca_copies(config).filter_map(|file| {
+        let setting = "the runtime's copy of hijack.cert, from `darter node configure`";
+        let outdated = ca_copies(config).into_iter().filter_map(|file| {
             let copy = read_authorities(&file).ok()?;
             let (_, certificate) = x509_parser::parse_x509_certificate(copy.first()?).ok()?;
             let is_ca = certificate.is_ca();

@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use darter_common::host::HostPort;
+use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::{Metrics, MissReason, MissRecord};
 use darter_common::readable::{ByteSize, abbreviated_list, indented, sanitized};
 use darter_common::server::Server;
@@ -26,7 +26,10 @@ use super::state::AdminState;
 
 /// Token servers and package mirrors send less than this. A tunnel that carries more probably
 /// carries layers.
-const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
+pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
+
+/// The start of the message with which the check `tunnels` passes although downloads are not shared.
+pub(crate) const TUNNELS_NOTE: &str = "downloads from";
 
 /// How long a request that failed or bypassed the swarm is reported: long enough for an operator to
 /// notice.
@@ -72,11 +75,15 @@ pub(super) struct NodeHealth {
     pub(super) tunnels: BTreeMap<String, u64>,
     /// The trusted registries, whose images the operator expects to be shared.
     pub(super) registries: Vec<HostPort>,
+    /// The entries of `hijack.hosts`.
+    pub(super) hijack_hosts: Vec<HostPattern>,
     /// The registries that have refused a client on a mirror port, which is a port of the agent
     /// that serves one registry to CRI-O or podman. Such a client then bypasses the agent.
     pub(super) refusing: Vec<String>,
-    /// Which container runtimes have used this agent, or `None` if none has.
-    pub(super) users: Option<String>,
+    /// The mirror ports for which CRI-O has a login.
+    pub(super) mirrors_with_login: Vec<SocketAddr>,
+    /// A sentence that names the runtimes that have used this agent, or `None` if none has.
+    pub(super) runtime_summary: Option<String>,
     /// Whether `darter node configure` has left no problem with a runtime.
     pub(super) is_runtime_configured: bool,
     /// Whether the container runtime has recently got layers without this agent.
@@ -213,11 +220,13 @@ impl NodeHealth {
             cache: admin.store.health(),
             tunnels,
             registries: admin.registries.clone(),
+            hijack_hosts: admin.hijack_hosts.clone(),
             refusing: misses.mirror_challenges.rejecting_hosts(MISS_WINDOW),
             images: admin.images.problem(),
             hold: admin.hold.problem(),
             credential_provider: admin.proxy.credential_provider_problem(),
-            users: runtime::describe(&admin.metrics.runtime_requests.latest()),
+            mirrors_with_login: admin.metrics.runtime_requests.mirrors_with_login(),
+            runtime_summary: runtime::describe(&admin.metrics.runtime_requests.latest()),
             is_runtime_configured: configured_at.is_some(),
             is_bypassed: bypassed_at.is_some(),
             challenger: misses.last_challenger(),
@@ -486,6 +495,16 @@ impl NodeHealth {
 
     /// Checks that the container runtime pulls through the agent.
     fn clients(&self) -> CheckResult {
+        if let Some(mirror) = self.mirrors_with_login.first() {
+            return Err(format!(
+                "CRI-O has a login for this agent's mirror at {}, so every pod on this node can \
+                 pull private images without a pull secret. Run `podman logout {mirror}` as root, \
+                 and remove the address from CRI-O's global_auth_file and from the kubelet's \
+                 config.json. To share private images safely, make the agent CRI-O's proxy, as \
+                 docs/runtimes.md shows",
+                abbreviated_list(&self.mirrors_with_login)
+            ));
+        }
         if self.is_bypassed {
             let remedy = advice::use_the_agent(None);
             let cause = match &self.challenger {
@@ -514,13 +533,14 @@ impl NodeHealth {
                 abbreviated_list(&self.refusing)
             ));
         }
-        Ok(match &self.users {
-            Some(users) => users.clone(),
+        Ok(match &self.runtime_summary {
+            Some(summary) => summary.clone(),
             None if self.is_runtime_configured => {
                 "the container runtime has pulled nothing since this agent started".to_owned()
             }
             // This fails nothing, because a seed or a node for models needs no runtime.
-            None => "not connected yet: no container runtime has used this agent".to_owned(),
+            None => "not connected yet: no container runtime of this host has used this agent"
+                .to_owned(),
         })
     }
 
@@ -566,33 +586,34 @@ impl NodeHealth {
         }
         bypassed.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
         let describe = |(host, bytes): &(&String, &u64)| format!("{host} ({})", ByteSize(**bytes));
-        let registries = bypassed.iter().filter(|(host, _)| self.is_registry(host));
-        let registries: Vec<_> = registries.map(describe).collect();
+        let mut registries = bypassed.clone();
+        registries.retain(|(host, _)| self.should_be_shared(host));
         if registries.is_empty() {
-            let hosts: Vec<_> = bypassed.iter().map(describe).collect();
             return Ok(format!(
-                "downloads from {} are not shared, because hijack.hosts does not name them",
-                abbreviated_list(hosts)
+                "{TUNNELS_NOTE} {} are not shared, because hijack.hosts does not name them",
+                abbreviated_list(bypassed.iter().map(describe))
             ));
         }
         Err(format!(
-            "images of {} are not shared, because the agent cannot read their TLS traffic. Add \
-             these hosts and ports to hijack.hosts, run `darter node configure`, and reload the \
-             agent",
-            abbreviated_list(registries)
+            "images of {} are not shared, because the agent cannot read their TLS traffic. Add {} \
+             to hijack.hosts, run `darter node configure`, and reload the agent",
+            abbreviated_list(registries.iter().map(describe)),
+            abbreviated_list(registries.iter().map(|(host, _)| format!("\"{host}\"")))
         ))
     }
 
-    /// Returns whether a tunnel's `HOST:PORT` is that of a trusted registry.
-    fn is_registry(&self, authority: &str) -> bool {
+    /// Returns whether a tunnel's `HOST:PORT` is that of a trusted registry, or another port of a
+    /// host that `hijack.hosts` names without one.
+    fn should_be_shared(&self, authority: &str) -> bool {
         Server::https(authority).is_ok_and(|server| {
-            let name = server.address().image_name_host();
-            self.registries
-                .iter()
-                .any(|registry| registry.image_name_host() == name)
+            let address = server.address();
+            let name = address.image_name_host();
+            let is_same = |registry: &HostPort| registry.image_name_host() == name;
+            let is_match = |pattern: &HostPattern| pattern.matches(&address.host, server.port());
+            self.registries.iter().any(is_same) || self.hijack_hosts.iter().any(is_match)
         })
     }
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

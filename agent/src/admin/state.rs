@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use darter_common::host::HostPort;
+use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::Metrics;
 use darter_common::sizes::Sizes;
 use darter_discovery::Seeds;
@@ -96,6 +96,8 @@ pub struct AdminState {
     pub sizes: Sizes,
     /// The trusted registries, which are the keys of the configuration's section `registries`.
     pub registries: Vec<HostPort>,
+    /// The entries of `hijack.hosts`.
+    pub hijack_hosts: Vec<HostPattern>,
     /// The name of this node.
     pub name: String,
     /// The dates of the certificates.

@@ -430,6 +430,7 @@ impl Backend {
             reports,
             runtime_problems: RuntimeProblems::default(),
             registries: config.registries.keys().cloned().collect(),
+            hijack_hosts: config.hijack.hosts.clone(),
             sizes: config.sizes,
             expects_imports: config.cache.runtime_socket.is_some(),
             name: config.node.name.clone(),

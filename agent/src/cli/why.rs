@@ -1,10 +1,11 @@
 //! `darter why`: explains the recent pulls of an image, file or model on all nodes.
 //!
 //! The agent collects the nodes' records (`admin::why`). `answer` writes the first lines from them,
-//! and `details` writes the rest.
+//! for the latest `rollout`, and `details` writes the rest.
 
 mod answer;
 mod details;
+mod rollout;
 #[cfg(test)]
 mod tests;
 

@@ -134,6 +134,28 @@ async fn podman_without_a_login_for_the_mirror_fails_a_check() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn crio_with_a_login_for_the_mirror_fails_a_check() {
+    let stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![MIB],
+        registry: private(),
+        overrides: json!({"registry_mirror": {"remote": "https://{registry}"}}),
+        ..StagePlan::default()
+    })
+    .await;
+    let login = puller("right").authorization();
+    let headers = [("user-agent", "cri-o/1.34.0"), ("authorization", &login)];
+    let step = format!("podman logout {}", stage.agent(0).addresses().proxy);
+    for (way, fails) in [(stage.through(0), false), (stage.mirror(0), true)] {
+        let reply = wire::get(&way, &stage.manifest_path(), &headers).await;
+        assert_eq!(reply.status, 200);
+        assert_eq!(is_failing(&stage, 0, "clients").await, fails);
+        let status = run(stage.agent(0), &["status"]).await.stdout;
+        assert_eq!(String::from_utf8_lossy(&status).contains(&step), fails);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_push_leaves_no_failed_request() {
     let overrides = json!({"registries": {"{host}": {"insecure_http": true}}});
     let stage = Stage::start(StagePlan {

@@ -44,6 +44,8 @@ struct LoginRegistry {
     hangs: bool,
     /// Whether the registry does that except at its root.
     repositories_hang: bool,
+    /// Whether it closes the connection without a response, except at its root.
+    drops_repositories: bool,
     /// Whether an agent has probed the token service.
     was_probed: bool,
     /// Whether all accounts are disabled as in Harbor, which then gives a scope an anonymous token.
@@ -270,6 +272,9 @@ impl LoginScene {
                 let mut registry = one.lock().unwrap();
                 if registry.repositories_hang && seen.path != "/v2/" {
                     return ScriptedReply::Hang(Vec::new());
+                }
+                if registry.drops_repositories && seen.path != "/v2/" {
+                    return ScriptedReply::Close(Vec::new());
                 }
                 registry.unless_hung(|it| said(seen, it.answer(seen)))
             })

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use darter_common::runtime::{TEST_DIGEST, TEST_REPOSITORY};
 use darter_swarm::wire::Open;
 use darter_testing::{ScriptedReply, reply, serve};
 use futures_util::future::join;
@@ -12,6 +13,8 @@ use serde_json::json;
 use crate::member::TestMember;
 use crate::stage::{KIB, MIB, Stage, StagePlan, admin, at_rate, metric, private, run};
 use crate::{wait, wire};
+
+const DOCKER: (&str, &str) = ("user-agent", "docker/28");
 
 /// Returns what an agent says about the stage's image.
 async fn why(stage: &Stage, at: usize) -> String {
@@ -168,7 +171,7 @@ async fn a_client_without_credentials_is_not_taken_for_a_fault_of_the_set_up() {
     .await;
     // docker gives up after the first request, and containerd after the second.
     for path in ["/v2/".to_owned(), stage.manifest_path()] {
-        let refused = wire::get(&stage.through(0), &path, &[]).await;
+        let refused = wire::get(&stage.through(0), &path, &[DOCKER]).await;
         assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
         let text = why(&stage, 1).await;
         let first_line = text.lines().next().unwrap();
@@ -178,6 +181,27 @@ async fn a_client_without_credentials_is_not_taken_for_a_fault_of_the_set_up() {
     stage.pull([0]).await;
     stage.settled().await;
     assert!(!why(&stage, 1).await.contains("credentials"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_probe_and_the_connection_test_are_not_taken_for_a_client_without_credentials() {
+    let stage = Stage::start(StagePlan {
+        agents: 1,
+        layers: vec![MIB],
+        registry: private(),
+        ..StagePlan::default()
+    })
+    .await;
+    let test_image = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
+    for (path, headers, is_blamed) in [
+        ("/v2/", &[][..], false),
+        ("/v2/", &[DOCKER], true),
+        (&test_image, &[DOCKER], false),
+    ] {
+        wire::get(&stage.through(0), path, headers).await;
+        let text = why(&stage, 0).await;
+        assert_eq!(text.contains("demanded credentials"), is_blamed, "{text}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

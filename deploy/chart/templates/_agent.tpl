@@ -223,7 +223,8 @@ securityContext:
   capabilities: {drop: [ALL], add: [CHOWN, DAC_OVERRIDE, FOWNER]}
 {{- end }}
 
-{{/* The node's files, and in /run the runtime's socket, which tells its version. */}}
+{{/* The node's files, and in /run the runtime's socket. Through that, the container reads the runtime's
+version and images, and orders the pulls of the connection test. */}}
 {{- define "darter.containerd.mounts" -}}
 - {name: etc, mountPath: /host/etc}
 - {name: run, mountPath: /host/run, readOnly: true}

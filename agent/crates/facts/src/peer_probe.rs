@@ -66,6 +66,11 @@ impl PeerProbes {
         timeout(TIMEOUT, is_up).await.unwrap_or_default() || self.members.has_left()
     }
 
+    /// Returns whether there are other members, and the upstream responds to none that is asked.
+    pub async fn is_down_for_members(&self, request: &ProbeRequest) -> bool {
+        !self.members.others().is_empty() && !self.is_up_for_any_member(request).await
+    }
+
     /// Probes an upstream for a member. Returns `None` if this node cannot tell.
     pub async fn serve(&self, request: ProbeRequest) -> Option<bool> {
         timeout(TIMEOUT, self.probe.get()?(request)).await.ok()?

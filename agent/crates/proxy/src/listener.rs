@@ -285,9 +285,8 @@ impl Proxy {
                 },
                 ..Inbound::default()
             };
-            let on_loopback = listener
-                .local_addr()
-                .is_ok_and(|address| is_loopback(address.ip()));
+            let listen_ip = listener.local_addr().ok().map(|address| address.ip());
+            let on_loopback = listen_ip.is_some_and(is_loopback);
             let is_paused = self.transfers.is_paused.subscribe();
             let mut connections = clients::serve(
                 &listener,
@@ -299,6 +298,7 @@ impl Proxy {
                     let inbound = Inbound {
                         is_trusted_client: local && (on_loopback || port.passes_through),
                         is_local: local,
+                        is_at_runtime_address: local || listen_ip == Some(client.ip()),
                         address: stream.get_ref().local_addr().ok(),
                         ..port.clone()
                     };

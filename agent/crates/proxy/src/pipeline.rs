@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use darter_common::headers::{FILE_MARK, HUB_NAME};
 use darter_common::metrics::{Metrics, RequestedItem};
-use darter_common::quirks;
 use darter_common::registry::RegistryPath;
+use darter_common::runtime::Runtime;
 use darter_common::url::redact;
 use darter_facts::FactStore;
 use darter_upstream::{ProxyBody, Upstream};
@@ -117,7 +117,7 @@ impl Pipeline {
         // A client that does not use the agent as a proxy sees all upstreams under one origin, the
         // agent's. Their cookies must then be kept apart, and their pages kept from running
         // scripts.
-        let is_own_origin = inbound.intercepted_host.is_none() && head.uri.authority().is_none();
+        let is_own_origin = inbound.is_own_origin(&head);
         let is_head = head.method == Method::HEAD;
         let Services {
             upstream, metrics, ..
@@ -153,9 +153,11 @@ impl Pipeline {
     ) -> Result<(Arc<ClientRequest>, Outcome), Failure> {
         let metrics = &self.services().metrics;
         let unidentified = unidentified_item(&head);
-        // The agent's own requests may imitate a runtime.
         let is_own = inbound.is_preheat || inbound.is_confirmation;
-        let runtime = quirks::runtime(&head.headers).filter(|_| !is_own);
+        let runtime = runtime_requests::host_runtime(&head, inbound);
+        if runtime == Some(Runtime::Crio) {
+            runtime_requests::record_mirror_login(&head, inbound, metrics);
+        }
         let is_darter_get = head.headers.contains_key(FILE_MARK);
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
         let identified = FileHints::take(&mut head.headers)
@@ -192,6 +194,17 @@ impl Pipeline {
         }
         let requested = client_request.requested_item(self.services().blobs.names());
         outcome = respond::record(&client_request, &requested, outcome, metrics);
+        if matches!(outcome, Err(Failure::Upstream(_)))
+            && client_request.notes.why_withheld.get().is_some()
+            && let Some(route) = self
+                .resolver
+                .adapters
+                .for_request(&client_request)
+                .route_info()
+        {
+            let monitor = &self.services().monitor;
+            monitor.find_outage_scope(&route, requested.host);
+        }
         if let Some(download) = download {
             outcome = download.track(outcome);
         }

@@ -10,7 +10,7 @@ use darter_common::clock::WallTime;
 use darter_common::headers::{FILE_PROGRESS, STALE_RESPONSE};
 use darter_common::metrics::{Metrics, MissReason, RequestedItem};
 use darter_common::proxy_status::{PROXY_STATUS, for_own_error};
-use darter_common::quirks::Quirk;
+use darter_common::quirks::{self, Quirk};
 use darter_common::readable::error_chain;
 use darter_common::registry::Resource;
 use darter_swarm::retry::ErrorClass;
@@ -101,15 +101,14 @@ pub(crate) fn record(
 /// Records a request in an outage whose image the cluster has withheld on purpose. `why` names the
 /// outage policy or the earlier block, which says more than the upstream's status.
 fn record_withheld(requested: &RequestedItem, failure: &Failure, why: &str, metrics: &Metrics) {
-    let detail = match describe_failure(requested, failure) {
+    let misses = &metrics.misses;
+    match describe_failure(requested, failure) {
         // A registry that sends no response may be out of reach for this node alone.
-        Some((_, cause)) => format!("{why}. {cause}"),
-        None => why.to_owned(),
-    };
-    // A client that is rightly refused is no fault of this node, so it fails no health check.
-    metrics
-        .misses
-        .record_miss(requested, MissReason::Denied, &detail);
+        Some((reason, cause)) => {
+            misses.record_withheld(requested, reason, &format!("{why}. {cause}"));
+        }
+        None => _ = misses.record_miss(requested, MissReason::Denied, why),
+    }
 }
 
 /// Records an upstream's response that is not the content. `status` is the status at the end of any
@@ -122,7 +121,11 @@ fn record_error_response(
     metrics: &Metrics,
 ) {
     let challenges = &metrics.misses.challenges;
-    if status == StatusCode::UNAUTHORIZED && requested.is_image {
+    // Only a runtime's request for `/v2/` begins a pull. Others, such as the probe of
+    // `darter node configure`, just check that the registry responds.
+    let is_ping = client_request.resource() == Some(&Resource::Root)
+        && quirks::runtime(client_request.headers()).is_none();
+    if status == StatusCode::UNAUTHORIZED && requested.is_image && !is_ping {
         challenges.record(&requested.host, &requested.name);
     } else if status == StatusCode::NOT_FOUND && requested.is_image {
         challenges.record_accepted(&requested.host, &requested.name);

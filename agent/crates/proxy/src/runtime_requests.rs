@@ -3,12 +3,49 @@
 
 use darter_common::host::HostPort;
 use darter_common::metrics::Metrics;
+use darter_common::quirks;
 use darter_common::runtime::{Runtime, is_test_path};
-use http::StatusCode;
+use http::header::AUTHORIZATION;
+use http::request::Parts;
+use http::{Method, StatusCode};
 
 use crate::client_request::ClientRequest;
+use crate::identify::inbound::Inbound;
 use crate::outcome::{Reply, ServedFrom};
+use crate::realm::REALM_PATH;
 use crate::respond::registry_error;
+
+/// An empty user and password, with which CRI-O answers a Basic challenge if it has no login. See
+/// `setupRequestAuth` in <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
+const EMPTY_LOGIN: &[u8] = b"Basic Og==";
+
+/// Returns the runtime that has sent a request, if that can be this host's own. Runtimes in pods and
+/// on other hosts send the same `User-Agent`, but say nothing about this node's pulls.
+pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
+    let runtime = quirks::runtime(&head.headers)?;
+    let is_its_port = match runtime {
+        Runtime::Containerd | Runtime::Docker => inbound.remote.is_none(),
+        Runtime::Crio | Runtime::Podman => true,
+    };
+    (inbound.is_at_runtime_address && is_its_port && !inbound.endpoints_only).then_some(runtime)
+}
+
+/// Records whether CRI-O signs in at a mirror port with a login. It sends a mirror no pull secret,
+/// so such a login is the node's, and serves every pod.
+pub(crate) fn record_mirror_login(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
+    let Some(mirror) = inbound.address.filter(|_| inbound.is_own_origin(head)) else {
+        return;
+    };
+    let authorization = head.headers.get(AUTHORIZATION);
+    let basic = authorization.filter(|value| value.as_bytes().starts_with(b"Basic "));
+    let has_login = match basic {
+        Some(basic) => basic.as_bytes() != EMPTY_LOGIN,
+        // A POST carries a refresh token.
+        None if head.uri.path().starts_with(REALM_PATH) => head.method == Method::POST,
+        None => return,
+    };
+    metrics.runtime_requests.record_sign_in(mirror, has_login);
+}
 
 /// Records a runtime's request, if it is for a registry.
 pub(crate) fn record(runtime: Runtime, client_request: &ClientRequest, metrics: &Metrics) {
@@ -26,11 +63,77 @@ pub(crate) fn answer_test(client_request: &ClientRequest, metrics: &Metrics) -> 
     if !client_request.is_read() || !is_test_path(client_request.requested.path()) {
         return None;
     }
-    // CRI-O begins the test with `/v2/`. Without this, the registry's challenge would count as the
-    // refusal of a private image.
+    // docker and CRI-O begin the test with `/v2/`. Without this, the registry's challenge would
+    // count as the refusal of a private image.
     let host = client_request.contacted.authority();
     metrics.misses.mirror_challenges.close(&host);
+    metrics.misses.challenges.close_nameless(&host);
     let message = "this image only tests the connection to darter";
     let response = registry_error(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message);
     Some(Reply::new(response, ServedFrom::Other))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use darter_common::server::Server;
+
+    use super::*;
+
+    fn request(method: Method, uri: &str, headers: &[(&str, &str)]) -> Parts {
+        let mut request = http::Request::builder().method(method).uri(uri);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        request.body(()).unwrap().into_parts().0
+    }
+
+    #[test]
+    fn only_a_client_at_its_runtimes_address_is_the_hosts_runtime() {
+        for (client, is_at_runtime_address, is_mirror_port, expected) in [
+            ("docker/28", true, false, Some(Runtime::Docker)),
+            ("docker/28", false, false, None),
+            ("docker/28", true, true, None),
+            ("containerd/2", true, true, None),
+            ("cri-o/1.34", true, true, Some(Runtime::Crio)),
+            ("cri-o/1.34", false, true, None),
+        ] {
+            let inbound = Inbound {
+                is_at_runtime_address,
+                remote: is_mirror_port.then(|| Server::https("r.example").unwrap()),
+                ..Inbound::default()
+            };
+            let head = request(Method::GET, "/v2/", &[("user-agent", client)]);
+            assert_eq!(host_runtime(&head, &inbound), expected, "{client}");
+        }
+    }
+
+    #[test]
+    fn a_login_for_a_mirror_counts_until_crio_signs_in_without_one() {
+        let metrics = Metrics::default();
+        let inbound = Inbound {
+            address: "127.0.0.1:65002".parse().ok(),
+            ..Inbound::default()
+        };
+        let realm = format!("{REALM_PATH}a/b");
+        let login = [("authorization", "Basic Y2k6cHc=")];
+        for (method, uri, headers, expected) in [
+            (Method::GET, "http://r.example/v2/", &login[..], false),
+            (Method::GET, &realm, &login, true),
+            (Method::GET, "/v2/", &[], true),
+            (Method::GET, "/v2/", &[("authorization", "Bearer a")], true),
+            (Method::GET, &realm, &[], false),
+            (Method::POST, &realm, &[], true),
+            (
+                Method::GET,
+                "/v2/",
+                &[("authorization", "Basic Og==")],
+                false,
+            ),
+        ] {
+            record_mirror_login(&request(method, uri, headers), &inbound, &metrics);
+            let mirrors = metrics.runtime_requests.mirrors_with_login();
+            assert_eq!(!mirrors.is_empty(), expected, "{uri} {headers:?}");
+        }
+    }
 }

@@ -37,9 +37,13 @@ pub struct NodeConfigureArgs {
     #[arg(long)]
     pub no_runtime_blobs: bool,
     /// Do not make the agent CRI-O's proxy for hijack.hosts. Private images then bypass the agent,
-    /// but CRI-O can pull while the agent is down (crio only).
+    /// but CRI-O can pull while the agent is down. Later runs keep this (crio only).
     #[arg(long)]
     pub mirrors_only: bool,
+    /// Make the agent CRI-O's proxy for hijack.hosts, although an earlier run has set up only
+    /// mirrors. Later runs keep this (crio only).
+    #[arg(long, conflicts_with = "mirrors_only")]
+    pub as_proxy: bool,
     /// A registry that bypasses the agent as a proxy; can be repeated (docker and crio only).
     #[arg(long = "no-proxy", value_name = "HOST")]
     pub no_proxy: Vec<HostPort>,
@@ -57,8 +61,8 @@ pub struct NodeConfigureArgs {
     #[arg(
         long,
         conflicts_with_all = [
-            "registries", "containerd", "no_runtime_blobs", "mirrors_only", "no_proxy", "probe",
-            "pull", "force",
+            "registries", "containerd", "no_runtime_blobs", "mirrors_only", "as_proxy", "no_proxy",
+            "probe", "pull", "force",
         ]
     )]
     pub undo: bool,

@@ -2,11 +2,11 @@
 //! runtime's place, so it probably needs that proxy too.
 
 use super::args::RuntimeKind;
+use super::containerd;
 use super::problem::{Condition, Problem};
-use super::setup::RuntimeSetup;
+use super::setup::{CRIO_SERVICE, RuntimeSetup};
 use super::unit::Unit;
 use super::upstream::shown_host;
-use super::{containerd, crio};
 
 /// Returns the problem that the agent has if it lacks the runtime's proxy.
 pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
@@ -14,7 +14,7 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
         RuntimeKind::Containerd => {
             containerd::restart_command(setup).strip_prefix("systemctl restart ")?
         }
-        RuntimeKind::Crio => crio::SERVICE,
+        RuntimeKind::Crio => CRIO_SERVICE,
         // `proxy::refuse_other` covers docker.
         RuntimeKind::Docker => return None,
     };

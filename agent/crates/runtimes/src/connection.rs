@@ -16,7 +16,7 @@ use darter_config::HostPort;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use self::api::RuntimeApi;
+use self::api::{CriOff, RuntimeApi};
 use self::observer::Observer;
 use super::args::RuntimeKind;
 use super::names::registry_name;
@@ -36,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Connection {
     /// Whether the test has run. If so, `problems` has all steps that remain.
     pub(super) is_tested: bool,
+    /// Whether the test was left out, because nothing could report the runtime's requests.
+    pub(super) is_unobserved: bool,
     /// The registries that are connected, or the reason for which the test was left out.
     pub(super) summary: Option<String>,
     /// The registries that are not connected yet, by likely cause.
@@ -64,20 +66,16 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                 default.unwrap_or_else(|| usual_cause(setup)),
             ));
         }
-        Err(Untested::Failed(reason)) => causes.push(LikelyCause::for_all(Problem::new(
-            format!("{reason}, so the connection could not be tested"),
-            format!(
-                "make sure that {runtime} and the agent run, or pull an image from each registry"
-            ),
-        ))),
-        Err(Untested::Unobservable) => {
+        Err(Untested::Failed(error)) => causes.push(LikelyCause::for_all(untested(setup, &error))),
+        Err(Untested::Unobservable(error)) => {
+            connection.is_unobserved = true;
             connection.summary = Some(format!(
-                "{runtime} was not tested, because the previous agent cannot report its requests"
+                "{runtime} was not tested, because no agent reports its requests: {error:#}"
             ));
         }
         Err(Untested::OnlyFiles) => {}
     }
-    for cause in causes {
+    for (index, cause) in causes.into_iter().enumerate() {
         let registries: Vec<_> = pending
             .extract_if(.., |name| cause.explains(name))
             .collect();
@@ -86,12 +84,30 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                 condition: Condition::NotConnected {
                     runtime,
                     registries,
+                    is_preceded: index < plan.preceded.len(),
                 },
                 ..cause.problem
             });
         }
     }
     connection
+}
+
+/// Returns the problem of a runtime that could not be tested.
+fn untested(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Problem {
+    let runtime = setup.runtime();
+    let remedy = if error.is::<CriOff>() {
+        format!(
+            "pull an image from each registry with nerdctl. If this host is for Kubernetes, turn \
+             on the CRI plugin of {runtime} instead"
+        )
+    } else {
+        format!("make sure that {runtime} and the agent run, or pull an image from each registry")
+    };
+    Problem::new(
+        format!("{error:#}, so the connection could not be tested"),
+        remedy,
+    )
 }
 
 fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> {
@@ -117,11 +133,11 @@ enum Untested {
     /// `--root` names a directory in which no runtime runs, or the host has only clients such as
     /// skopeo.
     OnlyFiles,
-    /// The agent's ports belong to an agent that reports no requests, such as one of release 0.4.0
-    /// during an upgrade. That is no sign of a fault.
-    Unobservable,
+    /// In a pod, neither this process nor an agent can report requests: the previous agent is of
+    /// release 0.4.0, or the ports have TLS and no agent runs yet. That is no sign of a fault.
+    Unobservable(anyhow::Error),
     /// The runtime or the agent does not respond.
-    Failed(String),
+    Failed(anyhow::Error),
 }
 
 async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Untested> {
@@ -130,15 +146,14 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
     if !api.exists() && !needs_runtime {
         return Err(Untested::OnlyFiles);
     }
-    let failed = |error: anyhow::Error| Untested::Failed(format!("{error:#}"));
     let unobserved = |error| {
         if setup.is_in_pod {
-            Untested::Unobservable
+            Untested::Unobservable(error)
         } else {
-            failed(error)
+            Untested::Failed(error)
         }
     };
-    let docker_info = api.check().await.map_err(failed)?;
+    let docker_info = api.check().await.map_err(Untested::Failed)?;
     let observer = Observer::start(setup).await.map_err(unobserved)?;
     let mut pulls = JoinSet::new();
     for host in hosts {
@@ -153,13 +168,13 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
         let has_all = hosts
             .iter()
             .all(|host| seen.contains(&host.image_name_host()));
-        // The further requests of CRI-O and podman must come before `Observer::finish`.
-        let may_cancel = has_all && setup.args.runtime != RuntimeKind::Crio;
+        // The further requests of the other runtimes must come before `Observer::finish`.
+        let may_cancel = has_all && setup.args.runtime == RuntimeKind::Containerd;
         if may_cancel || pulls.is_empty() || Instant::now() > deadline {
             break seen;
         }
     };
-    observer.finish().await;
+    observer.finish(setup, &seen).await;
     let more_causes = docker_info.map(|info| docker::likely_causes(setup, &info));
     Ok(Tested {
         seen,

@@ -28,7 +28,7 @@ use super::names::{local_address, registry_name, same_registry};
 use super::problem::Problem;
 use super::read::{certificate, toml};
 use super::root::FsRoot;
-use super::setup::{RuntimePlan, RuntimeSetup};
+use super::setup::{CRIO_SERVICE, RuntimePlan, RuntimeSetup};
 use super::unit::Unit;
 use super::{docker, proxy};
 
@@ -49,11 +49,9 @@ const DROP_IN_FOLDERS: [&str; 4] = [
 /// The drop-in that this command writes.
 const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 /// The directory in which CRI-O and podman look for the certificates of each registry.
-const CERTS: &str = "/etc/containers/certs.d";
+const CERTS: &str = proxy::CRIO_CERTS;
 
 pub(super) const SOCKET: &str = "/run/crio/crio.sock";
-/// The name of CRI-O's systemd unit.
-pub(super) const SERVICE: &str = "crio";
 
 /// The first port to suggest for mirrors, just after the proxy's default port.
 const FIRST_PORT: u16 = 65002;
@@ -101,6 +99,12 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let root = &setup.root;
     let available = mirrors(&setup.config);
     let mut plan = RuntimePlan::default();
+    if setup.args.as_proxy && !setup.can_be_crio_proxy() {
+        bail!(
+            "--as-proxy requires a host with CRI-O, and an agent with hijack.hosts and without \
+             proxy.tls"
+        );
+    }
     if setup.registries.is_empty() {
         let named: Vec<_> = setup.config.registries.keys().cloned().collect();
         return Err(missing_mirror(&setup.config, &named).into());
@@ -181,6 +185,12 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     if setup.uses_proxy() {
         add_proxy(setup, &mut plan)?;
+    } else if setup.can_be_crio_proxy() && !setup.args.mirrors_only {
+        plan.notes.push(
+            "CRI-O keeps using only mirrors, as after the earlier run. To share private images too, \
+             run this again with --as-proxy"
+                .to_owned(),
+        );
     }
     Ok(plan)
 }
@@ -191,7 +201,13 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
     let Some(identity) = &setup.config.hijack.identity else {
         return Ok(());
     };
-    proxy::add_drop_in(setup, SERVICE, &Unit::read(root, SERVICE)?, "", plan)?;
+    proxy::add_drop_in(
+        setup,
+        CRIO_SERVICE,
+        &Unit::read(root, CRIO_SERVICE)?,
+        "",
+        plan,
+    )?;
     let certificate = certificate(&identity.cert_file)?;
     for name in proxy::names_to_trust(&setup.config, &setup.registries) {
         // CRI-O reads only the first of these directories that exists, so a new one must not hide
@@ -205,7 +221,7 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
     }
     plan.notes.push(
         "the agent becomes CRI-O's proxy, so that private images are shared too. CRI-O then cannot \
-         pull while the agent is down. To avoid that, use --undo and then --mirrors-only"
+         pull while the agent is down. To avoid that, run this again with --mirrors-only"
             .to_owned(),
     );
     Ok(())

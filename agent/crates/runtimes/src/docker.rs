@@ -5,7 +5,7 @@
 //! credentials. See `lookupV2Endpoints` in
 //! <https://github.com/moby/moby/blob/0173da3f6fbfc0205a94ca89b32ea9e860f6fec1/registry/service_v2.go>
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context as _, bail};
 use darter_config::{Config, HostPort};
@@ -28,7 +28,7 @@ const SERVICE: &str = "docker";
 /// dockerd's configuration file.
 pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
 /// The directory in which docker looks for the certificates of each registry.
-pub(super) const CERTS: &str = "/etc/docker/certs.d";
+pub(super) const CERTS: &str = proxy::DOCKER_CERTS;
 
 /// Plans the files for docker.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
@@ -77,16 +77,6 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     plan.tls.add_directories(root, &[CERTS.into()]);
     plan.tls.add_hosts(root, &[CERTS.into()], &registries);
     Ok(plan)
-}
-
-/// Returns the paths of docker's copies of the agent's CA.
-pub fn ca_copies(config: &Config) -> impl Iterator<Item = PathBuf> {
-    let hosts = config.hijack.hosts.iter();
-    hosts.map(|pattern| {
-        Path::new(CERTS)
-            .join(registry_name(&pattern.host))
-            .join(CERT_FILE)
-    })
 }
 
 /// Returns the registries and networks that docker may reach over plain HTTP, where `HTTPS_PROXY`

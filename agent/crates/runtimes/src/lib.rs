@@ -53,10 +53,10 @@ use darter_config::{Config, HostPort, adopted};
 use args::{NodeConfigureArgs, RegistryChoice, RuntimeKind};
 #[cfg(test)]
 use captured::{print, print_error};
-pub use docker::ca_copies as docker_ca_copies;
 use names::registry_name;
 pub use problem::forget_problems;
 use problem::{PROBLEMS_FILE, Problem};
+pub use proxy::ca_copies;
 use record::ChangeRecord;
 use root::FsRoot;
 pub use root::locate_below;
@@ -197,7 +197,7 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
                 .extend(file_servers.into_iter().map(|(_, note)| note));
         }
     }
-    let done = record.write(&setup.root, args.runtime, &plan.files)?;
+    let done = write(&setup, &mut plan, record)?;
     for note in notes.iter().chain(&plan.notes) {
         print_error(note);
     }
@@ -209,6 +209,12 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     };
     let mut lines = report_lines(&setup.root, args.runtime, &done, next_steps);
     lines.extend(connection.summary);
+    if setup.drops_proxy() && connection.is_tested {
+        let step = restart::CRIO_RESTART_STEP;
+        lines.push(format!(
+            "CRI-O keeps the agent as its proxy until you {step}"
+        ));
+    }
     let mut problems = [plan.problems, connection.problems].concat();
     // The next steps may already give a problem's remedy.
     let steps = lines.join("\n");
@@ -235,6 +241,28 @@ fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeR
     Ok((plan, record))
 }
 
+/// Writes the files of `plan`, and returns the outcome for each file that was written or removed.
+fn write(
+    setup: &RuntimeSetup<'_>,
+    plan: &mut RuntimePlan,
+    mut record: ChangeRecord,
+) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
+    let root = &setup.root;
+    let runtime = setup.args.runtime;
+    let mut done = Vec::new();
+    if setup.drops_proxy() {
+        done = record::undo_unedited(root, runtime, &plan.files)?;
+        record = ChangeRecord::load(root, runtime)?;
+        record.compare(root, &mut plan.files)?;
+    }
+    // The next run learns the method from the record, so one is needed even if no file changes.
+    if setup.args.mirrors_only && !record.exists() {
+        record.save(root, runtime)?;
+    }
+    done.extend(record.write(root, runtime, &plan.files)?);
+    Ok(done)
+}
+
 /// Rejects options that belong to another runtime, and then has the runtime's module plan its
 /// files.
 fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
@@ -256,13 +284,14 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             RuntimeKind::Containerd,
         ),
         ("--mirrors-only", args.mirrors_only, RuntimeKind::Crio),
+        ("--as-proxy", args.as_proxy, RuntimeKind::Crio),
     ] {
         if given && args.runtime != runtime {
             bail!("{option} requires --runtime {}", args::name(&runtime));
         }
     }
     if !args.no_proxy.is_empty() && !setup.uses_proxy() {
-        bail!("--no-proxy requires --runtime docker, or CRI-O with hijack.hosts");
+        bail!("--no-proxy requires --runtime docker, or the agent as CRI-O's proxy");
     }
     match args.runtime {
         RuntimeKind::Containerd => containerd::plan(setup),

@@ -84,6 +84,7 @@ fn node_args(args: &ContainerdArgs) -> NodeConfigureArgs {
         // As CRI-O's proxy, the agent would be needed to pull its own image, and every pull would
         // fail after an uninstallation until CRI-O restarts.
         mirrors_only: is_crio,
+        as_proxy: false,
         no_proxy: Vec::new(),
         probe: None,
         pull: None,

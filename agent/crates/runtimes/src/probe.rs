@@ -192,7 +192,7 @@ fn request_path(runtime: RuntimeKind, registry: &str, path: &str) -> String {
 }
 
 /// Returns a client that connects as the runtime will, with the same trusted CAs.
-fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryClient> {
+pub(super) fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryClient> {
     let config = &setup.config;
     let proxy = setup.proxy_address();
     let is_proxied = setup.uses_proxy() && is_intercepted(config, host);

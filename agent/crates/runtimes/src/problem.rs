@@ -50,6 +50,10 @@ pub enum Condition {
         runtime: Runtime,
         /// The registries, as image names spell them.
         registries: Vec<String>,
+        /// Whether the runtime asks another host first. Only the requests that fail there reach the
+        /// agent, so the problem applies until these registries are configured again.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_preceded: bool,
     },
     /// The problem applies while the agent has no proxy and a registry does not respond to it.
     AgentLacksProxy,
@@ -107,29 +111,35 @@ impl SavedProblems {
     pub fn drop_connected(&mut self, requests: &[RuntimeRequest], named: &[HostPort]) -> bool {
         let saved_at = self.saved_at;
         let is_unnamed = |name: &str| named.iter().all(|host| host.image_name_host() != name);
-        self.drop_registries(|runtime, registry| {
-            requests.iter().any(|request| {
-                let is_meant = request.registry == registry
-                    || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
-                is_meant && request.runtime == runtime && request.is_since(saved_at)
-            })
+        self.drop_registries(|runtime, registry, is_preceded| {
+            !is_preceded
+                && requests.iter().any(|request| {
+                    let is_meant = request.registry == registry
+                        || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
+                    is_meant && request.runtime == runtime && request.is_since(saved_at)
+                })
         })
     }
 
     /// Removes the matching registries from those that are not connected, and each problem that is
-    /// left without any. Returns whether any has matched.
-    pub(crate) fn drop_registries(&mut self, is_match: impl Fn(Runtime, &str) -> bool) -> bool {
+    /// left without any. Returns whether any has matched. `is_match` gets the runtime, the registry,
+    /// and whether another host precedes the agent.
+    pub(crate) fn drop_registries(
+        &mut self,
+        is_match: impl Fn(Runtime, &str, bool) -> bool,
+    ) -> bool {
         let mut has_matched = false;
         self.problems.retain_mut(|problem| {
             let Condition::NotConnected {
                 runtime,
                 registries,
+                is_preceded,
             } = &mut problem.condition
             else {
                 return true;
             };
             let count = registries.len();
-            registries.retain(|registry| !is_match(*runtime, registry));
+            registries.retain(|registry| !is_match(*runtime, registry, *is_preceded));
             has_matched |= registries.len() < count;
             !registries.is_empty()
         });
@@ -142,6 +152,7 @@ impl fmt::Display for Problem {
         if let Condition::NotConnected {
             runtime,
             registries,
+            ..
         } = &self.condition
         {
             let names = abbreviated_list(registries.iter().map(|name| registry_label(name)));

@@ -2,11 +2,14 @@
 //! drop-in for the runtime's unit, and the names under which the runtime must trust the agent's CA.
 
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use anyhow::bail;
+use darter_common::runtime::Runtime;
 use darter_config::{Config, HostPattern, HostPort};
 
 use super::desired::DesiredFile;
+use super::hosts::CERT_FILE;
 use super::names::{DOCKER_HUB_NAME, api_host, registry_name};
 use super::problem::{LikelyCause, Problem};
 use super::setup::{RuntimePlan, RuntimeSetup};
@@ -17,6 +20,11 @@ use super::upstream::shown_host;
 const NO_PROXY: &str = "localhost,127.0.0.0/8,::1";
 
 const HTTPS_PORT: u16 = 443;
+
+/// The directory in which docker looks for the certificates of each registry.
+pub(super) const DOCKER_CERTS: &str = "/etc/docker/certs.d";
+/// The directory in which CRI-O and podman look for them.
+pub(super) const CRIO_CERTS: &str = "/etc/containers/certs.d";
 
 /// Returns whether the agent intercepts a registry's TLS.
 pub(super) fn is_intercepted(config: &Config, host: &HostPort) -> bool {
@@ -55,6 +63,18 @@ pub(super) fn names_to_trust(config: &Config, selected: &[HostPort]) -> Vec<Stri
     names
 }
 
+/// Returns the paths at which docker or CRI-O may have a copy of the agent's CA.
+#[must_use]
+pub fn ca_copies(config: &Config) -> Vec<PathBuf> {
+    let paths = |name: String| {
+        [DOCKER_CERTS, CRIO_CERTS].map(|certs| Path::new(certs).join(&name).join(CERT_FILE))
+    };
+    names_to_trust(config, &[])
+        .into_iter()
+        .flat_map(paths)
+        .collect()
+}
+
 /// Fails if a setting names another proxy than the agent. A runtime supports only one, so the agent
 /// must use the existing one itself.
 pub(super) fn refuse_other(
@@ -66,11 +86,16 @@ pub(super) fn refuse_other(
         return Ok(());
     };
     let value = shown_host(value);
+    let alternative = if setup.runtime() == Runtime::Crio {
+        ". To keep that proxy for CRI-O and share only public images, add --mirrors-only"
+    } else {
+        ""
+    };
     bail!(
         "{} sets HTTPS_PROXY={value}, and the agent must replace that proxy. The agent can use \
          that proxy itself: put it into the agent's environment (systemctl edit darter.service, \
          with the lines [Service] and Environment=\"HTTPS_PROXY={value}\"), restart the agent, \
-         then remove it here and run this again",
+         then remove it here and run this again{alternative}",
         file.display()
     )
 }

@@ -87,6 +87,16 @@ impl ChangeRecord {
         serde_json::from_value(record).with_context(corrupt)
     }
 
+    /// Returns whether an earlier run has saved this record.
+    pub(super) fn exists(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// Returns whether an earlier run has written the file at `path`.
+    pub(super) fn has_file(&self, path: &Path) -> bool {
+        self.files.iter().any(|entry| entry.path == path)
+    }
+
     /// Returns a view of `root` in which the recorded changes appear undone. Nothing is written.
     pub(super) fn view_after_undo(&self, root: &FsRoot) -> FsRoot {
         let mut view = root.clone();
@@ -222,7 +232,8 @@ impl ChangeRecord {
         Ok(files.iter().map(done).collect())
     }
 
-    fn save(&mut self, root: &FsRoot, runtime: RuntimeKind) -> anyhow::Result<()> {
+    /// Saves the record, even if it has no files.
+    pub(super) fn save(&mut self, root: &FsRoot, runtime: RuntimeKind) -> anyhow::Result<()> {
         self.version = VERSION;
         self.folders
             .extend(root.create_dirs(Path::new(RECORDS_DIRECTORY))?);

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use super::args::{ContainerdFlavour, RuntimeKind};
 use super::root::FsRoot;
-use super::{crio, docker, rancher, unit};
+use super::setup::CRIO_SERVICE;
+use super::{docker, rancher, unit};
 
 /// The prefix of instructions that require action.
 pub(super) const ACTION_PREFIX: &str = "next step: ";
@@ -28,7 +29,7 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path])
                 .to_owned();
         }
         (RuntimeKind::Docker, _) => docker::restart_step(root),
-        (RuntimeKind::Crio, _) if files.contains(&&*unit::drop_in_path(crio::SERVICE)) => {
+        (RuntimeKind::Crio, _) if files.contains(&&*unit::drop_in_path(CRIO_SERVICE)) => {
             CRIO_RESTART_STEP.to_owned()
         }
         (RuntimeKind::Crio, _) => {

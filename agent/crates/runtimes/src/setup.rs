@@ -16,6 +16,7 @@ use super::record::ChangeRecord;
 use super::root::FsRoot;
 use super::running::ContainerdVersion;
 use super::tls::RuntimeTls;
+use super::unit::drop_in_path;
 use super::{args, problem};
 
 /// Messages use this name where a problem concerns every registry.
@@ -23,6 +24,9 @@ pub(super) const ALL_REGISTRIES: &str = "all registries";
 /// Messages use this name for the registries that neither the arguments nor the agent's
 /// configuration name.
 pub(super) const UNNAMED_REGISTRIES: &str = "unnamed registries";
+
+/// The name of CRI-O's systemd unit.
+pub(super) const CRIO_SERVICE: &str = "crio";
 
 /// Paths that show that a host has CRI-O, and not only podman.
 const CRIO_PATHS: [&str; 3] = ["/run/crio", "/etc/crio", "/usr/bin/crio"];
@@ -140,13 +144,15 @@ impl RuntimeSetup<'_> {
     /// Saves the problems for the agent's health checks. A failure is only printed, because the
     /// runtime's files are correct regardless.
     pub(super) fn save_problems(&self, problems: Vec<Problem>) {
-        let all = if self.args.selects_all_registries() {
-            " --registry '*'"
-        } else {
-            ""
-        };
+        let flags = [
+            (self.args.selects_all_registries(), " --registry '*'"),
+            (self.args.mirrors_only, " --mirrors-only"),
+            (self.args.as_proxy, " --as-proxy"),
+        ];
+        let given = flags.into_iter().filter(|(is_given, _)| *is_given);
+        let flags: String = given.map(|(_, flag)| flag).collect();
         let runtime = args::name(&self.args.runtime);
-        let again = format!("run `darter node configure --runtime {runtime}{all}` again");
+        let again = format!("run `darter node configure --runtime {runtime}{flags}` again");
         let mut problems: Vec<_> = problems
             .into_iter()
             .map(|problem| problem.followed_by(&again))
@@ -168,7 +174,7 @@ impl RuntimeSetup<'_> {
         let is_complete = self.args.registries.is_empty()
             || self.args.selects_all_registries()
             || self.args.runtime == RuntimeKind::Crio;
-        saved.drop_registries(|runtime, registry| {
+        saved.drop_registries(|runtime, registry, _| {
             let is_named = registry.parse().is_ok_and(|host| self.is_named(&host));
             RuntimeKind::from(runtime) == self.args.runtime && (is_complete || is_named)
         });
@@ -189,17 +195,34 @@ impl RuntimeSetup<'_> {
     }
 
     /// Returns whether the agent becomes the runtime's proxy. CRI-O needs that for private images,
-    /// and could not verify a proxy that has TLS itself.
+    /// but then cannot pull while the agent is down. So only a flag changes the method of an earlier
+    /// run.
     pub(super) fn uses_proxy(&self) -> bool {
         match self.runtime() {
             Runtime::Docker => true,
-            Runtime::Crio => {
-                !self.args.mirrors_only
-                    && !self.config.hijack.hosts.is_empty()
-                    && self.tls_cert().is_none()
-            }
+            Runtime::Crio if self.args.mirrors_only || !self.can_be_crio_proxy() => false,
+            Runtime::Crio => self.args.as_proxy || !self.record.exists() || self.is_crio_proxy(),
             Runtime::Containerd | Runtime::Podman => false,
         }
+    }
+
+    /// Returns whether the agent's configuration lets it be CRI-O's proxy. CRI-O could not verify a
+    /// proxy that has TLS itself.
+    pub(super) fn can_be_crio_proxy(&self) -> bool {
+        self.runtime() == Runtime::Crio
+            && !self.config.hijack.hosts.is_empty()
+            && self.tls_cert().is_none()
+    }
+
+    /// Returns whether an earlier run, or the operator, has made the agent CRI-O's proxy.
+    fn is_crio_proxy(&self) -> bool {
+        let drop_in = drop_in_path(CRIO_SERVICE);
+        self.record.has_file(&drop_in) || self.root.locate(&drop_in).exists()
+    }
+
+    /// Returns whether this run takes back the proxy that an earlier run has given CRI-O.
+    pub(super) fn drops_proxy(&self) -> bool {
+        self.args.mirrors_only && self.record.has_file(&drop_in_path(CRIO_SERVICE))
     }
 
     /// Returns whether `host` is one of the registries to configure.

@@ -68,6 +68,7 @@ impl NodeFixture {
             containerd: None,
             no_runtime_blobs: false,
             mirrors_only: false,
+            as_proxy: false,
             no_proxy: Vec::new(),
             probe: None,
             pull: None,

@@ -5,6 +5,7 @@
 
 use std::io;
 
+use anyhow::Context as _;
 use darter_config::{Config, adopted};
 use darter_images::{ImageName, listed};
 use darter_tools::atomic_file;
@@ -12,7 +13,7 @@ use darter_tools::atomic_file;
 use super::args::{NodeConfigureArgs, RuntimeKind};
 use super::desired::DesiredFile;
 use super::names::registry_name;
-use super::problem::{self, Problem};
+use super::problem::{self, PROBLEMS_FILE, Problem};
 use super::record::{self, ChangeRecord};
 use super::root::FsRoot;
 use super::setup::{ALL_REGISTRIES, RuntimeSetup, UNNAMED_REGISTRIES};
@@ -40,8 +41,12 @@ pub(crate) async fn configure(
     let cache = config.cache.dir.clone();
     let mut lines = Vec::new();
     let mut problems = Vec::new();
+    let mut is_unobserved = false;
     match write(args, config, &mut problems).await {
-        Ok(done) => lines.extend(done),
+        Ok(written) => {
+            lines = written.lines;
+            is_unobserved = written.is_unobserved;
+        }
         Err(error) => {
             problems.push(Problem::from_error(&error, ALL_REGISTRIES));
             lines.extend(undo_unwanted(&root, args.runtime, &[]));
@@ -51,19 +56,33 @@ pub(crate) async fn configure(
         .into_iter()
         .map(|problem| problem.followed_by(rerun_step))
         .collect();
-    if let Err(error) = problem::save(&cache, &problems) {
+    // An empty list would tell the agent that the runtime is connected.
+    let saved = if is_unobserved && problems.is_empty() {
+        problem::forget_problems(&cache).context(PROBLEMS_FILE)
+    } else {
+        problem::save(&cache, &problems)
+    };
+    if let Err(error) = saved {
         lines.push(format!("{error:#}"));
     }
     let report: Vec<_> = problems.iter().map(ToString::to_string).collect();
     [report, lines].concat().join("\n")
 }
 
-/// Writes the files that can be written, and returns the lines of the report.
+/// The result of [`write()`].
+struct Written {
+    /// The lines of the report.
+    lines: Vec<String>,
+    /// Whether the connection was not tested, through no fault of the node.
+    is_unobserved: bool,
+}
+
+/// Writes the files that can be written.
 async fn write(
     args: &NodeConfigureArgs,
     config: Config,
     problems: &mut Vec<Problem>,
-) -> anyhow::Result<Vec<String>> {
+) -> anyhow::Result<Written> {
     let mut setup = RuntimeSetup::new(args, config)?;
     setup.is_in_pod = true;
     setup.query_runtime_version().await;
@@ -123,7 +142,10 @@ async fn write(
     problems.extend(company_proxy::find(&setup));
     lines.splice(..0, connection.summary);
     lines.extend(report_lines(&setup.root, args.runtime, &done, next_steps));
-    Ok(lines)
+    Ok(Written {
+        lines,
+        is_unobserved: connection.is_unobserved,
+    })
 }
 
 /// Restores the files that are no longer wanted, and returns the report of a failure.

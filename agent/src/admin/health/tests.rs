@@ -1,7 +1,8 @@
 //! The text of the report.
 
 use super::*;
-use darter_common::metrics::{MissLog, RequestedItem};
+use darter_common::metrics::{MissLog, RequestedItem, RuntimeRequest};
+use darter_common::runtime::Runtime;
 
 const GIB: u64 = 1 << 30;
 
@@ -40,14 +41,36 @@ fn well() -> NodeHealth {
                 port: None,
             })
             .into(),
+        hijack_hosts: Vec::new(),
         refusing: Vec::new(),
-        users: Some("docker pulls through this agent from quay.io".to_owned()),
+        mirrors_with_login: Vec::new(),
+        runtime_summary: Some("docker pulls through this agent from quay.io".to_owned()),
         is_runtime_configured: true,
         is_bypassed: false,
         challenger: None,
         runtime: None,
         missed: Vec::new(),
     }
+}
+
+/// Returns the report of the node that the manual shows.
+pub(crate) fn example_report(isolated: bool, tunnelled_bytes: u64) -> String {
+    let request = RuntimeRequest {
+        runtime: Runtime::Containerd,
+        registry: "registry.example.org".to_owned(),
+        at_ms: 0,
+    };
+    let health = NodeHealth {
+        peers: well().peers.map(|peers| PeerHealth {
+            members: 2,
+            isolated,
+            ..peers
+        }),
+        tunnels: [("files.example.org".to_owned(), tunnelled_bytes)].into(),
+        runtime_summary: runtime::describe(&[request]),
+        ..well()
+    };
+    health.to_string()
 }
 
 /// Returns the lines of failed checks.
@@ -187,6 +210,23 @@ fn a_tunnel_to_an_unnamed_host_is_shown_and_fails_nothing() {
     };
     assert!(failures(&health).is_empty(), "{health}");
     assert!(health.to_string().contains("other.example.org (1.0 GiB)"));
+}
+
+#[test]
+fn layers_on_another_port_of_an_intercepted_host_fail_unless_its_entry_has_a_port() {
+    for (entry, fails) in [("a.example", true), ("a.example:443", false)] {
+        let health = NodeHealth {
+            hijack_hosts: entry.parse().into_iter().collect(),
+            tunnels: [("a.example:5000".to_owned(), GIB)].into(),
+            ..well()
+        };
+        let advice = "Add \"a.example:5000\" to hijack.hosts";
+        assert_eq!(
+            failures(&health).concat().contains(advice),
+            fails,
+            "{health}"
+        );
+    }
 }
 
 #[test]

@@ -164,8 +164,9 @@ impl AdminState {
         };
         if activity.pulls.is_empty() {
             activity.cached_bytes = self.cached_bytes(query);
-            let hosts = self.metrics.tunnels.bytes_by_host().into_keys();
-            activity.tunnelled_hosts = hosts.filter(|host| query.matches_host(host)).collect();
+            let mut tunnels = self.metrics.tunnels.bytes_by_host();
+            tunnels.retain(|host, bytes| query.matches_tunnel(host, *bytes));
+            activity.tunnelled_hosts = tunnels.into_keys().collect();
         }
         activity
     }

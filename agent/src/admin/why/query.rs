@@ -5,6 +5,11 @@ use darter_common::host::DOCKER_HUB;
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 
+use crate::admin::health::LAYER_TRAFFIC_BYTES_MIN;
+
+/// The fewest hex digits of a digest. A shorter prefix would list the pulls of other images.
+const DIGEST_DIGITS_MIN: usize = 12;
+
 /// What the user asks about.
 #[derive(Debug)]
 pub(crate) enum WhyQuery<'a> {
@@ -17,7 +22,7 @@ pub(crate) enum WhyQuery<'a> {
 }
 
 impl<'a> WhyQuery<'a> {
-    /// Fails for a malformed name of a model.
+    /// Fails for a malformed name of a model, and for a digest that is too short.
     pub(crate) fn parse(text: &'a str) -> Result<Self, String> {
         if text.starts_with(model::SCHEME) {
             return text.parse().map(Self::Model);
@@ -26,7 +31,15 @@ impl<'a> WhyQuery<'a> {
             let (bucket, key) = object.split_once('/').unwrap_or((object, ""));
             return Ok(Self::S3Object(bucket, key));
         }
-        Ok(Self::Item(ItemName::parse(text)))
+        let item = ItemName::parse(text);
+        if let Some((_, hex)) = item.digest.and_then(|digest| digest.split_once(':'))
+            && hex.len() < DIGEST_DIGITS_MIN
+        {
+            return Err(format!(
+                "give at least {DIGEST_DIGITS_MIN} hex digits of the digest"
+            ));
+        }
+        Ok(Self::Item(item))
     }
 
     /// Returns whether the query is a digest without a name.
@@ -53,7 +66,7 @@ impl<'a> WhyQuery<'a> {
     }
 
     /// Returns whether one of the agent's names for an image or a file matches.
-    pub(super) fn matches_name(&self, name: &str) -> bool {
+    pub(crate) fn matches_name(&self, name: &str) -> bool {
         match self {
             Self::Item(item) => item.matches_name(name),
             Self::Model(model) => model.includes_url(name) || model.is_api_url(name),
@@ -83,12 +96,12 @@ impl<'a> WhyQuery<'a> {
         }
     }
 
-    /// Returns whether `host` may serve what the query names. The name of a model or an object has
-    /// no host.
-    pub(super) fn matches_host(&self, host: &str) -> bool {
+    /// Returns whether a tunnel to `host` that has carried `bytes` may have served what the query
+    /// names. The name of a model or an object has no host, so any large download may be it.
+    pub(super) fn matches_tunnel(&self, host: &str, bytes: u64) -> bool {
         match self {
-            Self::Item(item) => item.matches_host(host),
-            Self::Model(_) | Self::S3Object(..) => true,
+            Self::Item(_) => self.names_host(host),
+            Self::Model(_) | Self::S3Object(..) => bytes >= LAYER_TRAFFIC_BYTES_MIN,
         }
     }
 }
@@ -177,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_name_matches_only_its_image() {
-        let digest = "sha256:0123";
+        let digest = "sha256:0123456789ab";
         for (wanted, name, expected) in [
             ("s3://b/a c", "minio:9000/b/a%20c", true),
             ("s3://b/set/", "b.s3.example/set/1", true),
@@ -200,8 +213,16 @@ mod tests {
             ("docker.io/nginx", "index.docker.io/library/nginx:1", true),
             ("https://f.example:8/a@b/c+d", "f.example/a@b/c+d", true),
             ("https://f.example/a@b/c+d", "f.example/a@e/c+d", false),
-            ("r.example/b@sha256:0123", "r.example/b@sha256:0123", true),
-            ("r.example/b@sha256:0123", "r.example/b@sha256:4567", false),
+            (
+                "r.example/b@sha256:0123456789ab",
+                "r.example/b@sha256:0123456789ab",
+                true,
+            ),
+            (
+                "r.example/b@sha256:0123456789ab",
+                "r.example/b@sha256:4567",
+                false,
+            ),
             (
                 "https://models.example/a/weights?key=1",
                 "models.example/a/weights",
@@ -224,7 +245,24 @@ mod tests {
                 "{wanted} {name}"
             );
         }
-        assert!(query(digest).matches_entry("sha256:0123456789", "b"));
+        assert!(query(digest).matches_entry("sha256:0123456789abcdef", "b"));
+    }
+
+    #[test]
+    fn no_query_lists_unrelated_pulls_or_tunnels() {
+        for short in ["sha256:", "sha512:0123456789a", "a@sha256:"] {
+            assert!(WhyQuery::parse(short).is_err(), "{short}");
+        }
+        for (wanted, bytes, expected) in [
+            ("r.example/app", 1, true),
+            ("app", u64::MAX, false),
+            ("sha256:0123456789ab", u64::MAX, false),
+            ("hf://org/m", 1, false),
+            ("hf://org/m", u64::MAX, true),
+        ] {
+            let is_match = query(wanted).matches_tunnel("r.example", bytes);
+            assert_eq!(is_match, expected, "{wanted}");
+        }
     }
 
     #[test]
@@ -234,7 +272,7 @@ mod tests {
             ("other.example/app:1", "r.example", false),
             ("app:1", "r.example", false),
             ("app:1", "registry-1.docker.io", true),
-            ("sha256:0123", "registry-1.docker.io", false),
+            ("sha256:0123456789ab", "registry-1.docker.io", false),
         ] {
             assert_eq!(query(wanted).names_host(host), expected, "{wanted} {host}");
         }

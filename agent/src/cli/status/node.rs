@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use super::pods::{self, PodProblems};
 use super::{StatusArgs, StatusView, savings};
 use crate::admin::pull_summary::PullSummary;
-use crate::admin::{MissView, OutagesView};
+use crate::admin::{MissView, OutagesView, TUNNELS_NOTE};
 use crate::cli::query::{missed, outages, parse_or_default};
 use crate::cli::words::{count, duration, short_name};
 
-/// The checks that say nothing of interest while they pass. Only `--verbose` shows them then.
+/// The checks that rarely say anything of interest while they pass. `--verbose` always shows them.
 const QUIET_CHECKS: [&str; 5] = ["proxy", "secret", "isolation", "tcp", "tunnels"];
 
 /// The number of pulls that are shown without `--verbose`.
@@ -43,6 +43,13 @@ struct ReadinessCheck<'a> {
     name: &'a str,
     ok: bool,
     message: String,
+}
+
+impl ReadinessCheck<'_> {
+    /// Returns whether the check says nothing of interest.
+    fn is_quiet(&self) -> bool {
+        self.ok && QUIET_CHECKS.contains(&self.name) && !self.message.starts_with(TUNNELS_NOTE)
+    }
 }
 
 /// Returns the status of this node.
@@ -91,7 +98,7 @@ impl NodeState {
             1 => format!("1 check fails on {node}."),
             _ => format!("{failures} checks fail on {node}."),
         }];
-        checks.retain(|check| is_verbose || !check.ok || !QUIET_CHECKS.contains(&check.name));
+        checks.retain(|check| is_verbose || !check.is_quiet());
         checks.sort_by_key(|check| check.ok);
         for check in checks {
             let name = sanitized(check.name);

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
 
+use super::rollout::{self, NodePull};
 use crate::admin::pull_summary::{PullSummary, origin};
 use crate::admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
 use crate::cli::words::{count, duration, short_name};
@@ -24,8 +25,10 @@ pub(super) struct WhyReport<'a> {
     pub(super) title: String,
     pub(super) query: &'a WhyQuery<'a>,
     pub(super) view: &'a WhyView,
-    /// Each pull with the name of its node. Running pulls come first, and then the slowest.
-    pub(super) pulls: Vec<(&'a str, &'a PullSummary)>,
+    /// The pulls of the latest rollout. Running pulls come first, and then the slowest.
+    pub(super) pulls: Vec<NodePull<'a>>,
+    /// All other pulls, newest first.
+    pub(super) earlier_pulls: Vec<NodePull<'a>>,
     /// Whether the pulls are of different images or files.
     pub(super) has_several_names: bool,
 }
@@ -62,21 +65,18 @@ struct Occurrences<'a> {
 impl<'a> WhyReport<'a> {
     pub(super) fn new(what: &'a str, query: &'a WhyQuery<'a>, view: &'a WhyView) -> Self {
         let of_node = |node: &'a NodeActivity| node.pulls.iter().map(|pull| (&*node.name, pull));
-        let mut pulls = Vec::from_iter(view.nodes.iter().flat_map(of_node));
+        let all = Vec::from_iter(view.nodes.iter().flat_map(of_node));
+        let title = title(what, query, &all);
+        let has_several_names = sole_name(&all).is_none();
+        let (mut pulls, earlier_pulls) = rollout::split(query, all);
         pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.ms)));
-        let names = BTreeSet::from_iter(pulls.iter().map(|(_, pull)| &*pull.name));
-        let has_several_names = names.len() > 1;
-        let title = match names.first() {
-            // A digest stands for one layer, and not for the image that the pull is named after.
-            Some(name) if !has_several_names && !query.is_digest() => name,
-            _ => what,
-        };
         Self {
             what,
-            title: short_name(title),
+            title,
             query,
             view,
             pulls,
+            earlier_pulls,
             has_several_names,
         }
     }
@@ -98,6 +98,10 @@ impl<'a> WhyReport<'a> {
         let mut lines = Vec::from_iter(first.into_iter().map(describe));
         lines.extend(self.describe_pulls());
         lines.extend(rest.into_iter().map(describe));
+        if !self.earlier_pulls.is_empty() {
+            let pulls = count(self.earlier_pulls.len() as u64, "pull");
+            lines.push(format!("The table ends with {pulls} of earlier rollouts."));
+        }
         if lines.is_empty() {
             lines.push(self.describe_no_pulls());
         }
@@ -151,10 +155,13 @@ impl<'a> WhyReport<'a> {
     }
 
     /// Returns whether an incident is a better answer than the pulls: a failure that is more
-    /// recent, or a bypass that is larger.
+    /// recent, or a bypass that is larger and not of an earlier rollout.
     fn outweighs_pulls(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> bool {
         match incident {
-            Incident::Bypassed(_) => seen.bytes > self.sum(|pull| pull.bytes),
+            Incident::Bypassed(_) => {
+                seen.bytes > self.sum(|pull| pull.bytes)
+                    && !rollout::is_before(seen.last, &self.pulls)
+            }
             _ => self.pulls.iter().all(|(_, pull)| *pull.ended <= *seen.last),
         }
     }
@@ -186,7 +193,7 @@ impl<'a> WhyReport<'a> {
     /// Says how much came from where, how long it took, and what the slowest pull waited for.
     fn describe_pulls(&self) -> Option<String> {
         let (node, slowest) = *self.pulls.first()?;
-        let title = &self.title;
+        let title = title(self.what, self.query, &self.pulls);
         let bytes = self.sum(|pull| pull.bytes);
         let is_running = slowest.is_running;
         let size = ByteSize(bytes);
@@ -265,4 +272,17 @@ impl<'a> WhyReport<'a> {
         let figures = self.pulls.iter().map(|(_, pull)| figure(pull));
         figures.fold(0, u64::saturating_add)
     }
+}
+
+/// Returns the name that the nodes have recorded for `pulls`, or the user's if they have several.
+fn title(what: &str, query: &WhyQuery<'_>, pulls: &[NodePull<'_>]) -> String {
+    // A digest stands for one layer, and not for the image that the pull is named after.
+    let recorded = sole_name(pulls).filter(|_| !query.is_digest());
+    short_name(recorded.unwrap_or(what))
+}
+
+fn sole_name<'a>(pulls: &[NodePull<'a>]) -> Option<&'a str> {
+    let &(_, first) = pulls.first()?;
+    let is_shared = pulls.iter().all(|(_, pull)| pull.name == first.name);
+    is_shared.then_some(first.name.as_str())
 }

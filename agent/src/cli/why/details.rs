@@ -52,9 +52,10 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
     };
     let head = ["NODE", "ENDED", "SIZE", "TIME", "FROM PEERS", "WAITED FOR"];
     let shown = if is_verbose { usize::MAX } else { ROWS_MAX };
-    let mut text = table(head, report.pulls.iter().take(shown).map(row));
-    if report.pulls.len() > shown {
-        let more = report.pulls.len() - shown;
+    let pulls = [&report.pulls[..], &report.earlier_pulls].concat();
+    let mut text = table(head, pulls.iter().take(shown).map(row));
+    if pulls.len() > shown {
+        let more = pulls.len() - shown;
         text += &format!("and {more} more, which --verbose lists");
     }
     text.trim_end().to_owned()

@@ -48,6 +48,26 @@ fn the_first_line_sums_up_all_nodes_and_names_the_wait_of_the_slowest() {
 }
 
 #[test]
+fn the_first_line_is_about_the_latest_rollout() {
+    let other_tag = IMAGE.replace("1.2", "1.1");
+    for (name, ended) in [(IMAGE, "08:00:00"), (&other_tag, "09:14:00")] {
+        let mut earlier = pull(ended, 60_000, 0, json!({"upstream": 60_000}));
+        earlier["name"] = name.into();
+        let mut bypass = miss("08:00:00", "no pull could begin");
+        bypass["passed"] = true.into();
+        bypass["bytes"] = (500 * MIB).into();
+        let view = json!({"nodes": [
+            {"name": "node-1", "pulls": [earlier], "misses": [bypass]},
+            {"name": "node-2", "pulls": [pull("09:15:02", 900, 120, json!({}))]},
+        ]});
+        let text = why("team/app", view);
+        let answer = format!("{IMAGE}: node-2 pulled 120.0 MiB in 0.9 s, all from peers.\n");
+        assert!(text.starts_with(&answer), "{text}");
+        assert!(text.contains(ended) && !text.contains("too slow"), "{text}");
+    }
+}
+
+#[test]
 fn a_failure_is_the_answer_until_a_later_pull() {
     let says = "the registry answered 401 Unauthorized. Check the image's name, and the pod's pull \
                 secret or the client's login";
@@ -125,7 +145,7 @@ fn the_set_up_is_blamed_only_if_nothing_else_explains_the_lack_of_pulls() {
             "{text}"
         );
     }
-    let text = why("sha256:0123", json!({"nodes": [{}]}));
+    let text = why("sha256:0123456789ab", json!({"nodes": [{}]}));
     assert!(text.contains("Give the image or URL"), "{text}");
 }
 

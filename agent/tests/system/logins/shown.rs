@@ -1,10 +1,13 @@
 //! What an operator sees of an outage.
 
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
-use super::{ALICE, LoginScene, NOBODY, Runtime};
+use super::{ALICE, LoginScene, NOBODY, Runtime, WRONG};
 use crate::browser::Browser;
 use crate::stage::{LocalLog, log, metric, outside, run};
 use crate::wait;
@@ -100,6 +103,25 @@ async fn a_request_that_the_outage_policy_refuses_is_counted_once() {
     let (_, text) = scene.command(&["why", "public:1"]).await;
     assert_eq!(text.matches(" failed on ").count(), 1, "{text}");
     assert!(text.contains("when_registry_down is deny"), "{text}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_withheld_image_fails_a_check_only_if_the_members_reach_its_registry() {
+    for is_down_for_all in [true, false] {
+        let mut scene = LoginScene::start(json!({})).await;
+        scene.deploy("basic", "1", ALICE).await;
+        if is_down_for_all {
+            scene.server.stop().await;
+        } else {
+            scene.registry().drops_repositories = true;
+        }
+        scene.pull(1, "basic:1", WRONG).await.unwrap_err();
+        // The members have this long to reply.
+        sleep(Duration::from_secs(20)).await;
+        let (_, text) = scene.command(&["status"]).await;
+        assert!(text.contains("when_registry_down is seen"), "{text}");
+        assert_eq!(text.contains("[+]requests"), is_down_for_all, "{text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

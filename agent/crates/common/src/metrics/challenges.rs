@@ -5,12 +5,16 @@
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use crate::lock::lock;
 
 /// The most challenges to keep. Clients choose the names, so beyond this the oldest is dropped.
 const CHALLENGES_MAX: usize = 128;
+
+/// How long a challenge without a name counts. It may have been for any image, or for a login that
+/// has succeeded. A kubelet repeats a failed pull every five minutes.
+const NAMELESS_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The latest challenge for one image.
 #[derive(Clone, Debug)]
@@ -22,9 +26,15 @@ pub struct Challenge {
     /// The time of the request.
     pub at: SystemTime,
     /// Whether the host has accepted a request for any image since.
-    is_host_open: bool,
+    is_answered_for_host: bool,
     /// Whether the host has accepted a request for this image since.
-    is_image_open: bool,
+    is_answered: bool,
+}
+
+impl Challenge {
+    fn has_expired(&self) -> bool {
+        self.name.is_empty() && self.at.elapsed().is_ok_and(|age| age > NAMELESS_TTL)
+    }
 }
 
 /// The recent challenges, oldest first.
@@ -43,8 +53,8 @@ impl ChallengeLog {
             host: host.to_owned(),
             name: name.to_owned(),
             at: SystemTime::now(),
-            is_host_open: false,
-            is_image_open: false,
+            is_answered_for_host: false,
+            is_answered: false,
         });
     }
 
@@ -52,23 +62,32 @@ impl ChallengeLog {
     pub fn record_accepted(&self, host: &str, name: &str) {
         let mut challenges = lock(&self.0);
         for challenge in challenges.iter_mut().filter(|known| known.host == host) {
-            challenge.is_host_open = true;
-            challenge.is_image_open |= challenge.name.is_empty() || challenge.name == name;
+            challenge.is_answered_for_host = true;
+            challenge.is_answered |= challenge.name.is_empty() || challenge.name == name;
         }
+    }
+
+    /// Forgets the challenge of `host` that names no image.
+    pub fn close_nameless(&self, host: &str) {
+        lock(&self.0).retain(|known| known.host != host || !known.name.is_empty());
     }
 
     /// Returns the challenges that no accepted request has followed, newest first.
     #[must_use]
     pub fn unanswered(&self) -> Vec<Challenge> {
         let challenges = lock(&self.0);
-        let unanswered = challenges.iter().filter(|known| !known.is_image_open);
+        let unanswered = challenges
+            .iter()
+            .filter(|known| !known.is_answered && !known.has_expired());
         unanswered.rev().cloned().collect()
     }
 
     /// Returns the host of the latest challenge, unless it has accepted a client since.
     pub(super) fn last_host(&self) -> Option<String> {
         let challenges = lock(&self.0);
-        let last = challenges.back().filter(|last| !last.is_host_open)?;
+        let last = challenges
+            .back()
+            .filter(|last| !last.is_answered_for_host && !last.has_expired())?;
         Some(last.host.clone())
     }
 }
@@ -76,6 +95,20 @@ impl ChallengeLog {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_challenge_without_a_name_expires() {
+        let log = ChallengeLog::default();
+        for name in ["r/a:1", ""] {
+            log.record("r", name);
+        }
+        for challenge in lock(&log.0).iter_mut() {
+            challenge.at -= 2 * NAMELESS_TTL;
+        }
+        let names = Vec::from_iter(log.unanswered().into_iter().map(|open| open.name));
+        assert_eq!(names, ["r/a:1"]);
+        assert_eq!(log.last_host(), None);
+    }
 
     #[test]
     fn the_pull_of_another_image_does_not_answer_a_challenge() {

@@ -161,11 +161,22 @@ pub struct MissRecord {
     pub by_name: BTreeMap<String, NamedMisses>,
     /// Whether a later request to the host has succeeded. See [`MissLog::record_success`].
     pub is_resolved: bool,
-    /// The repository, if these are denials that a client also gets while it prepares a push. An
-    /// accepted push to that repository removes the record.
-    push_repository: Option<String>,
+    circumstance: Circumstance,
+    /// Whether the failures are due to an outage of the host for all nodes.
+    is_excused: bool,
     /// The bytes of the responses, which [`BypassCounter`] adds while they are streamed.
     bytes: Arc<AtomicU64>,
+}
+
+/// A fact that may make misses harmless. Misses in different circumstances have separate records.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Circumstance {
+    Ordinary,
+    /// A client also gets these denials while it prepares a push to this repository. An accepted
+    /// push removes the record.
+    BeforePush(String),
+    /// The host has sent no response, and the cluster has withheld the image on purpose.
+    Withheld,
 }
 
 /// The part of a [`MissRecord`] that is about one image or file.
@@ -223,7 +234,7 @@ impl MissRecord {
     #[must_use]
     pub fn is_problem(&self, fits_any_blob: bool) -> bool {
         let is_over = self.is_resolved && (fits_any_blob || !self.reason.is_bypass());
-        self.reason.is_problem() && self.item.is_image && !is_over
+        self.reason.is_problem() && self.item.is_image && !is_over && !self.is_excused
     }
 }
 
@@ -276,7 +287,24 @@ impl MissLog {
         reason: MissReason,
         detail: &str,
     ) -> BypassCounter {
-        self.record(item, reason, detail, None)
+        self.record(item, reason, detail, Circumstance::Ordinary)
+    }
+
+    /// Records a request that its host has not answered, and whose image the cluster has withheld.
+    /// That is right in an outage, so it is no problem unless [`Self::record_outage_scope`] says
+    /// that the host fails only this node.
+    pub fn record_withheld(&self, item: &RequestedItem, reason: MissReason, detail: &str) {
+        self.record(item, reason, detail, Circumstance::Withheld);
+    }
+
+    /// Records whether other members have confirmed the outage in which images of `host` were
+    /// withheld.
+    pub fn record_outage_scope(&self, host: &str, is_confirmed: bool) {
+        for record in lock(&self.records).iter_mut() {
+            if record.item.host == host && record.circumstance == Circumstance::Withheld {
+                record.is_excused = is_confirmed;
+            }
+        }
     }
 
     /// Records a denial that may be harmless, because a client also gets it while it prepares a
@@ -287,12 +315,18 @@ impl MissLog {
         repository: String,
         detail: &str,
     ) {
-        self.record(item, MissReason::Denied, detail, Some(repository));
+        self.record(
+            item,
+            MissReason::Denied,
+            detail,
+            Circumstance::BeforePush(repository),
+        );
     }
 
     /// Forgets the denials that have led up to an accepted push.
     pub fn record_push(&self, repository: &str) {
-        lock(&self.records).retain(|record| record.push_repository.as_deref() != Some(repository));
+        let before_push = Circumstance::BeforePush(repository.to_owned());
+        lock(&self.records).retain(|record| record.circumstance != before_push);
     }
 
     /// Adds a request to the record for its host and reason, and makes that the most recent one.
@@ -301,7 +335,7 @@ impl MissLog {
         item: &RequestedItem,
         reason: MissReason,
         detail: &str,
-        push_repository: Option<String>,
+        circumstance: Circumstance,
     ) -> BypassCounter {
         self.counts.get_or_create(&MissLabel { reason }).inc();
         let mut records = lock(&self.records);
@@ -309,7 +343,7 @@ impl MissLog {
             record.reason == reason
                 && record.item.host == item.host
                 && record.item.is_image == item.is_image
-                && record.push_repository == push_repository
+                && record.circumstance == circumstance
         };
         let known = records
             .iter()
@@ -334,7 +368,8 @@ impl MissLog {
                 names: VecDeque::new(),
                 by_name: BTreeMap::new(),
                 is_resolved: false,
-                push_repository,
+                is_excused: circumstance == Circumstance::Withheld,
+                circumstance,
                 bytes: Arc::default(),
             }
         });

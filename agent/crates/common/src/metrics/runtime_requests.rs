@@ -1,6 +1,8 @@
 //! Records which container runtime has asked this agent for images of which registry. That is the
 //! only proof that a runtime is connected, because its files may not say what it does.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -36,24 +38,49 @@ impl RuntimeRequest {
 
 /// The latest requests of all runtimes.
 #[derive(Debug)]
-pub struct RuntimeRequests(Mutex<LruCache<(Runtime, String), u64>>);
+pub struct RuntimeRequests {
+    times_ms: Mutex<LruCache<(Runtime, String), u64>>,
+    /// The addresses at which CRI-O has last signed in with a login, one for each of the agent's
+    /// ports.
+    mirrors_with_login: Mutex<BTreeMap<u16, SocketAddr>>,
+}
 
 impl Default for RuntimeRequests {
     fn default() -> Self {
-        Self(Mutex::new(LruCache::new(PAIRS_MAX)))
+        Self {
+            times_ms: Mutex::new(LruCache::new(PAIRS_MAX)),
+            mirrors_with_login: Mutex::default(),
+        }
     }
 }
 
 impl RuntimeRequests {
     /// Records a request that arrives now.
     pub fn record(&self, runtime: Runtime, registry: String) {
-        lock(&self.0).put((runtime, registry), unix_ms(SystemTime::now()));
+        lock(&self.times_ms).put((runtime, registry), unix_ms(SystemTime::now()));
+    }
+
+    /// Records that CRI-O signs in at the mirror with this address.
+    pub fn record_sign_in(&self, mirror: SocketAddr, has_login: bool) {
+        let mut mirrors = lock(&self.mirrors_with_login);
+        if has_login {
+            let address = SocketAddr::new(mirror.ip().to_canonical(), mirror.port());
+            mirrors.insert(mirror.port(), address);
+        } else {
+            mirrors.remove(&mirror.port());
+        }
+    }
+
+    /// Returns the addresses of the mirrors for which CRI-O has a login.
+    #[must_use]
+    pub fn mirrors_with_login(&self) -> Vec<SocketAddr> {
+        lock(&self.mirrors_with_login).values().copied().collect()
     }
 
     /// Returns the latest request of each runtime for each registry, newest first.
     #[must_use]
     pub fn latest(&self) -> Vec<RuntimeRequest> {
-        let pairs = lock(&self.0);
+        let pairs = lock(&self.times_ms);
         let requests = pairs
             .iter()
             .map(|((runtime, registry), at_ms)| RuntimeRequest {

@@ -52,6 +52,9 @@ pub(crate) struct Inbound {
     pub(crate) is_trusted_client: bool,
     /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(crate) is_local: bool,
+    /// Whether the client is on this host, and has connected to the address that
+    /// `darter node configure` gives a runtime: loopback, unless the listener has one other address.
+    pub(crate) is_at_runtime_address: bool,
     /// Whether the listener has TLS. A browser then accepts only the names in its certificate.
     pub(crate) is_tls: bool,
     /// The address that the client has connected to.
@@ -81,6 +84,11 @@ impl Inbound {
     /// operator has opened for them.
     pub(crate) fn may_use_endpoints(&self) -> bool {
         self.is_trusted_client || self.endpoints_only
+    }
+
+    /// Returns whether a request is for the agent itself, which is then not the client's proxy.
+    pub(crate) fn is_own_origin(&self, request: &Parts) -> bool {
+        self.intercepted_host.is_none() && request.uri.authority().is_none()
     }
 
     /// Returns the origin at which a client can fetch its tokens from the agent. `url` is the

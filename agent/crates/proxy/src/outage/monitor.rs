@@ -67,6 +67,9 @@ const HEADERS_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two rounds in which other members are asked to probe one upstream.
 const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The shortest time between two questions to the members about images that are withheld.
+const SCOPE_INTERVAL: Duration = Duration::from_secs(10);
+
 /// An upstream, a repository, a client, and a tag or branch. `None` stands for all immutable
 /// content.
 type LimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
@@ -93,6 +96,9 @@ pub(crate) struct UpstreamMonitor {
     /// The upstreams that have been probed for their challenge within [`HEADERS_INTERVAL`].
     has_recent_headers: Expiring<ProbeTarget>,
     baseline_probes: BackgroundTasks,
+    /// The hosts about which [`Self::find_outage_scope`] has asked within [`SCOPE_INTERVAL`].
+    has_recent_scope: Expiring<String>,
+    scope_probes: BackgroundTasks,
 }
 
 impl UpstreamMonitor {
@@ -113,6 +119,8 @@ impl UpstreamMonitor {
             has_baseline: Arc::new(Expiring::new(UPSTREAMS_MAX, BASELINE_INTERVAL)),
             has_recent_headers: Expiring::new(UPSTREAMS_MAX, HEADERS_INTERVAL),
             baseline_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
+            has_recent_scope: Expiring::new(UPSTREAMS_MAX, SCOPE_INTERVAL),
+            scope_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
         }
     }
 
@@ -205,6 +213,26 @@ impl UpstreamMonitor {
         peer_probes.set_probe(move |request| {
             let prober = prober.clone();
             Box::pin(async move { prober.probe_for_member(request).await })
+        });
+    }
+
+    /// Asks the members whether a route's upstreams fail them too, and records that with the misses
+    /// of `host`. Only the health checks need the reply, so no client waits for it.
+    pub(crate) fn find_outage_scope(&self, route: &RouteInfo, host: String) {
+        if !self.has_recent_scope.insert_new(host.clone()) {
+            return;
+        }
+        let requests = Vec::from_iter(route.needed().map(ProbeTarget::to_member_request));
+        let peer_probes = self.peer_probes.get().cloned();
+        let metrics = self.metrics.clone();
+        self.scope_probes.spawn(async move {
+            let mut is_confirmed = false;
+            if let Some(peer_probes) = peer_probes {
+                for request in &requests {
+                    is_confirmed = is_confirmed || peer_probes.is_down_for_members(request).await;
+                }
+            }
+            metrics.misses.record_outage_scope(&host, is_confirmed);
         });
     }
 

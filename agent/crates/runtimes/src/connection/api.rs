@@ -1,6 +1,7 @@
 //! Tells a runtime to pull an image: docker through its Engine API, containerd and CRI-O through
 //! the CRI as a kubelet does, and podman by running it.
 
+use std::fmt;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -38,6 +39,16 @@ const DOCKER_CREDENTIALS: &str = r#"{"registrytoken":"none"}"#;
 /// start.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The error of a runtime that runs without the CRI.
+#[derive(Debug)]
+pub(super) struct CriOff;
+
+impl fmt::Display for CriOff {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("its interface for Kubernetes (CRI) is off")
+    }
+}
 
 /// A way to give a runtime orders.
 #[derive(Clone, Debug)]
@@ -91,7 +102,7 @@ impl RuntimeApi {
             while let Err(error) = cri::check(path).await {
                 match error.kind() {
                     ErrorKind::Other => sleep(READY_POLL_INTERVAL).await,
-                    ErrorKind::Unsupported => bail!("its interface for Kubernetes (CRI) is off"),
+                    ErrorKind::Unsupported => bail!(CriOff),
                     _ => return Err(error.into()),
                 }
             }

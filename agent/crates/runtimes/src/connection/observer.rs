@@ -103,14 +103,21 @@ impl Observer {
         Ok(registries)
     }
 
-    /// Ends the test. A token service may refuse CRI-O before it has named the test image to the
-    /// agent, which would take that for a private image. Naming the image now corrects that.
-    pub(super) async fn finish(self) {
+    /// Ends the test. A token service may refuse the runtime before it has named the test image to
+    /// the agent, which would take that for a private image. Naming the image now corrects that.
+    /// `seen` is the result of [`Self::registries`].
+    pub(super) async fn finish(self, setup: &RuntimeSetup<'_>, seen: &BTreeSet<String>) {
         let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
-        for mirror in &self.mirrors {
+        let mut clients = self.mirrors;
+        for host in &setup.registries {
+            if setup.uses_proxy() && seen.contains(&host.image_name_host()) {
+                clients.extend(probe::client(setup, host));
+            }
+        }
+        for client in &clients {
             let _ = timeout(
                 TIMEOUT,
-                mirror.request(Method::HEAD, &path, HeaderMap::new()),
+                client.request(Method::HEAD, &path, HeaderMap::new()),
             )
             .await;
         }

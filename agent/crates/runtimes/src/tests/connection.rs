@@ -1,6 +1,8 @@
 //! The test of a connection in the first pod on a node, where no agent runs yet.
 
 use bytes::Bytes;
+use darter_common::metrics::RuntimeRequest;
+use darter_common::runtime::Runtime;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
@@ -81,8 +83,13 @@ async fn run_pod(
     );
     let config = Config::parse("f", &yaml, std::iter::empty()).unwrap();
     let report = unattended::configure(&node.args(kind), config, "restart the pod").await;
-    let problems = problem::load(cache).unwrap().problems;
-    (report, problems.iter().map(ToString::to_string).collect())
+    let problems = problem::load(cache)
+        .into_iter()
+        .flat_map(|saved| saved.problems);
+    (
+        report,
+        problems.map(|problem| problem.to_string()).collect(),
+    )
 }
 
 #[tokio::test]
@@ -130,6 +137,13 @@ async fn an_agent_in_second_place_is_not_connected_although_the_test_reaches_it(
             && problems.contains("lists https://a.example before the agent"),
         "{problems}"
     );
+    let fallen_through = RuntimeRequest {
+        runtime: Runtime::Containerd,
+        registry: "a.example".to_owned(),
+        at_ms: u64::MAX,
+    };
+    let mut saved = problem::load(node.folder.path()).unwrap();
+    assert!(!saved.drop_connected(&[fallen_through], &[]));
 }
 
 #[tokio::test]
@@ -153,6 +167,10 @@ async fn an_agent_that_reports_no_requests_raises_no_alarm() {
     let (report, problems) = run_pod(&node, RuntimeKind::Containerd, NAMED, proxy, &[]).await;
     assert!(report.starts_with("containerd was not tested"), "{report}");
     assert_eq!(problems, "");
+    assert!(
+        problem::load(node.folder.path()).is_none(),
+        "it counts as connected"
+    );
 }
 
 #[tokio::test]

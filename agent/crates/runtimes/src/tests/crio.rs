@@ -353,4 +353,63 @@ fn a_proxied_registry_needs_no_mirror_port() {
         node.run(RuntimeKind::Crio, &yaml, &[]),
         "/etc/sysconfig/crio sets HTTPS_PROXY=http://corp:3128",
     );
+    assert_refused(node.run(RuntimeKind::Crio, &yaml, &[]), "--mirrors-only");
+}
+
+#[tokio::test]
+async fn only_a_flag_changes_the_method_of_an_earlier_run() {
+    let node = NodeFixture::new();
+    node.write("/etc/crio/crio.conf", "");
+    let yaml = format!("{CONFIG}{}", node.hijack("private.example"));
+    node.write("/config.yaml", &yaml);
+    let before = node.everything();
+    let proxy_files = [
+        "/etc/systemd/system/crio.service.d/darter.conf",
+        "/etc/containers/certs.d/private.example/darter.crt",
+    ];
+    for (mirrors_only, as_proxy, is_proxy) in [
+        (true, false, false),
+        (false, false, false),
+        (false, true, true),
+        (false, false, true),
+        (true, false, false),
+        (false, false, false),
+    ] {
+        let args = NodeConfigureArgs {
+            mirrors_only,
+            as_proxy,
+            ..node.args(RuntimeKind::Crio)
+        };
+        configure(&args).await.unwrap();
+        for file in proxy_files {
+            assert_eq!(
+                node.root.locate(Path::new(file)).exists(),
+                is_proxy,
+                "{args:?}"
+            );
+        }
+        assert!(node.read(DROP_IN).contains("registry.example.org"));
+    }
+    node.undo(RuntimeKind::Crio).unwrap();
+    assert_eq!(node.everything(), before);
+}
+
+#[test]
+fn the_check_of_certificates_knows_every_copy_of_the_ca() {
+    for runtime in [RuntimeKind::Crio, RuntimeKind::Docker] {
+        let node = NodeFixture::new();
+        node.write("/etc/crio/crio.conf", "");
+        let yaml = format!(
+            "registries: {{'a.example:5000': {{}}}}\n{}",
+            node.hijack("a.example")
+        );
+        let known = ca_copies(&Config::parse("f", &yaml, std::iter::empty()).unwrap());
+        let mut files = node.plan(runtime, &yaml, &[]).unwrap().files;
+        files.retain(|file| file.path.ends_with("darter.crt"));
+        assert_eq!(files.len(), 3);
+        assert!(
+            files.iter().all(|file| known.contains(&file.path)),
+            "{known:?}"
+        );
+    }
 }

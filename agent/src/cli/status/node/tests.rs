@@ -1,22 +1,10 @@
 //! The text and the JSON of `darter status`.
 
 use super::*;
+use crate::admin::example_report;
 use crate::cli::snapshot;
 
 const MIB: u64 = 1 << 20;
-
-const HEALTHY: &str = "\
-[+]proxy ok: listens on 127.0.0.1:65001
-[+]secret ok: cluster \"default\"
-[+]members ok: 2 besides this node
-[+]isolation ok: none
-[+]tcp ok: open on all members tried
-[+]cache ok: 1.2 GiB of 20.0 GiB, 61.5 GiB free on the disk
-[+]clients ok: containerd pulls through this agent from registry.example.org
-[+]requests ok: no recent request for an image needs a fix
-[+]tunnels ok: 0 hosts, each with little traffic
-readyz check passed
-";
 
 /// Returns a node that has pulled an image of two layers.
 fn node() -> NodeState {
@@ -28,7 +16,7 @@ fn node() -> NodeState {
         })
     };
     NodeState {
-        health: HEALTHY.to_owned(),
+        health: example_report(false, 0),
         traffic: json!({"registry_bytes": 300 * MIB, "peers": {"10.0.0.2:15001": 900 * MIB}}),
         pulls: json!([layer("sha256:01", 90, 900), layer("sha256:02", 30, 400)]),
         ..NodeState::default()
@@ -43,12 +31,17 @@ fn a_healthy_status_is_a_few_lines() {
 }
 
 #[test]
-fn a_failed_check_comes_first() {
-    let failure = "[-]isolation no member answers this node at port 15001: open 15001/tcp and \
-                   15001/udp between the nodes. The node is using only the registry, and will \
-                   retry the members later";
+fn a_large_download_through_a_tunnel_is_shown() {
     let mut node = node();
-    node.health = HEALTHY.replace("[+]isolation ok: none", failure);
+    node.health = example_report(false, 50 * MIB);
+    let text = node.text("node-1", false);
+    assert!(text.contains("(50.0 MiB) are not shared"), "{text}");
+}
+
+#[test]
+fn a_failed_check_comes_first() {
+    let mut node = node();
+    node.health = example_report(true, 0);
     node.pulls = json!([{
         "what": "team/app", "name": "registry.example.org/team/app:1.3",
         "ended": "2027-01-04T09:20:41Z", "ms": 14_200,

@@ -1,0 +1,64 @@
+//! Finds the latest rollout among the pulls that the nodes remember.
+
+use std::cmp::Reverse;
+use std::time::{Duration, SystemTime};
+
+use crate::admin::pull_summary::PullSummary;
+use crate::admin::why::WhyQuery;
+
+/// A rollout ends when no node has pulled for this long. A rolling update waits for each pod to
+/// become ready before the next node pulls.
+const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// A pull with the name of its node.
+pub(super) type NodePull<'a> = (&'a str, &'a PullSummary);
+
+/// Returns the pulls of the latest rollout, and then the others, each newest first.
+pub(super) fn split<'a>(
+    query: &WhyQuery<'_>,
+    mut pulls: Vec<NodePull<'a>>,
+) -> (Vec<NodePull<'a>>, Vec<NodePull<'a>>) {
+    pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, ended(pull))));
+    let Some(&(_, newest)) = pulls.first() else {
+        return (Vec::new(), Vec::new());
+    };
+    // Each tag of a repository has a rollout of its own, but the files of a folder belong together.
+    let is_named_item = matches!(query, WhyQuery::Item(_)) && !query.is_digest();
+    let image = WhyQuery::parse(&newest.name).ok().filter(|_| is_named_item);
+    let mut started_at = started(newest);
+    pulls.into_iter().partition(|(_, pull)| {
+        let is_same = pull.name == newest.name
+            || image
+                .as_ref()
+                .is_none_or(|image| image.matches_name(&pull.name));
+        let pause = started_at.duration_since(ended(pull)).unwrap_or_default();
+        let belongs = is_same && pause <= PAUSE_MAX;
+        if belongs {
+            started_at = started_at.min(started(pull));
+        }
+        belongs
+    })
+}
+
+/// Returns whether `time` (RFC 3339) lies before the rollout with these pulls.
+pub(super) fn is_before(time: &str, pulls: &[NodePull<'_>]) -> bool {
+    let started_at = pulls.iter().map(|(_, pull)| started(pull)).min();
+    started_at.is_some_and(|started_at| {
+        started_at
+            .duration_since(parse(time))
+            .is_ok_and(|pause| pause > PAUSE_MAX)
+    })
+}
+
+fn started(pull: &PullSummary) -> SystemTime {
+    let started_at = ended(pull).checked_sub(Duration::from_millis(pull.ms));
+    started_at.unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+fn ended(pull: &PullSummary) -> SystemTime {
+    parse(&pull.ended)
+}
+
+fn parse(time: &str) -> SystemTime {
+    humantime::parse_rfc3339(time).unwrap_or(SystemTime::UNIX_EPOCH)
+}
