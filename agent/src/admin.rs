@@ -32,9 +32,9 @@ pub use self::access::AdminAccess;
 pub use self::certificates::Certificates;
 pub(crate) use self::cluster::{NodeCondition, NodeView};
 pub use self::degradations::{Degradation, Degradations};
-pub(crate) use self::health::TUNNELS_NOTE;
 #[cfg(test)]
 pub(crate) use self::health::tests::example_report;
+pub(crate) use self::health::{CLIENTS_NOTE, TUNNELS_NOTE};
 pub use self::history::History;
 pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;

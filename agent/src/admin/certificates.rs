@@ -15,6 +15,8 @@ pub struct Certificates {
     /// The validity periods of the runtimes' copies of the agent's CA, where they differ from the
     /// current CA.
     outdated: Vec<Validity>,
+    /// The problem of the hosts for which the agent's CA may not sign.
+    uncovered: Option<String>,
 }
 
 impl Certificates {
@@ -36,11 +38,21 @@ impl Certificates {
         Self {
             periods,
             outdated: outdated.collect(),
+            uncovered: config.hijack.uncovered_problem(),
         }
     }
 
-    /// Returns the check's result, or `None` if no certificate expires soon.
+    /// Returns the check's result, or `None` if all certificates are in order.
     pub(super) fn check(&self) -> Option<Result<String, String>> {
+        let expiry = self.check_expiry();
+        match (&self.uncovered, expiry) {
+            (Some(problem), None | Some(Ok(_))) => Some(Err(problem.clone())),
+            (_, expiry) => expiry,
+        }
+    }
+
+    /// Returns `None` if no certificate expires soon.
+    fn check_expiry(&self) -> Option<Result<String, String>> {
         let now = validity::now();
         let is_due = |period: &Validity| period.warning(now).is_some();
         // The copies are read again, because `darter node configure` replaces them without a
@@ -75,7 +87,42 @@ impl Certificates {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn a_host_that_the_ca_excludes_is_tunnelled_and_fails_the_check() -> anyhow::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let [cert, key, file] =
+            ["ca.crt", "ca.key", "config.yaml"].map(|name| folder.path().join(name));
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.name_constraints = Some(rcgen::NameConstraints {
+            permitted_subtrees: vec![rcgen::GeneralSubtree::DnsName("a.example".to_owned())],
+            excluded_subtrees: Vec::new(),
+        });
+        let pair = rcgen::KeyPair::generate()?;
+        std::fs::write(&cert, params.self_signed(&pair)?.pem())?;
+        std::fs::write(&key, pair.serialize_pem())?;
+        std::fs::set_permissions(&key, PermissionsExt::from_mode(0o600))?;
+        let settings = serde_json::json!({
+            "cache": {"dir": folder.path().join("cache")},
+            "hijack": {"cert": cert, "key": key, "hosts": ["a.example", "b.example"]},
+        });
+        std::fs::write(&file, settings.to_string())?;
+        let config = Config::load(&file, std::iter::empty())?;
+        let intercepted =
+            Vec::from_iter(config.intercepted_hosts().iter().map(ToString::to_string));
+        assert_eq!(intercepted, ["a.example"]);
+        let check = Certificates::new(&config, &Metrics::default()).check();
+        let says = check.and_then(Result::err).unwrap_or_default();
+        assert!(
+            says.contains("b.example") && says.contains("gen-ca"),
+            "{says}"
+        );
+        Ok(())
+    }
 
     #[test]
     fn an_expired_ca_shows_in_the_warnings_the_check_and_the_metric() -> anyhow::Result<()> {

@@ -158,8 +158,14 @@ impl AdminState {
         views
     }
 
+    /// Returns the name of the last member that had this gossip address.
+    pub(super) fn last_name_at(&self, gossip: SocketAddr) -> Option<String> {
+        self.member_names.as_ref()?.last_at(gossip)
+    }
+
     /// Asks all members, and lists the nodes that need attention first.
     pub(super) async fn nodes(&self) -> Vec<NodeView> {
+        self.refresh_runtime_problems().await;
         let own = |gossip| {
             NodeView::reported(gossip, self.report(), self.metrics.outages.down_upstreams())
         };
@@ -194,7 +200,10 @@ impl AdminState {
                 .and_then(|names| names.get(&member.id));
             NodeView::unreported(state, member.gossip, known.unwrap_or_default().name)
         }));
-        let silent = |gossip| NodeView::unreported(NodeCondition::Silent, gossip, String::new());
+        let silent = |gossip| {
+            let name = self.last_name_at(gossip).unwrap_or_default();
+            NodeView::unreported(NodeCondition::Silent, gossip, name)
+        };
         nodes.extend(members::silent_addresses(&roster, &discovered).map(silent));
         nodes.sort_by_cached_key(|node| (node.state, node.report.name.clone(), node.gossip));
         nodes

@@ -28,8 +28,13 @@ use super::state::AdminState;
 /// carries layers.
 pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
-/// The start of the message with which the check `tunnels` passes although downloads are not shared.
+/// The start of the message with which the check `tunnels` passes although it has found
+/// downloads that are not shared.
 pub(crate) const TUNNELS_NOTE: &str = "downloads from";
+
+/// The start of the message with which the check `clients` passes although no runtime is connected.
+/// The web page looks for it too.
+pub(crate) const CLIENTS_NOTE: &str = "not connected yet";
 
 /// How long a request that failed or bypassed the swarm is reported: long enough for an operator to
 /// notice.
@@ -47,7 +52,7 @@ const HOLD_CHECK: &str = "hold";
 const RUNTIME_CHECK: &str = "runtime";
 const CREDENTIAL_PROVIDER_CHECK: &str = "credential_provider";
 
-/// The check that is listed only while a certificate expires soon.
+/// The check that is listed only while a certificate expires soon, or lacks a host.
 const CERTIFICATES_CHECK: &str = "certificates";
 
 /// The longest message that is sent to another member.
@@ -69,7 +74,7 @@ pub(super) struct NodeHealth {
     /// `None` without a secret.
     pub(super) peers: Option<PeerHealth>,
     pub(super) cache: store::CacheHealth,
-    /// `None` unless a certificate expires soon.
+    /// `None` unless a certificate expires soon, or lacks a host.
     pub(super) certificates: Option<CheckResult>,
     /// The bytes received from each host through blind tunnels.
     pub(super) tunnels: BTreeMap<String, u64>,
@@ -539,8 +544,10 @@ impl NodeHealth {
                 "the container runtime has pulled nothing since this agent started".to_owned()
             }
             // This fails nothing, because a seed or a node for models needs no runtime.
-            None => "not connected yet: no container runtime of this host has used this agent"
-                .to_owned(),
+            None => format!(
+                "{CLIENTS_NOTE}: no container runtime of this host has used this agent. {}",
+                advice::connect_a_runtime()
+            ),
         })
     }
 
@@ -558,7 +565,8 @@ impl NodeHealth {
             } else {
                 "failed"
             };
-            format!("{what} {outcome}: {}", record.message)
+            let last = humantime::format_rfc3339_seconds(record.last_at);
+            format!("{what} {outcome}: {} (at {last})", record.message)
         };
         let mut lines: Vec<_> = self.missed.iter().take(HOSTS_MAX).map(line).collect();
         if self.missed.len() > HOSTS_MAX {
@@ -567,7 +575,11 @@ impl NodeHealth {
                 "and {more} more, which `darter why IMAGE` explains"
             ));
         }
-        Err(lines.join("; "))
+        Err(format!(
+            "{}. Correct that and pull again. This check passes once a pull from the same registry \
+             works, or after an hour",
+            lines.join("; ")
+        ))
     }
 
     /// Checks that no trusted registry's layers pass through tunnels, where the agent cannot share

@@ -91,6 +91,8 @@ impl OutagesView {
                 sum.name.clone_from(&next.name);
             }
         }
+        // A response without an age is only a step of a sign-in. The pull may still have failed.
+        sums.retain(|sum| sum.oldest_seconds.is_some());
         let down = self.sources_down.iter().map(ToString::to_string);
         down.chain(sums.iter().map(ToString::to_string)).collect()
     }
@@ -139,4 +141,21 @@ pub(super) fn down_views(upstreams: Vec<DownUpstream>) -> Vec<DownView> {
 /// is too far in the future to be formatted.
 fn timestamp(time: WallTime) -> String {
     humantime::format_rfc3339_seconds(time.min(WallTime::now()).into()).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use darter_common::metrics::{Metrics, RequestedItem};
+
+    use super::*;
+
+    #[test]
+    fn a_sign_in_alone_is_not_reported_as_an_answer() {
+        let metrics = Metrics::default();
+        let log = &metrics.outages;
+        for (age, line_count) in [(None, 0), (Some(Duration::ZERO), 1)] {
+            log.record_stale_response(&RequestedItem::default(), true, age);
+            assert_eq!(OutagesView::from_log(log).lines().len(), line_count);
+        }
+    }
 }

@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 /// one layer before it asks for the next.
 const PAUSE_MAX_MS: u64 = 30_000;
 
+/// A quicker pull has too few samples to say what it has waited for.
+const SAMPLED_MS_MIN: u64 = 500;
+
 /// The pull of one image, model or file on one node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -113,7 +116,7 @@ impl PullSummary {
     /// something that is not sampled, such as a client's pauses.
     pub(crate) fn main_wait(&self) -> Option<Wait> {
         let (wait, _) = *self.waited_ms.longest_first().first()?;
-        (self.waited_ms.total_ms() >= self.ms / 2).then_some(wait)
+        (self.ms >= SAMPLED_MS_MIN && self.waited_ms.total_ms() >= self.ms / 2).then_some(wait)
     }
 
     /// Returns the words that follow "waited for".

@@ -12,10 +12,14 @@ use darter_common::lock::lock;
 use darter_common::metrics::RuntimeRequest;
 use darter_common::readable::abbreviated_list;
 use darter_runtimes::problem::{self, Condition, SavedProblems};
+use tokio::time::{sleep, timeout};
 
 use super::state::AdminState;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A status uses the earlier contents of the file if the disk takes longer than this.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The variables that give the agent a proxy for registries.
 const PROXY_VARIABLES: [&str; 4] = ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
@@ -56,43 +60,62 @@ impl AdminState {
         RuntimeStatus::Problems(texts.join("\n"))
     }
 
-    /// Reads the file at intervals. It writes the file again when a registry has become connected,
-    /// so that the next agent knows that too. Never returns.
+    /// Reads the file at intervals. Never returns.
     pub(super) async fn follow_runtime_problems(&self) {
         loop {
-            let cache = self.store.path().to_owned();
-            let requests = self.metrics.runtime_requests.latest();
-            let named = self.registries.clone();
-            let refresh = move || {
-                let mut saved = problem::load(&cache)?;
-                if saved.drop_connected(&requests, &named)
-                    && let Err(error) = problem::save(&cache, &saved.problems)
-                {
-                    tracing::debug!(%error, "cannot save that the runtime is connected");
-                }
-                Some(saved)
-            };
-            let saved = tokio::task::spawn_blocking(refresh).await;
-            *lock(&self.runtime_problems.0) = saved.unwrap_or_default();
-            tokio::time::sleep(READ_INTERVAL).await;
+            self.read_runtime_problems().await;
+            sleep(READ_INTERVAL).await;
         }
+    }
+
+    /// Reads the file now, so that a status right after `darter node configure` has its result.
+    pub(super) async fn refresh_runtime_problems(&self) {
+        let _ = timeout(REFRESH_TIMEOUT, self.read_runtime_problems()).await;
+    }
+
+    /// Reads the file. Writes it again when a registry has become connected, so that the next agent
+    /// knows that too.
+    async fn read_runtime_problems(&self) {
+        let cache = self.store.path().to_owned();
+        let requests = self.metrics.runtime_requests.latest();
+        let named = self.registries.clone();
+        let refresh = move || {
+            let mut saved = problem::load(&cache)?;
+            if saved.drop_connected(&requests, &named)
+                && let Err(error) = problem::save(&cache, &saved.problems)
+            {
+                tracing::debug!(%error, "cannot save that the runtime is connected");
+            }
+            Some(saved)
+        };
+        let saved = tokio::task::spawn_blocking(refresh).await;
+        let saved = saved.unwrap_or_default();
+        let mut known = lock(&self.runtime_problems.0);
+        // `darter node configure --undo` removes the file.
+        if known.is_some() && saved.is_none() {
+            self.metrics.runtime_requests.forget();
+        }
+        *known = saved;
     }
 }
 
-/// Says which runtimes have used this agent, and for which registries. Returns `None` if none has.
+/// Says when each runtime has last used this agent, and for which registries. Returns `None` if
+/// none has. A runtime's settings may have changed since, so the sentence claims nothing more.
 pub(super) fn describe(requests: &[RuntimeRequest]) -> Option<String> {
-    let mut by_runtime = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut by_runtime = BTreeMap::<_, (u64, BTreeSet<_>)>::new();
     for request in requests {
-        let registry = problem::registry_label(&request.registry);
-        by_runtime
-            .entry(request.runtime)
-            .or_default()
-            .insert(registry);
+        let (last_ms, registries) = by_runtime.entry(request.runtime).or_default();
+        *last_ms = request.at_ms.max(*last_ms);
+        registries.insert(problem::registry_label(&request.registry));
     }
-    let clauses = by_runtime.into_iter().map(|(runtime, registries)| {
-        let registries = abbreviated_list(registries);
-        format!("{runtime} pulls through this agent from {registries}")
-    });
+    let clauses = by_runtime
+        .into_iter()
+        .map(|(runtime, (last_ms, registries))| {
+            let registries = abbreviated_list(registries);
+            let last = SystemTime::UNIX_EPOCH + Duration::from_millis(last_ms);
+            let last = humantime::format_rfc3339_seconds(last);
+            format!("{runtime} has used this agent for {registries}, last at {last}")
+        });
     let clauses: Vec<_> = clauses.collect();
     (!clauses.is_empty()).then(|| clauses.join("; "))
 }

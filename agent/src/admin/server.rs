@@ -319,7 +319,10 @@ impl AdminState {
             .check_protected(request.uri().path(), request.headers(), client)
         {
             Ok(()) => {
-                self.refresh_bootstrap_addresses().await;
+                tokio::join!(
+                    self.refresh_bootstrap_addresses(),
+                    self.refresh_runtime_problems()
+                );
                 reply(status, TEXT, NodeHealth::collect(self).to_string())
             }
             Err(refusal) => {

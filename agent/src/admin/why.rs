@@ -88,8 +88,11 @@ impl AdminState {
         let roster = gossip.roster().borrow().clone();
         let discovered = self.bootstrap_addresses();
         let absent = members::silent_addresses(&roster, &discovered);
-        view.silent
-            .extend(absent.map(|address| address.to_string()));
+        let name = |address| {
+            self.last_name_at(address)
+                .unwrap_or_else(|| address.to_string())
+        };
+        view.silent.extend(absent.map(name));
         view.nodes[1..].sort_by(|one, other| one.name.cmp(&other.name));
         view.earlier.sort();
         view.silent.sort();

@@ -430,7 +430,7 @@ impl Backend {
             reports,
             runtime_problems: RuntimeProblems::default(),
             registries: config.registries.keys().cloned().collect(),
-            hijack_hosts: config.hijack.hosts.clone(),
+            hijack_hosts: config.hijack.covered(),
             sizes: config.sizes,
             expects_imports: config.cache.runtime_socket.is_some(),
             name: config.node.name.clone(),

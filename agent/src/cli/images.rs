@@ -180,7 +180,8 @@ pub(super) fn summary(images: &[ListedImage]) -> Option<String> {
         images.len()
     );
     if with_secret > 0 {
-        text += &format!(", and {with_secret} more with a pull secret that has pulled them");
+        text +=
+            &format!(". Pods with a pull secret that was used before would get {with_secret} more");
     }
     if starting + with_secret < images.len() {
         text += ". `darter images` says why the others would not start, and which setting helps";

@@ -24,9 +24,15 @@ async fn the_page_is_open_before_the_first_pull() {
             break url.strip_suffix('/').unwrap().parse().unwrap();
         }
     };
+    lines.next_line().await.unwrap();
+    let command = lines.next_line().await.unwrap().unwrap();
     let browser = RegistryClient::direct(address, None);
     let page = browser.request(Method::GET, "/", HeaderMap::new()).await;
     signal(demo.id(), Signal::INT);
     demo.wait().await.unwrap();
+    assert!(
+        command.ends_with(&format!("--admin {address}")),
+        "{command}"
+    );
     assert!(page.unwrap().status().is_success());
 }

@@ -38,7 +38,8 @@ async fn commands_show_health_and_why_the_registry_was_used() {
 
     let status = said(&stage, 1, &["status"]).await;
     for expected in [
-        "All checks pass on this node.\n",
+        "All checks pass on this node, but no container runtime is connected.\n",
+        "`darter node configure` connects one",
         "[+]members ok: 2 besides this node",
         "100 % saved",
         ": all from peers",

@@ -263,7 +263,7 @@ async fn a_registry_that_is_not_hijacked_is_reported_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_is_connected_once_its_runtime_has_sent_a_request() {
-    let mut stage = Stage::start(StagePlan {
+    let stage = Stage::start(StagePlan {
         agents: 1,
         ..StagePlan::default()
     })
@@ -273,14 +273,9 @@ async fn a_registry_is_connected_once_its_runtime_has_sent_a_request() {
     let condition = json!({"not_connected": {"runtime": "docker", "registries": [registry]}});
     let problems = json!([{"cause": "it is old", "cure": "restart it", "condition": condition}]);
     std::fs::write(&file, problems.to_string()).unwrap();
-    stage.restart(0, &[], |_| {}).await;
-    stage.ready().await;
     let checks = async |stage: &Stage| admin(stage.agent(0), "/readyz?verbose").await.unwrap().1;
     let expected = format!("[-]runtime docker is not connected yet for {registry}: it is old.");
-    wait::until("it is read", async || {
-        checks(&stage).await.contains(&expected)
-    })
-    .await;
+    assert!(checks(&stage).await.contains(&expected));
 
     let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
     for (client, is_connected) in [
@@ -293,7 +288,7 @@ async fn a_registry_is_connected_once_its_runtime_has_sent_a_request() {
         assert_eq!(response.unwrap().status(), 404);
         // `line` also checks that the agent stays ready.
         let clients = line(&stage, "clients").await;
-        assert_eq!(clients.contains("docker pulls through"), is_connected);
+        assert_eq!(clients.contains("docker has used this agent"), is_connected);
         assert_eq!(checks(&stage).await.contains(&expected), !is_connected);
     }
     assert_eq!(
@@ -306,4 +301,6 @@ async fn a_registry_is_connected_once_its_runtime_has_sent_a_request() {
         std::fs::read_to_string(&file).unwrap() == "[]"
     })
     .await;
+    darter_runtimes::forget_problems(&stage.agent(0).cache_dir()).unwrap();
+    assert!(line(&stage, "clients").await.contains("not connected yet"));
 }

@@ -162,6 +162,20 @@ async fn members_that_cannot_answer_are_named_and_the_rest_is_shown() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dead_node_keeps_its_name() {
+    let mut stage = Stage::start(StagePlan::default()).await;
+    why(&stage, 1).await;
+    stage.kill(0).await;
+    wait::until("it is no member", async || {
+        metric(stage.agent(1), "darter_members").await == 1
+    })
+    .await;
+    assert!(why(&stage, 1).await.contains("an answer: agent-1."));
+    let status = run(stage.agent(1), &["status", "--cluster"]).await.stdout;
+    assert!(String::from_utf8_lossy(&status).contains("[-]agent-1: no answer"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_without_credentials_is_not_taken_for_a_fault_of_the_set_up() {
     let stage = Stage::start(StagePlan {
         layers: vec![MIB],

@@ -502,10 +502,16 @@ fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Hijac
     let identity = reader
         .node("hijack")
         .and_then(|map| read_identity(reader, map, "hijack"));
-    if let Some(identity) = &identity {
-        warnings.extend(interception::warnings(identity, &hosts));
+    let checked = identity
+        .as_ref()
+        .map(|identity| interception::check(identity, &hosts));
+    let (findings, uncovered) = checked.unwrap_or_default();
+    warnings.extend(findings);
+    HijackConfig {
+        identity,
+        hosts,
+        uncovered,
     }
-    HijackConfig { identity, hosts }
 }
 
 fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryConfig> {

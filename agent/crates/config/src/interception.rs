@@ -19,16 +19,22 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::types::TlsIdentity;
 
-/// Returns the reasons for which clients would reject `identity` for `hosts`.
-pub(super) fn warnings(identity: &TlsIdentity, hosts: &[HostPattern]) -> Vec<String> {
+/// Returns the reasons for which clients would reject `identity` for `hosts`, and the single hosts
+/// for which a CA may not sign.
+pub(super) fn check(
+    identity: &TlsIdentity,
+    hosts: &[HostPattern],
+) -> (Vec<String>, Vec<HostPattern>) {
     let file = identity.cert_file.display();
+    let mut warnings = Vec::new();
+    let mut uncovered = Vec::new();
     let Some(first) = identity.chain.first() else {
-        return Vec::new();
+        return (warnings, uncovered);
     };
     let Ok((_, certificate)) = X509Certificate::from_der(first) else {
-        return Vec::new();
+        return (warnings, uncovered);
     };
-    let mut warnings = Vec::new();
+    let has_constraints = matches!(certificate.name_constraints(), Ok(Some(_)));
     for host in hosts {
         let name = &host.host.host;
         // A pattern `*.suffix` is tested with the sample name `any.suffix`.
@@ -42,14 +48,22 @@ pub(super) fn warnings(identity: &TlsIdentity, hosts: &[HostPattern]) -> Vec<Str
         } else {
             verify_name(first, name)
         };
-        if verified.is_err() {
-            warnings.push(format!(
-                "hijack.hosts: {host} is not among the names that {file} covers; clients will \
-                 refuse it"
-            ));
-        }
+        let Err(error) = verified else { continue };
+        // Any other error means that the test could not be made.
+        let is_excluded = has_constraints && error.is::<rustls::Error>();
+        // A pattern may be covered in part. And a plain certificate with other names still serves
+        // clients that do not verify it.
+        let outcome = if is_excluded && !host.matches_subdomains {
+            uncovered.push(host.clone());
+            "the agent tunnels it"
+        } else {
+            "clients will refuse it"
+        };
+        warnings.push(format!(
+            "hijack.hosts: {host} is not among the names that {file} covers; {outcome}"
+        ));
     }
-    warnings
+    (warnings, uncovered)
 }
 
 /// Checks that a certificate is valid for a name.

@@ -367,10 +367,11 @@ impl Config {
     /// configuration names that port, and `darter node configure` can install the CA for it.
     #[must_use]
     pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
-        let mut hosts = self.hijack.hosts.clone();
+        let covered = self.hijack.covered();
+        let mut hosts = covered.clone();
         for registry in self.registries.keys() {
             let port = registry.port.unwrap_or(443);
-            let mut patterns = self.hijack.hosts.iter();
+            let mut patterns = covered.iter();
             let is_matched = patterns.any(|pattern| pattern.matches(&registry.host, port));
             let is_named = hosts.iter().any(|pattern| {
                 !pattern.matches_subdomains && pattern.intercepts(&registry.host, port)

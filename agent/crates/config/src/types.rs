@@ -246,8 +246,34 @@ pub struct RuleConfig {
 pub struct HijackConfig {
     /// The CA that signs leaves, or a static certificate. Always set if `hosts` is not empty.
     pub identity: Option<Arc<TlsIdentity>>,
-    /// The hosts whose TLS is intercepted.
+    /// The hosts whose TLS is to be intercepted.
     pub hosts: Vec<HostPattern>,
+    /// Those of `hosts` for which the CA may not sign. They are tunnelled, so that pulls work.
+    pub uncovered: Vec<HostPattern>,
+}
+
+impl HijackConfig {
+    /// Returns the entries of `hosts` that take effect.
+    #[must_use]
+    pub fn covered(&self) -> Vec<HostPattern> {
+        let mut hosts = self.hosts.clone();
+        hosts.retain(|host| !self.uncovered.contains(host));
+        hosts
+    }
+
+    /// Returns the cause and the remedy, if any host is `uncovered`.
+    #[must_use]
+    pub fn uncovered_problem(&self) -> Option<String> {
+        let names = Vec::from_iter(self.uncovered.iter().map(ToString::to_string));
+        (!names.is_empty()).then(|| {
+            format!(
+                "images of {} are not shared, because the CA in hijack.cert may sign only for \
+                 other hosts. Run `darter gen-ca --overwrite` with all hosts in --hosts, then run \
+                 `darter node configure`, and reload the agent",
+                names.join(", ")
+            )
+        })
+    }
 }
 
 /// An entry of `registries`: the settings for one host.

@@ -3,6 +3,7 @@
 //! home's introduction of neighbours.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// No valid configuration has a longer name or zone. A longer one is ignored.
 const NAME_BYTES_MAX: usize = 253;
 
+/// The most addresses whose names are remembered. Beyond this, an arbitrary one is forgotten.
+const ADDRESSES_MAX: usize = 8192;
+
 /// A cache of the members' names.
 pub struct MemberNames {
     name: String,
@@ -35,6 +39,8 @@ pub struct MemberNames {
     roster: watch::Receiver<Arc<Roster>>,
     /// For each member, when it was last asked and what it responded.
     responses: Mutex<BTreeMap<NodeId, (Instant, Option<Introduction>)>>,
+    /// The last name at each gossip address. It outlasts the membership.
+    by_address: Mutex<BTreeMap<SocketAddr, String>>,
     /// Held while requests are in progress, so that a concurrent caller waits for their responses.
     request_lock: tokio::sync::Mutex<()>,
 }
@@ -55,6 +61,7 @@ impl MemberNames {
             transport,
             roster,
             responses: Mutex::default(),
+            by_address: Mutex::default(),
             request_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -77,6 +84,12 @@ impl MemberNames {
         let responses = lock(&self.responses);
         let (_, introduction) = responses.get(node)?;
         introduction.clone()
+    }
+
+    /// Returns the name of the last member that had this gossip address.
+    #[must_use]
+    pub fn last_at(&self, gossip: SocketAddr) -> Option<String> {
+        lock(&self.by_address).get(&gossip).cloned()
     }
 
     /// Requests the missing names. Members that take longer than a second are skipped.
@@ -118,6 +131,11 @@ impl MemberNames {
             response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX
         };
         if let Some(response) = request.await.into_reply().filter(fits) {
+            let mut by_address = lock(&self.by_address);
+            if by_address.len() >= ADDRESSES_MAX {
+                by_address.pop_first();
+            }
+            by_address.insert(member.gossip, response.name.clone());
             lock(&self.responses).insert(member.id, (Instant::now(), Some(response)));
         }
     }

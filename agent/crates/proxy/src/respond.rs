@@ -164,6 +164,9 @@ fn advice_for(status: StatusCode) -> &'static str {
             ". Check the image's name, and the pod's pull secret or the client's login"
         }
         StatusCode::NOT_FOUND => ". Check the image's name and tag",
+        StatusCode::TOO_MANY_REQUESTS => {
+            ". Raise the registry's rate limit, or run `darter preheat` before a rollout"
+        }
         _ => "",
     }
 }
@@ -299,11 +302,12 @@ fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(Mis
             } else {
                 MissReason::Failed
             };
-            let detail = format!(
-                "{}: {}",
-                summary(&requested.host, error),
-                error_chain(&**error)
-            );
+            let cause = error_chain(&**error);
+            let detail = match &**error {
+                // This cause names the host itself.
+                UpstreamError::Dial(error) if !error.is_refused() => cause,
+                _ => format!("{}: {cause}", summary(&requested.host, error)),
+            };
             (reason, detail)
         }
         Failure::Refused(_) | Failure::Answered { .. } => return None,

@@ -19,8 +19,8 @@ use crate::respond::registry_error;
 /// `setupRequestAuth` in <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
 const EMPTY_LOGIN: &[u8] = b"Basic Og==";
 
-/// Returns the runtime that has sent a request, if that can be this host's own. Runtimes in pods and
-/// on other hosts send the same `User-Agent`, but say nothing about this node's pulls.
+/// Returns the runtime that has sent a request, if that can be this host's own. Runtimes in pods
+/// and on other hosts send the same `User-Agent`, but say nothing about this node's pulls.
 pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
     let is_its_port = match runtime {

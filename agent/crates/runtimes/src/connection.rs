@@ -21,7 +21,8 @@ use self::observer::Observer;
 use super::args::RuntimeKind;
 use super::names::registry_name;
 use super::problem::{
-    Condition, LikelyCause, Problem, UNNAMED_TEST_REGISTRY, registry_label, unnamed_test_host,
+    Condition, LikelyCause, Problem, Proof, UNNAMED_TEST_REGISTRY, registry_label,
+    unnamed_test_host,
 };
 use super::setup::{ALL_REGISTRIES, RuntimePlan, RuntimeSetup};
 use super::{containerd, docker, restart};
@@ -75,6 +76,11 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
         }
         Err(Untested::OnlyFiles) => {}
     }
+    let proof = if connection.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
+        Proof::after_restart(containerd::socket(setup))
+    } else {
+        Proof::Request
+    };
     for (index, cause) in causes.into_iter().enumerate() {
         let registries: Vec<_> = pending
             .extract_if(.., |name| cause.explains(name))
@@ -84,7 +90,11 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                 condition: Condition::NotConnected {
                     runtime,
                     registries,
-                    is_preceded: index < plan.preceded.len(),
+                    proof: if index < plan.preceded.len() {
+                        Proof::Test
+                    } else {
+                        proof.clone()
+                    },
                 },
                 ..cause.problem
             });

@@ -187,8 +187,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         add_proxy(setup, &mut plan)?;
     } else if setup.can_be_crio_proxy() && !setup.args.mirrors_only {
         plan.notes.push(
-            "CRI-O keeps using only mirrors, as after the earlier run. To share private images too, \
-             run this again with --as-proxy"
+            "CRI-O keeps using only mirrors, as after the earlier run. To share private images \
+             too, run this again with --as-proxy"
                 .to_owned(),
         );
     }

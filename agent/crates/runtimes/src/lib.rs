@@ -139,6 +139,9 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     if args.pull.is_some() && !setup.root.is_host() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
+    if let Some(problem) = setup.config.hijack.uncovered_problem() {
+        print_error(&format!("WARNING: {problem}"));
+    }
     setup.query_runtime_version().await;
     let (mut plan, mut record) = prepare(&mut setup).map_err(|error| {
         let Some(problem) = error.downcast_ref::<Problem>() else {

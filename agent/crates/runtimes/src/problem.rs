@@ -3,7 +3,7 @@
 //! them. Agents of release 0.4.0 read the same file, and ignore each problem's condition.
 
 use std::io::Read as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fmt, fs, io};
 
@@ -44,19 +44,39 @@ pub enum Condition {
     /// The problem applies until the node is configured again.
     #[default]
     Always,
-    /// The problem applies to each registry until the runtime sends the agent a request for it.
+    /// The problem applies to each registry until there is proof that it is connected.
     NotConnected {
         /// The runtime that was configured.
         runtime: Runtime,
         /// The registries, as image names spell them.
         registries: Vec<String>,
-        /// Whether the runtime asks another host first. Only the requests that fail there reach the
-        /// agent, so the problem applies until these registries are configured again.
-        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        is_preceded: bool,
+        /// What shows that a registry is connected.
+        #[serde(default)]
+        proof: Proof,
     },
     /// The problem applies while the agent has no proxy and a registry does not respond to it.
     AgentLacksProxy,
+}
+
+/// The evidence that a registry is connected. Passing the test always suffices.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Proof {
+    /// Any request of the runtime for that registry.
+    #[default]
+    Request,
+    /// A request after containerd's next start. `ctr` and nerdctl send the same requests as its
+    /// CRI, which reads its settings only at the start.
+    RequestAfterRestart {
+        /// containerd's socket, which each start creates anew. If the agent cannot see it, any
+        /// request counts.
+        socket: PathBuf,
+        /// The creation of the socket that has failed the test.
+        created_at: SystemTime,
+    },
+    /// Only the test. The runtime asks another host first, so the agent gets just the requests that
+    /// fail there.
+    Test,
 }
 
 /// A problem that the runtime's settings suggest. It is reported only for the registries that do
@@ -81,6 +101,29 @@ impl Condition {
     fn is_always(&self) -> bool {
         *self == Self::Always
     }
+}
+
+impl Proof {
+    /// Returns the proof for the containerd that listens at `socket` now.
+    pub(crate) fn after_restart(socket: PathBuf) -> Self {
+        match modified_at(&socket) {
+            Some(created_at) => Self::RequestAfterRestart { socket, created_at },
+            None => Self::Request,
+        }
+    }
+
+    fn accepts(&self, request: &RuntimeRequest) -> bool {
+        match self {
+            Self::Request => true,
+            Self::RequestAfterRestart { socket, created_at } => modified_at(socket)
+                .is_none_or(|started_at| started_at != *created_at && request.is_since(started_at)),
+            Self::Test => false,
+        }
+    }
+}
+
+fn modified_at(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).ok()?.modified().ok()
 }
 
 impl LikelyCause {
@@ -111,35 +154,36 @@ impl SavedProblems {
     pub fn drop_connected(&mut self, requests: &[RuntimeRequest], named: &[HostPort]) -> bool {
         let saved_at = self.saved_at;
         let is_unnamed = |name: &str| named.iter().all(|host| host.image_name_host() != name);
-        self.drop_registries(|runtime, registry, is_preceded| {
-            !is_preceded
-                && requests.iter().any(|request| {
-                    let is_meant = request.registry == registry
-                        || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
-                    is_meant && request.runtime == runtime && request.is_since(saved_at)
-                })
+        self.drop_registries(|runtime, registry, proof| {
+            requests.iter().any(|request| {
+                let is_meant = request.registry == registry
+                    || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
+                is_meant
+                    && request.runtime == runtime
+                    && request.is_since(saved_at)
+                    && proof.accepts(request)
+            })
         })
     }
 
     /// Removes the matching registries from those that are not connected, and each problem that is
-    /// left without any. Returns whether any has matched. `is_match` gets the runtime, the registry,
-    /// and whether another host precedes the agent.
+    /// left without any. Returns whether any has matched.
     pub(crate) fn drop_registries(
         &mut self,
-        is_match: impl Fn(Runtime, &str, bool) -> bool,
+        is_match: impl Fn(Runtime, &str, &Proof) -> bool,
     ) -> bool {
         let mut has_matched = false;
         self.problems.retain_mut(|problem| {
             let Condition::NotConnected {
                 runtime,
                 registries,
-                is_preceded,
+                proof,
             } = &mut problem.condition
             else {
                 return true;
             };
             let count = registries.len();
-            registries.retain(|registry| !is_match(*runtime, registry, *is_preceded));
+            registries.retain(|registry| !is_match(*runtime, registry, proof));
             has_matched |= registries.len() < count;
             !registries.is_empty()
         });

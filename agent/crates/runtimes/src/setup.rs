@@ -195,8 +195,8 @@ impl RuntimeSetup<'_> {
     }
 
     /// Returns whether the agent becomes the runtime's proxy. CRI-O needs that for private images,
-    /// but then cannot pull while the agent is down. So only a flag changes the method of an earlier
-    /// run.
+    /// but then cannot pull while the agent is down. So only a flag changes the method of an
+    /// earlier run.
     pub(super) fn uses_proxy(&self) -> bool {
         match self.runtime() {
             Runtime::Docker => true,

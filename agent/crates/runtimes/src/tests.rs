@@ -146,11 +146,11 @@ impl NodeFixture {
         found
     }
 
-    /// Returns hijack settings for docker. The files are real, because the configuration reads
-    /// them.
+    /// Returns hijack settings for the first of `hosts`, with a CA for all. The files are real,
+    /// because the configuration reads them.
     fn hijack(&self, hosts: &str) -> String {
         let out = self.folder.path().join("ca");
-        let hosts = vec![hosts.parse().unwrap()];
+        let hosts = hosts.split(',').map(|host| host.parse().unwrap()).collect();
         let args = darter_tools::keys::GenCaArgs {
             out: out.clone(),
             hosts,

@@ -38,6 +38,15 @@ pub fn use_the_agent(image: Option<&str>) -> String {
     )
 }
 
+/// Returns how to connect a node's container runtime for the first time.
+pub fn connect_a_runtime() -> &'static str {
+    if is_in_pod() {
+        "The chart's value `containerd` or `crio` connects one"
+    } else {
+        "`darter node configure` connects one"
+    }
+}
+
 /// Returns how to start this node's agent.
 pub fn start_the_agent() -> &'static str {
     if is_in_pod() {

@@ -157,7 +157,12 @@ fn print_page_address(cluster: &LocalCluster, display_mode: DisplayMode) {
     if let Some(agent) = cluster.agents().first() {
         let name = agent.name();
         let admin = agent.addresses().admin;
-        let text = format!("\nThe live page of {name}: http://{admin}/");
+        let text = format!(
+            "\nThe live page of {name}: http://{admin}/\n\
+             To try in another terminal:\n    \
+             darter status --cluster --admin {admin}\n    \
+             darter why demo/app --admin {admin}"
+        );
         print_status(display_mode, &text);
     }
 }

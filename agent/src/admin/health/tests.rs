@@ -44,7 +44,7 @@ fn well() -> NodeHealth {
         hijack_hosts: Vec::new(),
         refusing: Vec::new(),
         mirrors_with_login: Vec::new(),
-        runtime_summary: Some("docker pulls through this agent from quay.io".to_owned()),
+        runtime_summary: Some("docker has used this agent for quay.io".to_owned()),
         is_runtime_configured: true,
         is_bypassed: false,
         challenger: None,
@@ -58,7 +58,7 @@ pub(crate) fn example_report(isolated: bool, tunnelled_bytes: u64) -> String {
     let request = RuntimeRequest {
         runtime: Runtime::Containerd,
         registry: "registry.example.org".to_owned(),
-        at_ms: 0,
+        at_ms: 1_799_054_102_000,
     };
     let health = NodeHealth {
         peers: well().peers.map(|peers| PeerHealth {
@@ -91,7 +91,7 @@ fn a_healthy_node_has_a_line_per_check() {
                     [+]isolation ok: this node is not cut off from its peers\n\
                     [+]tcp ok: no peer has refused a TCP connection\n\
                     [+]cache ok: 1.2 GiB of 20.0 GiB, 55.0 GiB free on the disk\n\
-                    [+]clients ok: docker pulls through this agent from quay.io\n\
+                    [+]clients ok: docker has used this agent for quay.io\n\
                     [+]requests ok: no recent pull has failed or bypassed darter because of \
                     this node\n\
                     [+]tunnels ok: no host has sent 10.0 MiB or more through the proxy \

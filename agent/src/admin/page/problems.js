@@ -13,7 +13,7 @@ const TITLES = {
   isolation: "This agent cannot download from its peers",
   tcp: "TCP is blocked between nodes, which costs CPU time",
   cache: "The cache is unusable",
-  certificates: "A certificate expires soon, or is not valid",
+  certificates: "A certificate expires soon, is not valid, or lacks a host",
   clients: "The container runtime does not pull through darter",
   runtime: "The container runtime is not connected to darter",
   requests: "Pulls fail, or bypass darter",
@@ -74,6 +74,8 @@ function show() {
   lastRendered = now;
   document.getElementById("problems").dataset.well = String(found.length === 0);
   amiss.replaceChildren(...found.map(({ title, says }) => make("li", "", make("strong", "", title), make("p", "", ...marked(says)))));
-  write(summary, found.length === 0 ? "All checks pass on this node" : "All checks");
+  const lacksRuntime = health.some(({ says }) => says.startsWith("not connected yet"));
+  const caveat = lacksRuntime ? ", but no container runtime is connected" : "";
+  write(summary, found.length === 0 ? `All checks pass on this node${caveat}` : "All checks");
   lines.replaceChildren(...health.flatMap(({ name, well, says }) => [make("dt", well ? "well" : "amiss", name), make("dd", "", ...marked(says))]));
 }

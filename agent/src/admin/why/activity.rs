@@ -17,12 +17,13 @@ use crate::admin::state::AdminState;
 use crate::admin::tasks;
 
 /// The health checks whose failure keeps pulls from being shared.
-const SHARING_CHECKS: [&str; 8] = [
+const SHARING_CHECKS: [&str; 9] = [
     "configuration",
     "secret",
     "members",
     "isolation",
     "cache",
+    "certificates",
     "clients",
     "runtime",
     "tunnels",
@@ -53,6 +54,8 @@ pub(crate) struct NodeActivity {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Miss {
+    /// The image or file. It is empty if the requests have named none, or if that is unknown.
+    pub(crate) name: String,
     /// Whether the clients were still served, directly from the upstream.
     pub(crate) passed: bool,
     /// The reason as a sentence, with details of the latest request.
@@ -97,6 +100,7 @@ impl NodeActivity {
             has_name || missed.names.is_empty() && query.names_host(&missed.host)
         };
         let miss = |missed: MissView| Miss {
+            name: String::new(),
             passed: missed.passed,
             message: missed.message,
             requests: missed.requests,
@@ -196,6 +200,7 @@ fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
                 continue;
             }
             selected.push(Miss {
+                name: name.clone(),
                 passed: record.reason.is_bypass(),
                 message: misses.message.clone(),
                 requests: misses.requests,

@@ -47,6 +47,16 @@ impl<'a> WhyQuery<'a> {
         matches!(self, Self::Item(item) if item.path.is_empty())
     }
 
+    /// Returns whether the query is the name of an image or a file.
+    pub(crate) fn is_named_item(&self) -> bool {
+        matches!(self, Self::Item(_)) && !self.is_digest()
+    }
+
+    /// Returns whether the query is the name of an image or a file, without its host.
+    pub(crate) fn lacks_host(&self) -> bool {
+        matches!(self, Self::Item(item) if item.host.is_none())
+    }
+
     /// Returns whether a pull or task matches.
     pub(crate) fn matches_entry(&self, task: &str, name: &str) -> bool {
         let is_task = matches!(

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::pods::{self, PodProblems};
 use super::{StatusArgs, StatusView, savings};
 use crate::admin::pull_summary::PullSummary;
-use crate::admin::{MissView, OutagesView, TUNNELS_NOTE};
+use crate::admin::{CLIENTS_NOTE, MissView, OutagesView, TUNNELS_NOTE};
 use crate::cli::query::{missed, outages, parse_or_default};
 use crate::cli::words::{count, duration, short_name};
 
@@ -93,7 +93,13 @@ impl NodeState {
     fn health_lines(&self, node: &str, is_verbose: bool) -> Vec<String> {
         let mut checks = checks(&self.health);
         let failures = checks.iter().filter(|check| !check.ok).count();
+        let lacks_runtime = checks
+            .iter()
+            .any(|check| check.message.starts_with(CLIENTS_NOTE));
         let mut lines = vec![match failures {
+            0 if lacks_runtime => {
+                format!("All checks pass on {node}, but no container runtime is connected.")
+            }
             0 => format!("All checks pass on {node}."),
             1 => format!("1 check fails on {node}."),
             _ => format!("{failures} checks fail on {node}."),

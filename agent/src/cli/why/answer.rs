@@ -56,6 +56,8 @@ impl Incident<'_> {
 #[derive(Default)]
 struct Occurrences<'a> {
     nodes: BTreeSet<&'a str>,
+    /// The images or files. An unknown name is empty.
+    names: BTreeSet<&'a str>,
     requests: u64,
     bytes: u64,
     /// The time of the latest one (RFC 3339).
@@ -96,7 +98,13 @@ impl<'a> WhyReport<'a> {
         let describe =
             |(incident, seen): &(Incident<'_>, Occurrences<'_>)| self.describe(*incident, seen);
         let mut lines = Vec::from_iter(first.into_iter().map(describe));
-        lines.extend(self.describe_pulls());
+        let delay = rest
+            .iter()
+            .find_map(|(incident, seen)| self.describe_delay(*incident, seen));
+        lines.extend(
+            self.describe_pulls()
+                .map(|pulls| pulls + &delay.unwrap_or_default()),
+        );
         lines.extend(rest.into_iter().map(describe));
         if !self.earlier_pulls.is_empty() {
             let pulls = count(self.earlier_pulls.len() as u64, "pull");
@@ -122,9 +130,10 @@ impl<'a> WhyReport<'a> {
     fn incidents(&self) -> BTreeMap<Incident<'a>, Occurrences<'a>> {
         let mut all = BTreeMap::<_, Occurrences<'a>>::new();
         for node in &self.view.nodes {
-            let mut add = |incident, last: &'a str, miss: Option<&Miss>| {
+            let mut add = |incident, name: &'a str, last: &'a str, miss: Option<&Miss>| {
                 let seen = all.entry(incident).or_default();
                 seen.nodes.insert(&node.name);
+                seen.names.insert(name);
                 seen.last = seen.last.max(last);
                 if let Some(miss) = miss {
                     seen.requests = seen.requests.saturating_add(miss.requests);
@@ -137,17 +146,22 @@ impl<'a> WhyReport<'a> {
                 } else {
                     Incident::Failed(&miss.message)
                 };
-                add(incident, &miss.last, Some(miss));
+                add(incident, &miss.name, &miss.last, Some(miss));
             }
             for pull in &node.pulls {
                 if let Some(error) = &pull.error {
-                    add(Incident::Unfinished(error), &pull.ended, None);
+                    add(Incident::Unfinished(error), &pull.name, &pull.ended, None);
                 }
             }
             for challenge in node.challenges.iter().filter(|open| open.names_image) {
                 // Most pulls begin with a challenge, and a later miss has the registry's last word.
                 if node.misses.iter().all(|miss| miss.last < challenge.last) {
-                    add(Incident::Challenged(&challenge.host), &challenge.last, None);
+                    add(
+                        Incident::Challenged(&challenge.host),
+                        "",
+                        &challenge.last,
+                        None,
+                    );
                 }
             }
         }
@@ -167,7 +181,12 @@ impl<'a> WhyReport<'a> {
     }
 
     fn describe(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> String {
-        let title = &self.title;
+        let title = match seen.names.first() {
+            _ if !self.query.is_named_item() => self.title.clone(),
+            // The pulls may be of another tag than the incident.
+            Some(name) if seen.names.len() == 1 && !name.is_empty() => short_name(name),
+            _ => short_name(self.what),
+        };
         let nodes = abbreviated_list(&seen.nodes);
         let requests = count(seen.requests, "request");
         let last = seen.last;
@@ -234,6 +253,32 @@ impl<'a> WhyReport<'a> {
         Some(text)
     }
 
+    /// Returns a sentence for the first line, if `incident` is a failure that the latest rollout
+    /// has had to retry. The time of a pull does not include that.
+    fn describe_delay(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> Option<String> {
+        let Incident::Failed(message) = incident else {
+            return None;
+        };
+        let is_affected = |(node, pull): &NodePull<'_>| {
+            seen.nodes.contains(node) && seen.names.contains(pull.name.as_str())
+        };
+        let is_delay =
+            self.pulls.iter().any(is_affected) && !rollout::is_before(seen.last, &self.pulls);
+        let requests = count(seen.requests, "request");
+        is_delay.then(|| format!(" Before that, {requests} failed: {message}."))
+    }
+
+    /// Returns the nodes that have tunnelled to the name's own host, and that host.
+    pub(super) fn tunnel(&self) -> Option<(Vec<&'a str>, &'a str)> {
+        let mut nodes = self.view.nodes.iter();
+        let host = nodes.find_map(|node| node.tunnelled_hosts.first());
+        // A name without a host may be of any registry, so a tunnel to Docker Hub proves nothing.
+        let host = host.filter(|_| self.query.is_named_item() && !self.query.lacks_host())?;
+        let nodes = self.view.nodes.iter();
+        let nodes = nodes.filter(|node| node.tunnelled_hosts.contains(host));
+        Some((nodes.map(|node| node.name.as_str()).collect(), host))
+    }
+
     /// Returns the answer if no node has pulled the name or has failed to.
     fn describe_no_pulls(&self) -> String {
         let title = &self.title;
@@ -253,6 +298,14 @@ impl<'a> WhyReport<'a> {
             );
         }
         let mut text = format!("{nobody} has pulled {title} through darter recently.");
+        if let Some((nodes, host)) = self.tunnel() {
+            text += &format!(
+                " Traffic from {host} has bypassed darter on {}, because the agent does not \
+                 intercept it. Add \"{host}\" to hijack.hosts, run `darter node configure`, and \
+                 reload the agent.",
+                abbreviated_list(nodes)
+            );
+        }
         // docker learns from a request without an image that it needs credentials. If it has none,
         // the agent never sees the image's name.
         let challenges = nodes

@@ -83,7 +83,7 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     let mut notes = upstream_reasons(report);
     notes.extend(speed_advice(report));
     notes.extend(OutagesView::merged(view.nodes.iter().map(|node| &node.outages)).lines());
-    if report.is_unknown() {
+    if report.is_unknown() && report.tunnel().is_none() {
         notes.extend(tunnelled_hosts(view));
         notes.extend(advice_without_pulls(report));
     }
@@ -167,6 +167,10 @@ fn advice_without_pulls(report: &WhyReport<'_>) -> Option<String> {
             );
         }
         WhyQuery::Item(_) if is_explained => return None,
+        query if query.lacks_host() => "the name lacks a part of its path, the container runtime \
+             already had it, or the runtime does not use darter for its registry. Give the whole \
+             name, with its registry. `darter status` lists a node's recent pulls"
+            .to_owned(),
         WhyQuery::Item(_) => format!(
             "the container runtime already had it, or does not use darter for its registry. {}",
             advice::use_the_agent(Some(report.what))

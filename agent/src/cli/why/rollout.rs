@@ -23,8 +23,9 @@ pub(super) fn split<'a>(
         return (Vec::new(), Vec::new());
     };
     // Each tag of a repository has a rollout of its own, but the files of a folder belong together.
-    let is_named_item = matches!(query, WhyQuery::Item(_)) && !query.is_digest();
-    let image = WhyQuery::parse(&newest.name).ok().filter(|_| is_named_item);
+    let image = WhyQuery::parse(&newest.name)
+        .ok()
+        .filter(|_| query.is_named_item());
     let mut started_at = started(newest);
     pulls.into_iter().partition(|(_, pull)| {
         let is_same = pull.name == newest.name

@@ -86,6 +86,22 @@ fn a_failure_is_the_answer_until_a_later_pull() {
 }
 
 #[test]
+fn a_failure_belongs_to_its_own_tag() {
+    let typo = IMAGE.replace("1.2", "typo");
+    for (name, is_in_first_line) in [(IMAGE, true), (&typo, false)] {
+        let mut failed = miss("09:14:50", "the registry answered 429");
+        failed["name"] = name.into();
+        let pulls = [pull("09:15:02", 200, 0, json!({"peers": 200}))];
+        let view = json!({"nodes": [{"name": "a", "pulls": pulls, "misses": [failed]}]});
+        let text = why("team/app", view);
+        let (first_line, rest) = text.split_once('\n').unwrap();
+        assert_eq!(first_line.contains("429"), is_in_first_line, "{text}");
+        assert!(!first_line.contains("waited"), "{text}");
+        assert!(rest.starts_with(&format!("{name} failed on a")), "{text}");
+    }
+}
+
+#[test]
 fn a_pull_that_was_not_shared_has_its_reason_and_the_failed_check() {
     let mut alone = pull("09:20:41", 14_200, 0, json!({"upstream": 14_200}));
     alone["reason"] = "no member answers this node".into();
@@ -121,9 +137,9 @@ fn the_set_up_is_blamed_only_if_nothing_else_explains_the_lack_of_pulls() {
     for (node, expected, blames_set_up) in [
         (json!({}), "No node has pulled", true),
         (
-            json!({"tunnelled_hosts": ["r.example"]}),
-            "name them: r.example",
-            true,
+            json!({"name": "a", "tunnelled_hosts": ["r.example"]}),
+            "recently. Traffic from r.example has bypassed darter on a,",
+            false,
         ),
         (
             json!({"challenges": [challenge]}),
@@ -145,6 +161,8 @@ fn the_set_up_is_blamed_only_if_nothing_else_explains_the_lack_of_pulls() {
             "{text}"
         );
     }
+    let text = why("app:1", json!({"nodes": [{}]}));
+    assert!(!text.contains("docker.io"), "{text}");
     let text = why("sha256:0123456789ab", json!({"nodes": [{}]}));
     assert!(text.contains("Give the image or URL"), "{text}");
 }

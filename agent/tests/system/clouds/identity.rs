@@ -119,7 +119,8 @@ async fn in_an_outage_a_new_node_gets_what_its_identity_could_read_and_no_more()
     ];
     cluster.forecasts(&expected).await;
     let (_, status) = cluster.command(&["status", "--cluster"]).await;
-    assert!(status.contains("`darter images`") || status.contains("2 of 3 images, and 1 more"));
+    let summary = "2 of 3 images. Pods with a pull secret that was used before would get 1 more";
+    assert!(status.contains("`darter images`") || status.contains(summary));
     // A working registry decides alone.
     let anonymous = cluster.cloud.pull(&cluster.stage, 0, "private-a");
     assert_eq!(anonymous.run().await, Err(401));

@@ -60,6 +60,11 @@ impl RuntimeRequests {
         lock(&self.times_ms).put((runtime, registry), unix_ms(SystemTime::now()));
     }
 
+    /// Forgets the requests, because their runtimes have been disconnected.
+    pub fn forget(&self) {
+        lock(&self.times_ms).clear();
+    }
+
     /// Records that CRI-O signs in at the mirror with this address.
     pub fn record_sign_in(&self, mirror: SocketAddr, has_login: bool) {
         let mut mirrors = lock(&self.mirrors_with_login);

@@ -53,7 +53,7 @@ pub(crate) struct Inbound {
     /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(crate) is_local: bool,
     /// Whether the client is on this host, and has connected to the address that
-    /// `darter node configure` gives a runtime: loopback, unless the listener has one other address.
+    /// `darter node configure` gives a runtime: loopback, or the listener's only address.
     pub(crate) is_at_runtime_address: bool,
     /// Whether the listener has TLS. A browser then accepts only the names in its certificate.
     pub(crate) is_tls: bool,

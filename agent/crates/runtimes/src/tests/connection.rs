@@ -190,3 +190,43 @@ async fn a_run_for_one_registry_keeps_the_problem_of_another() {
     assert_eq!(texts.len(), 2, "{texts:?}");
     assert!(texts[0].contains("for a.example:") && texts[1].contains("for b.example:"));
 }
+
+#[tokio::test]
+async fn a_failed_test_of_the_cri_is_disproved_only_by_a_request_after_a_restart() {
+    let node = NodeFixture::new();
+    node.write(MAIN, &main_file(""));
+    // This agent has seen no request.
+    let admin = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = admin.local_addr().unwrap();
+    let _agent = AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            let mut stream = admin.accept().await.unwrap().0;
+            let _ = stream.read(&mut [0; 1024]).await;
+            let _ = stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]")
+                .await;
+        }
+    }));
+    let yaml = format!(
+        "cache: {{dir: /}}\nadmin: {{listen: '{address}'}}\nregistries: {{a.example: {{}}}}"
+    );
+    node.write("/config.yaml", &yaml);
+    let socket = node
+        .root
+        .locate(Path::new("/run/containerd/containerd.sock"));
+    let _before = runtime(&socket, address, &[]);
+    configure(&node.args(RuntimeKind::Containerd))
+        .await
+        .unwrap();
+
+    let requests = [RuntimeRequest {
+        runtime: Runtime::Containerd,
+        registry: "a.example".to_owned(),
+        at_ms: u64::MAX,
+    }];
+    let mut saved = problem::load(node.folder.path()).unwrap();
+    assert!(!saved.drop_connected(&requests, &[]), "{saved:?}");
+    fs::remove_file(&socket).unwrap();
+    let _after = runtime(&socket, address, &[]);
+    assert!(saved.drop_connected(&requests, &[]), "{saved:?}");
+}

@@ -300,7 +300,9 @@ fn registries_without_tls_go_through_the_agent_as_well() {
 fn docker_gets_the_ca_for_every_name_that_the_agent_intercepts() {
     let stage = NodeFixture::new();
     let hosts = "[a.example, 'b.example:443', '*.c.example']";
-    let hijack = stage.hijack("a.example").replace("[a.example]", hosts);
+    let hijack = stage
+        .hijack("a.example,b.example,c.example")
+        .replace("[a.example]", hosts);
     let named = "'a.example:8083': {}, 'b.example:8083': {}, r.c.example: {}, d.example: {}";
     let yaml = format!("{hijack}\nregistries: {{{named}}}");
     stage

@@ -47,7 +47,7 @@ fn believed(dir: &Path, host: &str) -> bool {
         .warnings;
     !warnings
         .iter()
-        .any(|warning| warning.ends_with("clients will refuse it"))
+        .any(|warning| warning.contains("is not among the names"))
 }
 
 #[test]
