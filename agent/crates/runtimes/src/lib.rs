@@ -62,6 +62,11 @@ use root::FsRoot;
 pub use root::locate_below;
 use setup::{RuntimePlan, RuntimeSetup};
 
+/// Printed when containerd is connected. Only the operator can change these settings, because they
+/// need a restart of containerd.
+const UNPACKING_TIP: &str = "Tip: igzip and containerd's max_concurrent_unpacks shorten pulls \
+    further. See \"Faster unpacking\" in docs/runtimes.md.";
+
 impl<'a> RuntimeSetup<'a> {
     fn new(args: &'a NodeConfigureArgs, config: Config) -> anyhow::Result<Self> {
         let root = FsRoot::new(&args.root);
@@ -212,6 +217,9 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     };
     let mut lines = report_lines(&setup.root, args.runtime, &done, next_steps);
     lines.extend(connection.summary);
+    if changes_runtime && connection.is_tested && args.runtime == RuntimeKind::Containerd {
+        lines.push(UNPACKING_TIP.to_owned());
+    }
     if setup.drops_proxy() && connection.is_tested {
         let step = restart::CRIO_RESTART_STEP;
         lines.push(format!(

@@ -91,6 +91,10 @@ pub struct Store {
     pub(crate) disk_pressure_logged: AtomicBool,
     /// The free bytes on the file system after the last sweep.
     pub(crate) free_after_sweep: AtomicU64,
+    /// An upper bound on the bytes of all blobs in the cache, or `u64::MAX` if none is known. While
+    /// it is within the limits, a new blob needs no scan of the index. It changes under the disk
+    /// lock.
+    pub(crate) size_bound: AtomicU64,
     /// The pinned blobs by owner. Lock it before `pinned`.
     pub(crate) pins: Mutex<BTreeMap<String, BTreeSet<TaskId>>>,
     /// The union of all sets in `pins`.

@@ -126,7 +126,7 @@ pub(super) fn select_for_space(
         .filter(|blob| !blob.in_use && !blob.pinned)
         .map(|blob| blob.bytes)
         .sum();
-    let excess_bytes = excess(needed_bytes, &candidates, limits, free_bytes);
+    let excess_bytes = excess(needed_bytes, size_total(&candidates), limits, free_bytes);
     let allowance = relay_allowance(limits, &candidates, free_bytes);
     let candidates: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
     let over_allowance = size_total(&candidates)
@@ -172,7 +172,7 @@ pub(super) fn select_for_sweep(
     }
     let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed);
-    let excess_bytes = excess(0, &remaining_blobs, limits, free_bytes);
+    let excess_bytes = excess(0, size_total(&remaining_blobs), limits, free_bytes);
     let mut evicted: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
     if excess_bytes == 0 {
         return evicted;
@@ -230,20 +230,20 @@ fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_
     allowance.min(free / RELAY_DIVISOR).min(room).min(headroom)
 }
 
-fn size_total(candidates: &[EvictionCandidate]) -> u64 {
+pub(super) fn size_total(candidates: &[EvictionCandidate]) -> u64 {
     candidates
         .iter()
         .fold(0, |sum, blob| sum.saturating_add(blob.bytes))
 }
 
-/// Returns the number of bytes by which the cache would exceed one of its limits.
-fn excess(
+/// Returns the number of bytes by which a cache of `cached_bytes` would exceed one of its limits.
+pub(super) fn excess(
     needed_bytes: u64,
-    candidates: &[EvictionCandidate],
+    cached_bytes: u64,
     limits: &CacheLimits,
     free_bytes: u64,
 ) -> u64 {
-    let over_size = size_total(candidates)
+    let over_size = cached_bytes
         .saturating_add(needed_bytes)
         .saturating_sub(limits.max_bytes);
     // The blob's client may store its own copy on the same disk, so at least that much must stay

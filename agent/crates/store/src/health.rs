@@ -102,6 +102,7 @@ impl Store {
         let mut index = lock(&self.index);
         for (task, blob) in found {
             // Blobs from the previous directory stay valid for their users.
+            self.record_growth(blob.geometry().length());
             index.entry(task).or_insert(blob);
         }
         Ok(())

@@ -180,6 +180,7 @@ impl Store {
                 removed: broadcast::Sender::new(REMOVED_BACKLOG),
                 fault: Mutex::default(),
                 free_after_sweep: AtomicU64::new(u64::MAX),
+                size_bound: AtomicU64::new(u64::MAX),
                 disk_pressure_logged: AtomicBool::new(false),
                 pins: Mutex::default(),
                 pinned: Mutex::default(),
@@ -436,6 +437,8 @@ impl Store {
             });
             let mut listed = Vec::with_capacity(index.len());
             listed.extend(candidates);
+            self.size_bound
+                .store(evict::size_total(&listed), Ordering::Relaxed);
             let chosen = choose(listed);
             chosen
                 .iter()

@@ -2,7 +2,7 @@
 
 use darter_tracker::{Bitmap, Geometry, PieceIndex};
 
-/// A reservation grows in multiples of this, because each growth scans the whole cache for blobs to
+/// A reservation grows in multiples of this, because each growth may scan the whole cache for blobs to
 /// evict.
 const STEP_BYTES: u64 = 1 << 20;
 

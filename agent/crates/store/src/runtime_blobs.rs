@@ -442,6 +442,7 @@ impl Store {
                 moved.inspect_err(|_| drop(directory.remove(CacheArea::Partial, digest)))?;
             let mut open = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::Blobs);
+            self.record_growth(blob.geometry().length());
             original.set_replaced();
             *open = Weak::new();
             drop(open);

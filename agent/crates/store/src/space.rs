@@ -8,6 +8,7 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use darter_common::clock;
@@ -236,6 +237,13 @@ impl Store {
         }
     }
 
+    /// Notes that the blobs in the cache have grown by up to `bytes`. The caller holds the disk lock.
+    pub(super) fn record_growth(&self, bytes: u64) {
+        let bound = self.size_bound.load(Ordering::Relaxed);
+        self.size_bound
+            .store(bound.saturating_add(bytes), Ordering::Relaxed);
+    }
+
     /// Evicts blobs until `bytes` fit. The caller holds the disk lock.
     pub(super) fn make_space(&self, bytes: u64) -> Result<(), StoreError> {
         self.find_space(bytes, 0, |evicted| evicted)
@@ -254,6 +262,10 @@ impl Store {
         let (limits, free_bytes) = self.limits();
         let needed_bytes = bytes.saturating_add(provisional_bytes);
         let free_soon = evict::free_soon(needed_bytes, &limits, free_bytes, closing_bytes);
+        let size_bound = self.size_bound.load(Ordering::Relaxed);
+        if evict::excess(needed_bytes, size_bound, &limits, free_soon) == 0 {
+            return Ok(());
+        }
         let mut fits = true;
         self.evict(
             |candidates| {
@@ -331,6 +343,7 @@ impl Blob {
                 state.reservation.grow(bytes);
                 state.provisional_since = None;
             });
+            store.record_growth(bytes);
         }
         Ok(())
     }
