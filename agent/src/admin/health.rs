@@ -505,8 +505,8 @@ impl NodeHealth {
                 "CRI-O has a login for this agent's mirror at {}, so every pod on this node can \
                  pull private images without a pull secret. Run `podman logout {mirror}` as root, \
                  and remove the address from CRI-O's global_auth_file and from the kubelet's \
-                 config.json. To share private images safely, make the agent CRI-O's proxy, as \
-                 docs/runtimes.md shows",
+                 config.json. The next pull from that registry clears this check. To share \
+                 private images safely, make the agent CRI-O's proxy, as docs/runtimes.md shows",
                 abbreviated_list(&self.mirrors_with_login)
             ));
         }

@@ -204,7 +204,7 @@ impl HeldEntry {
         }
         let met_rate_limit = stale_responses.has_rate_limit.load(Ordering::Relaxed)
             || outcome.as_ref().is_err_and(|error| error.pause().is_some());
-        let is_check_rate_limited = met_rate_limit && self.follows_branch();
+        let is_check_rate_limited = met_rate_limit && !has_upstream_moved && self.follows_branch();
         let problem = outcome.as_ref().err().map(|error| self.explain(error));
         if problem.is_some() && problem != self.state.problem {
             tracing::warn!(

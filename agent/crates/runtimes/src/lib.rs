@@ -223,7 +223,7 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     if setup.drops_proxy() && connection.is_tested {
         let step = restart::CRIO_RESTART_STEP;
         lines.push(format!(
-            "CRI-O keeps the agent as its proxy until you {step}"
+            "CRI-O keeps the agent as its proxy, and cannot pull private images, until you {step}"
         ));
     }
     let mut problems = [plan.problems, connection.problems].concat();
@@ -262,7 +262,8 @@ fn write(
     let runtime = setup.args.runtime;
     let mut done = Vec::new();
     if setup.drops_proxy() {
-        done = record::undo_unedited(root, runtime, &plan.files)?;
+        // An edited drop-in would keep the proxy, which fails without its CA.
+        done = record::undo_except(root, runtime, &plan.files)?;
         record = ChangeRecord::load(root, runtime)?;
         record.compare(root, &mut plan.files)?;
     }

@@ -256,8 +256,16 @@ pub(super) fn undo(
     restore(root, runtime, false, &[])
 }
 
-/// Like [`undo`], but restores all other files before it fails for an edited one. It leaves the
-/// `kept` files as they are.
+/// Like [`undo`], but leaves the `kept` files as they are.
+pub(super) fn undo_except(
+    root: &FsRoot,
+    runtime: RuntimeKind,
+    kept: &[DesiredFile],
+) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
+    restore(root, runtime, false, kept)
+}
+
+/// Like [`undo_except`], but restores all other files before it fails for an edited one.
 pub(super) fn undo_unedited(
     root: &FsRoot,
     runtime: RuntimeKind,

@@ -11,7 +11,17 @@ pub(super) fn compose(name: &str, commit: &str, listing: &str) -> Option<String>
     let entries: Vec<Value> = serde_json::from_str(listing).ok()?;
     let files = entries.iter().filter(|entry| entry["type"] != "directory");
     let siblings: Value = files.map(sibling).collect();
-    Some(json!({"id": name, "sha": commit, "siblings": siblings}).to_string())
+    let description = json!({
+        "id": name,
+        "sha": commit,
+        "siblings": siblings,
+        // huggingface_hub 0.23.4 raises a `KeyError` without these fields.
+        "private": false,
+        "downloads": 0,
+        "likes": 0,
+        "tags": [],
+    });
+    Some(description.to_string())
 }
 
 /// Converts a listing's entry to the form that a description has with `blobs=true`.
@@ -27,6 +37,7 @@ fn sibling(file: &Value) -> Value {
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
@@ -41,7 +52,10 @@ mod tests {
             {"rfilename": "in/a", "blobId": "1", "size": 2},
             {"rfilename": "b", "blobId": "3", "size": 4, "lfs": {"sha256": "5", "size": 4, "pointerSize": 6}},
         ]});
-        let composed = compose("org/m", "c", &listing.to_string());
-        assert_eq!(composed, Some(expected.to_string()));
+        let composed = compose("org/m", "c", &listing.to_string()).unwrap();
+        let composed: Value = serde_json::from_str(&composed).unwrap();
+        for field in ["id", "sha", "siblings"] {
+            assert_eq!(composed[field], expected[field]);
+        }
     }
 }
