@@ -57,6 +57,8 @@ pub(super) struct Traffic {
     pub(super) from_peers: u64,
     /// The bytes from each peer, by its peer address.
     pub(super) by_peer: BTreeMap<SocketAddr, u64>,
+    /// The part of `from_peers` that came from other zones.
+    pub(super) from_other_zones: u64,
     pub(super) to_peers: u64,
     /// The bytes that clients got without the swarm.
     pub(super) bypassed: u64,
@@ -88,6 +90,7 @@ impl Traffic {
     fn add(&mut self, other: &Self) {
         self.from_registries += other.from_registries;
         self.from_peers += other.from_peers;
+        self.from_other_zones += other.from_other_zones;
         self.to_peers += other.to_peers;
         self.bypassed += other.bypassed;
         self.for_other_nodes += other.for_other_nodes;
@@ -119,6 +122,7 @@ impl AdminState {
             from_registries: self.metrics.registry_bytes.get(),
             from_peers: self.metrics.peer_received_bytes.get(),
             by_peer: self.pulls.peer_traffic.peers(),
+            from_other_zones: self.metrics.cross_zone_received_bytes.get(),
             to_peers: self.metrics.peer_sent_bytes.get(),
             bypassed: self.metrics.bypassed_bytes(),
             for_other_nodes: self.bytes_for_other_nodes(),

@@ -195,6 +195,7 @@ impl AdminState {
         };
         let mut json = serde_json::json!(totals);
         json["spare_bytes"] = traffic.for_other_nodes.into();
+        json["cross_zone_bytes"] = traffic.from_other_zones.into();
         json
     }
 

@@ -52,6 +52,7 @@ pub struct Metrics {
     pub registry_requests: Counter,
     pub fallbacks: Family<FallbackLabel, Counter>,
     pub peer_received_bytes: Counter,
+    pub cross_zone_received_bytes: Counter,
     pub peer_wrong_bytes: Counter,
     pub peer_sent_bytes: Counter,
     received_over: Family<TransportLabel, Counter>,
@@ -136,6 +137,11 @@ impl Default for Metrics {
                 metric_registry,
                 "peer_received",
                 "Verified piece bytes received from peers",
+            ),
+            cross_zone_received_bytes: register_bytes(
+                metric_registry,
+                "cross_zone_received",
+                "Verified piece bytes received from peers in other zones",
             ),
             peer_wrong_bytes: register_bytes(
                 metric_registry,

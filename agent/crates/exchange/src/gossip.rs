@@ -121,6 +121,14 @@ impl Gossip {
         self.roster.clone()
     }
 
+    /// Whether `peer` is known to be in another zone than this node. Both must have a zone.
+    pub(crate) fn is_in_other_zone(&self, peer: NodeId) -> bool {
+        let roster = self.roster.borrow();
+        let own_zone = roster.me.zone;
+        let peer_zone = roster.members.get(&peer).map_or(0, |member| member.zone);
+        own_zone != 0 && peer_zone != 0 && own_zone != peer_zone
+    }
+
     /// Returns the current live members.
     pub(crate) fn current_roster(&self) -> Arc<Roster> {
         self.roster.borrow().clone()

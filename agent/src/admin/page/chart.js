@@ -48,13 +48,14 @@ export function show(sources) {
   add(now, grown("registry"), grown("members"));
   last = sources;
   for (const at of bars.keys()) if (at <= now - BARS) bars.delete(at);
-  const { passed = 0, spare = 0 } = sources;
+  const { passed = 0, spare = 0, cross_zone: crossZone = 0 } = sources;
   // No registry would have sent the copies that a seed downloads for other nodes.
   const saved = Math.max(0, sources.members - spare);
   const all = sources.registry + saved + passed;
   const past = passed >= 1024 ? `, and ${size(passed)} bypassed darter` : "";
+  const zones = crossZone > 0 ? ` ${size(crossZone)} came from peers in other zones.` : "";
   write(savedShare, all > 0 ? percent(saved, all) : "–");
-  write(savedDetails, all > 0 ? `saved on this node: ${size(saved)} came from peers, ${size(sources.registry)} from upstreams${past}.` : "Nothing has been downloaded through darter on this node yet.");
+  write(savedDetails, all > 0 ? `saved on this node: ${size(saved)} came from peers, ${size(sources.registry)} from upstreams${past}.${zones}` : "Nothing has been downloaded through darter on this node yet.");
 }
 
 // The chart must scroll even while no update arrives.

@@ -155,6 +155,7 @@ impl PageFeed {
             "registry": traffic.from_registries,
             "passed": traffic.bypassed,
             "members": traffic.from_peers,
+            "cross_zone": traffic.from_other_zones,
             "spare": traffic.for_other_nodes,
             "given": traffic.to_peers,
             "by": peers.into_iter().collect::<BTreeMap<_, _>>(),

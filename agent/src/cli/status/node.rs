@@ -135,6 +135,13 @@ impl NodeState {
             traffic.registry_bytes,
             traffic.passed_bytes,
         )];
+        let cross_zone: u64 = parse_or_default(&self.traffic["cross_zone_bytes"]);
+        if cross_zone > 0 {
+            lines.push(format!(
+                "{} came from peers in other zones.",
+                ByteSize(cross_zone)
+            ));
+        }
         if for_other_nodes > 0 {
             lines.push(format!(
                 "This node has also copied {} for other nodes, which does not count as saved.",

@@ -80,11 +80,16 @@ pub(super) async fn fetch_pieces(
         }
     };
     pieces.count = received.len() as u32;
+    let gossip = context.gossip.as_ref();
+    let is_cross_zone = gossip.is_some_and(|gossip| gossip.is_in_other_zone(peer.id));
     for (piece, proof, bytes) in &received {
         let length = bytes.length();
         // Count before writing: the write that completes the blob ends the pull, and this job with
         // it.
         context.metrics.record_piece_received(protocol, length);
+        if is_cross_zone {
+            context.metrics.cross_zone_received_bytes.inc_by(length);
+        }
         pulls.peer_traffic.record_peer(peer.addr, length);
         handle.download.account.add_peer(peer.id, length);
         handle.piece_log.record_arrival(*piece, proof.signer.node());

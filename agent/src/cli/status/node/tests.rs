@@ -76,6 +76,15 @@ fn bypassed_bytes_do_not_count_as_saved() {
 }
 
 #[test]
+fn bytes_from_other_zones_get_a_line() {
+    let mut node = node();
+    node.traffic["cross_zone_bytes"] = json!(40 * MIB);
+    let text = node.text("a", false);
+    let expected = "\n40.0 MiB came from peers in other zones.\n";
+    assert!(text.contains(expected), "{text}");
+}
+
+#[test]
 fn json_has_every_check_with_all_its_lines() {
     let node = NodeState {
         health: "[+]proxy ok: listens\n[-]secret none: this node\n    only caches\nreadyz\n"
