@@ -107,6 +107,14 @@ impl Home {
         self.zones = zones;
     }
 
+    /// Whether the cluster has several zones. Members without a zone count as one.
+    pub(crate) fn has_several_zones(&self) -> bool {
+        let mut zones = self.zones.values();
+        zones.next().is_some_and(|first| {
+            self.zones.len() < self.cluster_size || zones.any(|zone| zone != first)
+        })
+    }
+
     /// Answers a call.
     pub fn answer(&mut self, from: NodeId, call: Call, now: Instant) -> Reply {
         let result = match call {

@@ -70,6 +70,7 @@ pub mod voucher;
 pub mod wire;
 
 mod backoff;
+mod import_mark;
 mod latency;
 mod lru;
 mod silence;

@@ -175,7 +175,9 @@ impl Node {
     pub fn handle_members(&mut self, view: &dyn NodeView, now: Instant) {
         self.home().set_cluster_size(view.members());
         self.home.searches.handle_members(now);
+        let has_zones = self.home().has_several_zones();
         for active in &mut self.pulls {
+            active.pull.task.set_has_zones(has_zones);
             active.homes_stale_since.get_or_insert(now);
         }
         self.refresh_homes(view, now);

@@ -15,6 +15,7 @@
 //! - [`link`] talks to the current home.
 //! - `offers` connects to neighbours and records which pieces they offer.
 //! - [`neighbour`] holds the state of one peer, and [`pick`] chooses the piece to request from it.
+//! - `imports` tracks the pieces that this node brings into its zone.
 //! - `stripes` divides the blob among the neighbours that have all of it.
 //! - [`origin`] paces the runs from the upstream, and hedges a slow one with a second request.
 //! - `upstream_trial` switches to the upstream if that is far faster than the peers. `trial_state`
@@ -32,6 +33,7 @@
 pub mod action;
 mod alarm;
 pub mod fallback;
+mod imports;
 pub mod link;
 pub mod neighbour;
 mod no_ranges;
@@ -80,6 +82,8 @@ pub struct Downloader {
     geometry: Geometry,
     /// Whether readers want many short ranges, which share one lease ([`crate::scatter`]).
     is_scattered: bool,
+    /// Whether the cluster has several zones.
+    has_zones: bool,
     pieces: Pieces,
     neighbours: BTreeMap<NodeId, Neighbour>,
     link: HomeLink,
@@ -141,6 +145,7 @@ impl Downloader {
             tuning: Tuning::DEFAULT,
             geometry,
             is_scattered: false,
+            has_zones: false,
             upstream: UpstreamRuns::new(&have, now),
             pieces: Pieces::new(have),
             neighbours: BTreeMap::new(),
@@ -365,6 +370,7 @@ impl Downloader {
                 self.requeue([requested]);
             }
         }
+        self.record_imports(peer, pieces);
         self.advance(now);
     }
 

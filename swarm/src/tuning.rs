@@ -46,6 +46,11 @@ pub struct Tuning {
     /// waiting for it. Other members get the piece through their neighbours.
     pub spreading: Duration,
 
+    // === the home: zones ===
+    /// The members of a zone that import pieces from other zones at the same time. With half as
+    /// many, a slow one holds up more of the blob.
+    pub importers: usize,
+
     // === the downloader and its home ===
     /// A piece is *urgent* if a reader has waited too long for it, so that the node asks its home
     /// for a lease. If the home lists peers instead, the node waits this long before it asks again.
@@ -100,6 +105,7 @@ impl Tuning {
         withheld: times::TIMEOUT,
         homes_told: 12,
         spreading: times::PAUSE,
+        importers: 8,
         urgent_retry_delay: times::PAUSE,
         taken_within: times::PULSE,
         runs_per_node: 2,

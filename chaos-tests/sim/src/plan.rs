@@ -89,9 +89,11 @@ impl SimPlan {
         }
         order.shuffle(rng);
         let (killed, rest) = order.split_at(scenario.kill as usize);
+        let lost =
+            (0..scenario.nodes).filter(|node| scenario.kill_zone && scenario.zone_of(*node) == 0);
         Self {
             nodes,
-            killed: killed.to_vec(),
+            killed: killed.iter().copied().chain(lost).collect(),
             frozen: rest[..scenario.freeze as usize].to_vec(),
         }
     }

@@ -17,6 +17,8 @@ pub struct SimCounters {
     pub registry_bytes: u64,
     /// Blob bytes sent by each initial holder.
     pub held_bytes: Vec<u64>,
+    /// Blob bytes that have entered each zone, from the registry or from other zones.
+    pub zone_bytes: Vec<u64>,
     /// Requests to the registry.
     pub registry_requests: u64,
     /// Requests that the registry refused.
@@ -84,6 +86,9 @@ pub struct SimReport {
     pub holder: f64,
     /// Bytes sent by all initial holders together, in copies of the image.
     pub holders: f64,
+    /// The most bytes that have entered one zone, in copies of the image.
+    #[serde(default)]
+    pub zone_copies: f64,
     /// Requests to the registry.
     pub registry_requests: u64,
     /// Requests that the registry refused.
@@ -161,6 +166,11 @@ impl SimReport {
                 .max()
                 .map_or(0.0, |most| *most as f64 / image),
             holders: peer_traffic.held_bytes.iter().sum::<u64>() as f64 / image,
+            zone_copies: peer_traffic
+                .zone_bytes
+                .iter()
+                .max()
+                .map_or(0.0, |most| *most as f64 / image),
             registry_requests: peer_traffic.registry_requests,
             registry_refusals: peer_traffic.registry_refusals,
             given_up: peer_traffic.given_up.len(),

@@ -83,6 +83,14 @@ pub struct Scenario {
     /// Number of conflicting membership views; each lacks the homes of the earlier ones
     #[arg(long, default_value_t = 1)]
     pub views: u32,
+    /// Number of zones; node N is in zone N modulo this, and 0 means that nodes have no zone
+    #[arg(long, default_value_t = 0)]
+    #[serde(default)]
+    pub zones: u16,
+    /// Kill all nodes of the first zone when the first node has half of the image
+    #[arg(long, conflicts_with_all = ["kill", "freeze"])]
+    #[serde(default)]
+    pub kill_zone: bool,
     /// Concurrent requests that the registry serves; further ones get 429
     #[arg(long)]
     pub registry_requests_max: Option<u32>,
@@ -179,6 +187,14 @@ impl Scenario {
             "--views: 1 to 8, no more than nodes",
         );
         expect(
+            u32::from(self.zones) <= self.nodes,
+            "--zones: no more than nodes",
+        );
+        expect(
+            !self.kill_zone || self.zones >= 2,
+            "--kill-zone: needs at least 2 zones",
+        );
+        expect(
             self.registry_requests_max != Some(0),
             "--registry-requests-max: at least 1",
         );
@@ -217,6 +233,12 @@ impl Scenario {
                 set(tuning, setting).map_err(|problem| format!("--set {setting}: {problem}"))?;
         }
         Ok(tuning)
+    }
+
+    /// Returns the index of a node's zone.
+    #[must_use]
+    pub fn zone_of(&self, node: u32) -> u16 {
+        (node % u32::from(self.zones.max(1))) as u16
     }
 
     /// Returns the total size of all layers.

@@ -1,5 +1,7 @@
 //! Small runs of the simulator.
 
+mod zones;
+
 use std::time::Duration;
 
 use darter_testing::is_long_run;

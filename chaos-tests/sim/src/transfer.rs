@@ -89,6 +89,10 @@ impl SimWorld {
                 *gave += left.bytes;
             }
             if let Some(flow) = self.links.flow(left.flow) {
+                let zone = self.scenario.zone_of(flow.to);
+                if place == self.registry || self.scenario.zone_of(place) != zone {
+                    self.peer_traffic.zone_bytes[usize::from(zone)] += left.bytes;
+                }
                 self.agenda.put(
                     left.arrives,
                     SimEvent::ChunkArrived(flow.to, left.flow, left.bytes),

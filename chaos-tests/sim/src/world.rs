@@ -173,6 +173,11 @@ impl SimWorld {
         let names: Vec<NodeId> = (0..scenario.nodes)
             .map(|number| plan::name(number, scenario.seed))
             .collect();
+        let zones: BTreeMap<NodeId, u16> = (0..)
+            .zip(&names)
+            .filter(|_| scenario.zones > 0)
+            .map(|(number, name)| (*name, 1 + scenario.zone_of(number)))
+            .collect();
         // A sender learns of a chunk's arrival without delay.
         let wire = u128::from(scenario.rate) * scenario.latency.as_nanos()
             / (8 * u128::from(super::agenda::SECOND));
@@ -186,6 +191,7 @@ impl SimWorld {
             links.add(planned.out, scenario.rate);
             let mut core = Core::new(*id, tuning, rng.random(), start);
             core.home().set_cluster_size(names.len());
+            core.home().set_zones(zones.clone());
             cores.push(core);
             nodes.push(SimNode::new(*id, *planned));
             agenda.put(0, SimEvent::Wake(number, 0));
@@ -196,7 +202,7 @@ impl SimWorld {
             now: 0,
             start,
             agenda,
-            ranks: ranks(scenario, &layers, &names),
+            ranks: ranks(scenario, &plan, &layers, &names),
             gossip: vec![Vec::new(); layers.len()],
             layers,
             left: scenario.nodes - scenario.holders,
@@ -210,6 +216,7 @@ impl SimWorld {
             rng,
             peer_traffic: SimCounters {
                 held_bytes: vec![0; scenario.holders as usize],
+                zone_bytes: vec![0; usize::from(scenario.zones.max(1))],
                 ..SimCounters::default()
             },
             scenario: scenario.clone(),
@@ -296,11 +303,10 @@ impl SimWorld {
 
 /// Ranks as many members as may be needed, per view and layer. Each view lacks the homes of the
 /// earlier ones.
-fn ranks(scenario: &Scenario, layers: &[LayerContent], names: &[NodeId]) -> Ranks {
+fn ranks(scenario: &Scenario, plan: &SimPlan, layers: &[LayerContent], names: &[NodeId]) -> Ranks {
     // Keep enough for the homes that are called or notified, the node itself, and all that may
     // fail.
-    let kept =
-        HOMES.max(Tuning::DEFAULT.homes_told + 1) + (scenario.kill + scenario.freeze) as usize;
+    let kept = HOMES.max(Tuning::DEFAULT.homes_told + 1) + plan.killed.len() + plan.frozen.len();
     let mut hidden: BTreeSet<NodeId> = BTreeSet::new();
     (0..scenario.views)
         .map(|_| {

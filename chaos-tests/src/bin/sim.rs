@@ -155,6 +155,10 @@ fn print(report: &SimReport) {
             format!("{:.4}, {:.4}", report.holder, report.holders),
         ),
         (
+            "most copies into one zone",
+            format!("{:.4}", report.zone_copies),
+        ),
+        (
             "registry requests, refused",
             format!("{}, {}", report.registry_requests, report.registry_refusals),
         ),

@@ -1,8 +1,8 @@
-//! The neighbour graph of a task: a random graph with balanced degrees and most edges within zones.
+//! The neighbour graph of a task: for each zone, a random graph with balanced degrees.
 //!
 //! The few nodes with too few neighbours finish last and determine when a pull ends, while more
-//! than [`DEGREE`] neighbours bring no speedup. Cross-zone traffic is expensive, so a member has
-//! few neighbours in other zones, but always some.
+//! than [`DEGREE`] neighbours bring no speedup. Traffic between zones is billed, so no edge leaves
+//! a zone. The home decides which pieces do (`swarm::imports`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,14 +22,6 @@ pub const DEGREE_NEW: usize = DEGREE / 2;
 /// A member with this many neighbours is not introduced further. Otherwise the first member would
 /// be everyone's neighbour.
 pub const DEGREE_MAX: usize = DEGREE + DEGREE / 2;
-
-/// Neighbours in other zones for a member that has enough in its own. With only one, a zone would
-/// stall whenever that neighbour is slow.
-pub const CROSS_ZONE: usize = 4;
-
-/// Limit on neighbours in other zones. It applies to a member with few in its own zone, and to the
-/// members that it is introduced to.
-pub const CROSS_ZONE_MAX: usize = DEGREE / 2;
 
 /// A zone number. 0 means no zone.
 pub type Zone = u16;
@@ -96,9 +88,8 @@ impl Introductions {
             .collect()
     }
 
-    /// Introduces `node` to random members until it has `degree` neighbours, and returns the new
-    /// ones. Neighbours in other zones may take it beyond that, up to [`DEGREE`]. Skips members in
-    /// `excluded`.
+    /// Introduces `node` to random members of its zone until it has `degree` neighbours, and
+    /// returns the new ones. Skips members in `excluded`.
     pub fn introduce(
         &mut self,
         node: NodeId,
@@ -109,66 +100,19 @@ impl Introductions {
         let Some(member) = self.members.get(&node) else {
             return Vec::new();
         };
-        let zone = member.zone;
-        let known = member.neighbours.clone();
-        let cross_zone = self.cross_zone(node);
-        let own = known.len() - cross_zone;
-        let elsewhere = || self.open.iter().filter(|(other, _)| **other != zone);
-        // Reserve slots for other zones only if there are any.
-        let reserved = if elsewhere().next().is_some() {
-            CROSS_ZONE.saturating_sub(cross_zone)
-        } else {
-            0
-        };
-        let ineligible =
-            |other: &NodeId| *other == node || known.contains(other) || excluded.contains(other);
-        let wanted = degree.saturating_sub(known.len() + reserved);
-        let mut chosen = BTreeSet::new();
-        if let Some(open) = self.open.get(&zone) {
-            sample(open, wanted, |other| !ineligible(other), &mut chosen, rng);
-        }
-        // A member with few neighbours in its own zone makes up for them in other zones.
-        let cross_zone_target = if own + chosen.len() < CROSS_ZONE_MAX {
-            CROSS_ZONE_MAX
-        } else {
-            CROSS_ZONE
-        };
-        let wanted = cross_zone_target
-            .saturating_sub(cross_zone)
-            .min(DEGREE.saturating_sub(known.len() + chosen.len()));
+        let known = &member.neighbours;
         let eligible =
-            |other: &NodeId| !ineligible(other) && self.cross_zone(*other) < CROSS_ZONE_MAX;
-        let mut others = BTreeSet::new();
-        for (_, open) in elsewhere() {
-            sample(open, others.len() + wanted, eligible, &mut others, rng);
+            |other: &NodeId| *other != node && !known.contains(other) && !excluded.contains(other);
+        let wanted = degree.saturating_sub(known.len());
+        let mut chosen = BTreeSet::new();
+        if let Some(open) = self.open.get(&member.zone) {
+            sample(open, wanted, eligible, &mut chosen, rng);
         }
-        // Each zone has contributed `wanted` candidates. Keep that many in total, starting at a
-        // random id. Ids are random, so no zone is favoured.
-        let first = NodeId::from_bytes(rng.random());
-        chosen.extend(
-            others
-                .range(first..)
-                .chain(others.range(..first))
-                .take(wanted),
-        );
         for other in &chosen {
             self.add_edge(node, *other);
             self.add_edge(*other, node);
         }
         chosen.into_iter().collect()
-    }
-
-    /// Counts a member's neighbours in other zones.
-    fn cross_zone(&self, node: NodeId) -> usize {
-        let Some(member) = self.members.get(&node) else {
-            return 0;
-        };
-        let elsewhere = |other: &&NodeId| {
-            self.members
-                .get(other)
-                .is_some_and(|other| other.zone != member.zone)
-        };
-        member.neighbours.iter().filter(elsewhere).count()
     }
 
     /// Adds `other` to the neighbours of `node`.
@@ -284,33 +228,13 @@ mod tests {
     }
 
     #[test]
-    fn every_member_has_a_few_cross_zone_neighbours() {
-        let (mut graph, nodes) = nodes(300, |number| 1 + number % 3);
-        let mut between = 0;
-        let mut rng = StdRng::seed_from_u64(6);
-        for node in &nodes {
-            graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
-        }
+    fn neighbours_share_a_zone() {
+        let (graph, nodes) = nodes(90, |number| 1 + number % 3);
         for node in &nodes {
             let zone = graph.members[node].zone;
-            let own = count(&graph, *node, |of| of == zone);
-            let cross_zone = count(&graph, *node, |of| of != zone);
-            assert!(
-                own >= DEGREE - CROSS_ZONE_MAX && (1..=CROSS_ZONE_MAX).contains(&cross_zone),
-                "{own} {cross_zone}"
-            );
-            between += cross_zone;
+            assert!(count(&graph, *node, |of| of == zone) >= DEGREE);
+            assert_eq!(count(&graph, *node, |of| of != zone), 0);
         }
-        assert!(
-            between <= nodes.len() * CROSS_ZONE_MAX,
-            "{between} links between zones"
-        );
-    }
-
-    #[test]
-    fn a_member_alone_in_its_zone_gets_neighbours() {
-        let (graph, nodes) = nodes(50, |number| if number == 30 { 9 } else { 1 });
-        assert!(count(&graph, nodes[30], |of| of == 1) >= CROSS_ZONE_MAX);
     }
 
     #[test]

@@ -1,10 +1,14 @@
 //! The home's view of one task's members. `neighbours` makes introductions, `leasing` grants
-//! leases, `blame` handles complaints, and `bridge` coordinates with other homes.
+//! leases, `imports` brings pieces into zones, `blame` handles complaints, and `bridge`
+//! coordinates with other homes.
 
 mod blame;
 mod bridge;
+mod exporters;
+mod imports;
 mod leasing;
 mod neighbours;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -19,6 +23,7 @@ use rand::RngExt as _;
 
 use self::blame::Complaint;
 use self::bridge::Bridge;
+use self::zones::{ZoneRequest, Zones};
 use super::introductions::{DEGREE_MAX, Introductions, Zone};
 use super::lease::Leases;
 use super::pause::Pauses;
@@ -61,6 +66,7 @@ pub struct Swarm {
     withdrawn_pieces: u32,
     leases: Leases,
     introductions: Introductions,
+    zones: Zones,
     /// Members with complaints against them. Only these few can be banned or distrusted (`blame`).
     suspects: BTreeSet<NodeId>,
     pauses: Pauses,
@@ -77,6 +83,9 @@ pub struct Swarm {
 
 #[derive(Debug, Default)]
 struct MemberState {
+    zone: Zone,
+    /// When the member was last sent to another zone because its own is slow.
+    zone_bypassed_at: Option<Instant>,
     /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
     /// When the member first registered.
@@ -115,6 +124,7 @@ impl Swarm {
             withdrawn_pieces: 0,
             leases: Leases::new(tuning),
             introductions: Introductions::default(),
+            zones: Zones::default(),
             suspects: BTreeSet::new(),
             pauses: Pauses::default(),
             bridge: Bridge::default(),
@@ -176,7 +186,8 @@ impl Swarm {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let pieces = self.pieces();
-        pieces * PIECE_BYTES + self.members.len() * (MEMBER_BYTES + pieces / 8)
+        let member_bytes = self.members.len() * (MEMBER_BYTES + pieces / 8);
+        pieces * PIECE_BYTES + member_bytes + self.zones.bytes(pieces)
     }
 
     /// When a member last mentioned the task.
@@ -212,7 +223,7 @@ impl Swarm {
         let zone = zones.get(&from).copied().unwrap_or_default();
         self.introductions.insert(from, zone, sort_key);
         self.suspects.remove(&from);
-        let member = self.members.entry(from).or_default();
+        let member = self.place(from, zone);
         member.registered = true;
         member.neighbours_sent_at = None;
         member.last_seen = Some(now);
@@ -227,6 +238,15 @@ impl Swarm {
             advertise: self.nominate(from),
             leases: self.adopt(from, &request.runs, next_lease, now),
         })
+    }
+
+    /// Adds `node` to the members of `zone`, and ends its imports. It must hold no piece.
+    fn place(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
+        let member = self.members.entry(node).or_default();
+        self.zones.remove(node, member.zone);
+        self.zones.insert(node, zone);
+        member.zone = zone;
+        member
     }
 
     /// Grants leases for runs that `node` is already fetching, up to the first piece that another
@@ -297,7 +317,13 @@ impl Swarm {
         }
         self.detect_withholding(from, request, now);
         let distrusted = self.distrusted(from, now);
-        let sources = self.sources(from, request, &distrusted, now, rng);
+        let zoned = self.zone_request(from, request, &distrusted, now);
+        if let Some(zoned) = &zoned
+            && let Some(source) = self.bypass_slow_zone(zoned, rng)
+        {
+            return Ok(PullPieceResponse::Pieces(vec![source]));
+        }
+        let mut sources = self.sources(from, request, zoned.as_ref(), &distrusted, now, rng);
         let urgent_served = request
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
@@ -310,10 +336,9 @@ impl Swarm {
         }
         // The urgent piece is the one that the caller's reader waits for. If it has no holder, the
         // caller needs a lease, and holders of other pieces do not help.
-        if !sources.is_empty() && urgent_served && trial.is_none() {
-            return Ok(PullPieceResponse::Pieces(sources));
-        }
+        let is_served = !sources.is_empty() && urgent_served && trial.is_none();
         if may_fetch
+            && !is_served
             && let Some(pieces) =
                 trial.or_else(|| self.next_run(from, request, &distrusted, now, cluster_size))
         {
@@ -334,9 +359,15 @@ impl Swarm {
             }
             return Ok(PullPieceResponse::Lease(lease));
         }
+        if let Some(zoned) = &zoned {
+            sources.extend(self.assign_imports(zoned, rng));
+        }
         if !sources.is_empty() {
             return Ok(PullPieceResponse::Pieces(sources));
         }
+        // A long pause would make the member give up, although its zone is about to get pieces.
+        let awaits_imports = |zoned: &ZoneRequest<'_>| !self.remote_pieces(zoned).is_empty();
+        let paused = paused.filter(|_| !zoned.as_ref().is_some_and(awaits_imports));
         let retry_after = self
             .retry_after(now)
             .max(paused.map_or(Duration::ZERO, |pause| pause.left));
@@ -428,7 +459,7 @@ impl Swarm {
             return;
         }
         self.last_used = now;
-        self.members.entry(holder.member).or_default();
+        self.place(holder.member, zone);
         self.introductions.insert(holder.member, zone, sort_key);
         self.merge(holder.member, Some(&holder.have), now);
     }
@@ -512,7 +543,9 @@ impl Swarm {
         self.forget_pieces(node);
         self.leases.release_all(node);
         self.advertisers.remove(&node);
-        self.members.remove(&node);
+        if let Some(member) = self.members.remove(&node) {
+            self.zones.remove(node, member.zone);
+        }
         self.introductions.remove(node);
         self.suspects.remove(&node);
         for suspect in self.suspects.clone() {
@@ -591,6 +624,7 @@ impl Swarm {
                 self.fetched_at[piece.0 as usize] = leased.then_some(now);
             }
             self.holder_counts[piece.0 as usize] += 1;
+            self.zones.add_holder(member.zone, piece);
             if let Some(at) = self.fetched_at(piece)
                 && self.holder_counts[piece.0 as usize] == 2
             {
@@ -601,15 +635,15 @@ impl Swarm {
     }
 
     fn forget_pieces(&mut self, node: NodeId) {
-        let Some(have) = self
-            .members
-            .get_mut(&node)
-            .and_then(|member| member.have.take())
-        else {
+        let Some(member) = self.members.get_mut(&node) else {
+            return;
+        };
+        let Some(have) = member.have.take() else {
             return;
         };
         for piece in have.iter() {
             self.holder_counts[piece.0 as usize] -= 1;
+            self.zones.remove_holder(member.zone, piece);
         }
     }
 
@@ -627,11 +661,13 @@ impl Swarm {
         }
     }
 
-    /// Picks one holder for each run that `from` lacks, at random to spread the load.
+    /// Picks one holder for each run that `from` lacks, at random to spread the load. In a task
+    /// with several zones, only the holders in the zone of `from` count.
     fn sources(
         &self,
         from: NodeId,
         request: &PullPieceRequest,
+        zoned: Option<&ZoneRequest<'_>>,
         distrusted: &BTreeSet<NodeId>,
         now: Instant,
         rng: &mut impl Rng,
@@ -666,6 +702,7 @@ impl Swarm {
             let usable_holders = self.usable_holders(piece, distrusted);
             if usable_holders == 0
                 || self.holds(from, piece)
+                || zoned.is_some_and(|zoned| !zoned.local.contains(piece))
                 || (request.urgent != Some(piece) && spreading(piece))
             {
                 continue;
@@ -683,10 +720,9 @@ impl Swarm {
             // Start at a random member. This spreads the load and ends early for a widely held
             // piece.
             let holds = |member: &MemberState| {
-                member
-                    .have
-                    .as_ref()
-                    .is_some_and(|have| have.contains(piece))
+                let is_local = zoned.is_none_or(|zoned| zoned.zone == member.zone);
+                let have = member.have.as_ref();
+                is_local && have.is_some_and(|have| have.contains(piece))
             };
             let start = NodeId::from_bytes(rng.random());
             let members = self

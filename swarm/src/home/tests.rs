@@ -5,6 +5,7 @@
 mod blame;
 mod fetchers;
 mod hostile;
+mod zones;
 
 use super::*;
 use crate::home::lease::RUNS_ALONE_MAX;

@@ -139,6 +139,7 @@ impl Node {
         );
         downloader.set_tuning(self.tuning);
         downloader.set_scattered(start.is_scattered);
+        downloader.set_has_zones(self.home().has_several_zones());
         downloader.set_wanted_pieces(start.wanted_pieces, now);
         self.pulls.push(ActivePull {
             pull: Pull::new(downloader, start.alone),
@@ -437,7 +438,15 @@ impl Node {
                 self.send(peer, task, NodeMessage::Offer(number, offer));
             }
             Action::RequestTurn { peer } => {
-                let holds = active.pull.task.have().count();
+                // An uploader first serves the peer that holds least, and an importer asks for a
+                // whole zone that lacks the piece.
+                let downloader = &active.pull.task;
+                let is_import = downloader.imports_from(peer);
+                let holds = if is_import {
+                    0
+                } else {
+                    downloader.have().count()
+                };
                 self.send(peer, task, NodeMessage::Ask(holds));
             }
             Action::WithdrawTurnRequest { peer } => self.send(peer, task, NodeMessage::Leave),

@@ -613,8 +613,12 @@ impl Downloader {
             && !self.link.pull_calls.throttled
             && (overrides_run_limit || self.upstream.keeps_up(self.tuning.taken_within, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
-        // the home time, and it may have thousands of members.
-        if urgent.is_none() && (unoffered.is_empty() || is_supplied && !can_fetch) {
+        // the home time, and it may have thousands of members. With zones, the home needs the call
+        // to learn which pieces each zone has, and to assign imports.
+        if urgent.is_none()
+            && !self.has_zones
+            && (unoffered.is_empty() || is_supplied && !can_fetch)
+        {
             self.link.pull_calls.next_at = now + times::PULSE;
             return;
         }

@@ -14,6 +14,10 @@ use crate::{batch, times};
 /// introduced to it, and the holders that the home names.
 pub const NEIGHBOURS_MAX: usize = 48;
 
+/// Limit on the peers beyond [`NEIGHBOURS_MAX`] that a downloader imports from. A whole zone waits
+/// for their pieces, so ordinary neighbours must not crowd them out.
+pub const EXPORTERS_MAX: usize = 32;
+
 /// Batches requested from one peer at a time: one in transit and one waiting for the sender's link.
 /// For a prefetch, this is the limit across all peers.
 pub const PIPELINE: usize = 2;
@@ -27,6 +31,8 @@ const RATE_MIN: u64 = 256 * 1024;
 pub struct Neighbour {
     /// The pieces that the peer offers.
     offered: Bitmap,
+    /// Whether the peer is in another zone, and the home has told this node to import from it.
+    pub(super) is_exporter: bool,
     /// Whether a session is open or being opened.
     is_open_or_opening: bool,
     /// Whether a session is open.
@@ -62,6 +68,7 @@ impl Neighbour {
     pub(super) fn new(pieces: u32, silence_timeout: Duration) -> Self {
         Self {
             offered: Bitmap::new(pieces),
+            is_exporter: false,
             is_open_or_opening: false,
             is_open: false,
             reconnect_at: None,

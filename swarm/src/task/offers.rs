@@ -6,8 +6,8 @@ use darter_tracker::{Bitmap, ErrorKind, NodeId, PieceIndex, PieceRange, PieceSou
 
 use super::Downloader;
 use super::action::Action;
-use super::neighbour::{self, Neighbour};
-use crate::times;
+use super::neighbour::{EXPORTERS_MAX, NEIGHBOURS_MAX, Neighbour};
+use crate::{import_mark, times};
 
 impl Downloader {
     /// Handles a new session with a neighbour that holds `has`. Either side may have opened it.
@@ -25,7 +25,7 @@ impl Downloader {
         {
             self.forget_offers(peer);
         }
-        if self.add_neighbour(peer, now) {
+        if self.add_neighbour(peer, NEIGHBOURS_MAX, now) {
             self.record_offers(peer, has.iter());
             if let Some(neighbour) = self.neighbours.get_mut(&peer) {
                 neighbour.mark_open();
@@ -91,7 +91,7 @@ impl Downloader {
     /// Opens a session with each of `nodes` that needs one.
     pub(super) fn connect_to(&mut self, nodes: &[NodeId], now: Instant) {
         for node in nodes {
-            if self.add_neighbour(*node, now)
+            if self.add_neighbour(*node, NEIGHBOURS_MAX, now)
                 && let Some(neighbour) = self.neighbours.get_mut(node)
                 && neighbour.begin_connect(now)
             {
@@ -103,9 +103,17 @@ impl Downloader {
     /// Treats the holders that the home has named as if they had offered those pieces. A piece is
     /// thus requested even if its announcement was lost. If the peer lacks it, the home is notified
     /// and stops listing that peer.
+    ///
+    /// An exporter gets no session, so this node knows only the pieces that it is to import.
     pub(super) fn add_sources(&mut self, sources: &[PieceSource], now: Instant) {
         for source in sources {
-            self.connect_to(&[source.node], now);
+            if !import_mark::is_on(sources, source.node) {
+                self.connect_to(&[source.node], now);
+            } else if self.add_neighbour(source.node, NEIGHBOURS_MAX + EXPORTERS_MAX, now)
+                && let Some(neighbour) = self.neighbours.get_mut(&source.node)
+            {
+                neighbour.is_exporter = true;
+            }
             self.record_offers(
                 source.node,
                 self.clamp_range(source.pieces)
@@ -115,11 +123,11 @@ impl Downloader {
         }
     }
 
-    /// Adds `peer` to the neighbours, evicting an expendable one at the limit. Returns false if
+    /// Adds `peer` to the neighbours, evicting an expendable one at `limit`. Returns false if
     /// none can be evicted.
-    fn add_neighbour(&mut self, peer: NodeId, now: Instant) -> bool {
+    fn add_neighbour(&mut self, peer: NodeId, limit: usize, now: Instant) -> bool {
         if !self.neighbours.contains_key(&peer) {
-            if self.neighbours.len() >= neighbour::NEIGHBOURS_MAX {
+            if self.neighbours.len() >= limit {
                 let evictable = self
                     .neighbours
                     .iter()

@@ -62,8 +62,8 @@ pub(super) struct UpstreamRuns {
     /// Fetched pieces that no neighbour has taken, with their fetch time. Entries expire after
     /// [`times::GONE`], so idle neighbours cannot stop this node from fetching.
     awaiting_upload: BTreeMap<PieceIndex, Instant>,
-    /// Fetched or previously held pieces that were never uploaded and that no neighbour is known to
-    /// hold.
+    /// Fetched, imported or previously held pieces that were never uploaded and that no neighbour
+    /// is known to hold.
     unshared: BTreeSet<PieceIndex>,
     pub(super) policy: RetryPolicy,
     /// Whether the registry serves the blob only whole.
@@ -514,6 +514,11 @@ impl UpstreamRuns {
     pub(super) fn record_upload(&mut self, piece: PieceIndex) {
         self.mark_shared(piece);
         self.awaiting_upload.remove(&piece);
+    }
+
+    /// Records that `piece` has come from another zone, so that no neighbour has it yet.
+    pub(super) fn mark_unshared(&mut self, piece: PieceIndex) {
+        self.unshared.insert(piece);
     }
 
     /// Records that a peer has `piece`.

@@ -229,8 +229,8 @@ impl Downloader {
         !eligible_peers.is_empty()
     }
 
-    /// Returns the eligible peers in random order, starting with those that have a piece a reader
-    /// is waiting for.
+    /// Returns the eligible peers in random order, starting with those that this node imports from,
+    /// and then those that have a piece a reader is waiting for.
     fn peers_by_priority(&mut self, now: Instant) -> Vec<NodeId> {
         let wanted = self.wanted();
         let due = |waiting: &&WaitingReader| {
@@ -255,6 +255,7 @@ impl Downloader {
         order.shuffle(&mut self.rng);
         others.shuffle(&mut self.rng);
         order.append(&mut others);
+        order.sort_by_key(|peer| !self.imports_from(*peer));
         order
     }
 

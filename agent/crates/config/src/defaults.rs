@@ -99,8 +99,8 @@ pub(super) const KEYS: &[DefaultKey] = &[
     scalar(
         "node.zone",
         "null",
-        "The node's location, such as a rack or a room. Peers are mostly chosen from the same \
-         zone. null: the zone of kubernetes_node, if any.",
+        "The node's location, such as a rack or a room. Each piece enters a zone once, and \
+         spreads within it. null: the zone of kubernetes_node, if any.",
     ),
     nested(
         "node.labels",

@@ -115,11 +115,10 @@ impl Swarm {
 
     /// Removes pieces from a member's bitmap. Returns false once too many have been removed.
     fn withdraw(&mut self, node: NodeId, pieces: &[PieceRange]) -> bool {
-        let Some(have) = self
-            .members
-            .get_mut(&node)
-            .and_then(|member| member.have.as_mut())
-        else {
+        let Some(member) = self.members.get_mut(&node) else {
+            return true;
+        };
+        let Some(have) = &mut member.have else {
             return true;
         };
         let total = have.pieces();
@@ -132,6 +131,7 @@ impl Swarm {
             }
             if have.remove(piece) {
                 self.holder_counts[piece.0 as usize] -= 1;
+                self.zones.remove_holder(member.zone, piece);
                 self.withdrawn_pieces += 1;
             }
         }

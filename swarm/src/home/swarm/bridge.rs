@@ -16,10 +16,16 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange};
 
 use super::Swarm;
 use crate::backoff::backoff;
-use crate::home::introductions::{CROSS_ZONE, CROSS_ZONE_MAX};
 use crate::rendezvous;
 use crate::times;
 use crate::wire::HomeUpdate;
+
+/// The members of one other home that a member is introduced to. With only one, it would stall
+/// whenever that neighbour is slow.
+const FOREIGN_PER_HOME: usize = 4;
+
+/// Limit on the members of all other homes that a member is introduced to.
+const FOREIGN_MAX: usize = 10;
 
 /// Limit on other homes tracked per task. Further homes are ignored while the tracked ones are
 /// active.
@@ -101,11 +107,11 @@ impl Bridge {
                 .chain(rival.members.range(..node));
             foreign_members.extend(
                 ring.filter(|other| eligible(other))
-                    .take(CROSS_ZONE)
+                    .take(FOREIGN_PER_HOME)
                     .copied(),
             );
         }
-        foreign_members.truncate(CROSS_ZONE_MAX);
+        foreign_members.truncate(FOREIGN_MAX);
         foreign_members
     }
 

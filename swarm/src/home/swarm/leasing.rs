@@ -320,6 +320,9 @@ impl Swarm {
         // Other members should start fetching as soon as the first run shows that they may.
         let base = if self.is_first_alone(now) {
             times::REPEAT_DELAY_MIN
+        } else if self.zones.count() > 1 {
+            // Pieces enter a zone only when one of its members calls.
+            times::PULSE
         } else {
             times::SILENCE
         };

@@ -278,7 +278,7 @@ fn members_of_other_homes_are_introduced_and_displace_none() {
         .filter(|node| node.as_bytes()[0] > 60)
         .count();
     assert!(
-        (CROSS_ZONE..=CROSS_ZONE_MAX).contains(&foreign_members),
+        (FOREIGN_PER_HOME..=FOREIGN_MAX).contains(&foreign_members),
         "{foreign_members}"
     );
     assert_eq!(neighbours.len() - foreign_members, alone);

@@ -1,0 +1,323 @@
+//! Decides which member *imports* a piece: takes it from another zone, for all of its own zone.
+//!
+//! Neighbours share a zone, so a piece crosses zones only if the home names a holder there. The
+//! home does that for one member per zone and piece. The members that a caller distrusts count
+//! neither as holders nor as importers, so it imports a piece again if its own zone fails it.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use darter_tracker::{Bitmap, Mark, NodeId, PieceIndex, PieceSource, PullPieceRequest};
+use rand::Rng;
+
+use super::exporters::Exporters;
+use super::zones::{Import, ZoneRequest, ZoneState};
+use super::{SOURCES_MAX, Swarm};
+use crate::task::upstream_trial;
+use crate::{batch, import_mark, times};
+
+/// A member may be importing one piece, plus this many for each that has arrived since its last
+/// call. That window follows the member's rate, so a slow member holds up few pieces. With half of
+/// this, it does not fill a link of 25 Gb/s.
+const WINDOW_GROWTH: usize = 4;
+
+/// Limit on the pieces that a member is importing. Further pieces wait, or go to other members.
+const WINDOW_MAX: usize = 1024;
+
+/// Limit on the runs that one response assigns. Each takes two entries, because of its mark.
+const RUNS_MAX: usize = SOURCES_MAX / 2;
+
+/// The state of a zone's imports, as it concerns one caller.
+#[derive(Default)]
+struct ImportStatus {
+    /// The number of the caller's imports that have yet to arrive.
+    pending: usize,
+    /// The number of the caller's imports that have arrived in time since its last call.
+    arrived: usize,
+    /// The caller's imports whose exporter is slow or has a long queue.
+    late: Vec<PieceIndex>,
+    /// The exporters that are late with an import of the zone.
+    late_exporters: BTreeSet<NodeId>,
+    /// The zone's other members that are importing.
+    other_importers: BTreeSet<NodeId>,
+    /// Whether the zone may import from spared holders (`exporters`).
+    is_starved: bool,
+}
+
+/// The pieces to find exporters for.
+struct Candidates {
+    /// An unassigned piece that the caller's reader waits for. It may exceed the window.
+    urgent: Option<PieceIndex>,
+    /// The other unassigned pieces that the caller may import.
+    unassigned: Bitmap,
+    /// How many of those fit into the caller's window.
+    room: usize,
+    /// Whether a reader waits for each of them.
+    is_partial_read: bool,
+}
+
+impl Swarm {
+    /// Gathers what the zone of `from` holds. Returns `None` if all members share a zone.
+    pub(super) fn zone_request<'a>(
+        &self,
+        from: NodeId,
+        request: &'a PullPieceRequest,
+        distrusted: &'a BTreeSet<NodeId>,
+        now: Instant,
+    ) -> Option<ZoneRequest<'a>> {
+        if self.zones.count() <= 1 {
+            return None;
+        }
+        let caller = self.members.get(&from)?;
+        let ignored: Vec<&Bitmap> = distrusted
+            .iter()
+            .filter_map(|node| self.members.get(node))
+            .filter(|member| member.zone == caller.zone)
+            .filter_map(|member| member.have.as_ref())
+            .collect();
+        let mut local = self.zones.held(caller.zone, &ignored, self.pieces() as u32);
+        if let Some(have) = &caller.have {
+            local.add_all(have);
+        }
+        Some(ZoneRequest {
+            from,
+            request,
+            distrusted,
+            zone: caller.zone,
+            local,
+            now,
+        })
+    }
+
+    /// Returns the pieces that the caller can get only from other zones.
+    pub(super) fn remote_pieces(&self, call: &ZoneRequest<'_>) -> Bitmap {
+        let mut remote = Bitmap::new(call.local.pieces());
+        for piece in call.local.missing() {
+            if self.usable_holders(piece, call.distrusted) > 0 {
+                remote.insert(piece);
+            }
+        }
+        remote
+    }
+
+    /// Has the caller import more pieces, and returns their exporters.
+    pub(super) fn assign_imports(
+        &mut self,
+        call: &ZoneRequest<'_>,
+        rng: &mut impl Rng,
+    ) -> Vec<PieceSource> {
+        let mut unassigned = self.remote_pieces(call);
+        let Some(zone) = self.zones.get_mut(call.zone) else {
+            return Vec::new();
+        };
+        let status = update_imports(zone, call);
+        for piece in zone.imports.keys() {
+            unassigned.remove(*piece);
+        }
+        let candidates = self.candidates(call.request, &status, unassigned);
+        let mut wanted = candidates.unassigned.clone();
+        for piece in status.late.iter().chain(&candidates.urgent) {
+            wanted.insert(*piece);
+        }
+        // Most calls end here, without a visit to every member.
+        if wanted.is_empty() {
+            return Vec::new();
+        }
+
+        let mut exporters = Exporters::find(self, call, &wanted);
+        // The member that should pass the piece on may be slow, or may not want it.
+        let starves = candidates
+            .urgent
+            .is_some_and(|piece| exporters.is_held_back(piece));
+        if starves || status.is_starved || candidates.is_partial_read {
+            exporters.stop_sparing();
+        }
+        let sources = choose_sources(&candidates, &status, &exporters, rng);
+        self.record_imports(call, &sources, starves);
+        import_mark::put(sources)
+    }
+
+    /// Selects the `unassigned` pieces that the caller may import.
+    fn candidates(
+        &self,
+        request: &PullPieceRequest,
+        status: &ImportStatus,
+        mut unassigned: Bitmap,
+    ) -> Candidates {
+        let urgent = request.urgent.filter(|piece| unassigned.remove(*piece));
+        let is_partial_read = Mark::Only.is_on(&request.lacking);
+        let window = if is_partial_read {
+            WINDOW_MAX
+        } else if status.other_importers.len() < self.tuning.importers {
+            WINDOW_MAX.min(1 + WINDOW_GROWTH * status.arrived)
+        } else {
+            0
+        };
+        let room = window.saturating_sub(status.pending);
+        if room == 0 {
+            unassigned = Bitmap::new(unassigned.pieces());
+        } else if is_partial_read {
+            unassigned = listed_pieces(request, &unassigned);
+        }
+        Candidates {
+            urgent,
+            unassigned,
+            room,
+            is_partial_read,
+        }
+    }
+
+    fn record_imports(&mut self, call: &ZoneRequest<'_>, sources: &[PieceSource], starves: bool) {
+        let expires_at = call.now + self.withhold_timeout();
+        let Some(zone) = self.zones.get_mut(call.zone) else {
+            return;
+        };
+        if starves {
+            zone.starved_at = Some(call.now);
+        }
+        for source in sources {
+            for piece in source.pieces.iter() {
+                // A second exporter does not extend the time, or the importer could keep the piece
+                // from its zone forever.
+                let earlier = zone.imports.get(&piece);
+                let import = Import {
+                    importer: call.from,
+                    exporter: source.node,
+                    named_at: call.now,
+                    expires_at: earlier.map_or(expires_at, |import| import.expires_at),
+                };
+                zone.imports.insert(piece, import);
+            }
+        }
+    }
+
+    /// Returns a holder in another zone for a member whose own zone is so slow that it asks for an
+    /// upstream trial. The holder has no import mark, so the member takes any piece from it.
+    pub(super) fn bypass_slow_zone(
+        &mut self,
+        call: &ZoneRequest<'_>,
+        rng: &mut impl Rng,
+    ) -> Option<PieceSource> {
+        let piece = upstream_trial::requested_run(&call.request.lacking)?.first;
+        // In a rollout from the upstream, slow peers only show that it or all links are slow.
+        if self.fetched_at(piece).is_some() || !call.local.contains(piece) {
+            return None;
+        }
+        // If the member asks again soon, the other zone is no faster, and it gets its trial.
+        let bypassed_at = self.members.get(&call.from)?.zone_bypassed_at;
+        if bypassed_at.is_some_and(|at| call.now < at + times::STALE) {
+            return None;
+        }
+        let mut wanted = Bitmap::new(call.local.pieces());
+        wanted.insert(piece);
+        let mut exporters = Exporters::find(self, call, &wanted);
+        exporters.stop_sparing();
+        let node = exporters.choose(piece, None, |_| true, rng)?;
+        self.members.get_mut(&call.from)?.zone_bypassed_at = Some(call.now);
+        let pieces = batch::single(piece);
+        Some(PieceSource { node, pieces })
+    }
+}
+
+/// Drops the imports of the caller's zone that have arrived or failed, and sums up the rest.
+fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus {
+    let mut status = ImportStatus {
+        is_starved: zone
+            .starved_at
+            .is_some_and(|at| call.now < at + times::GONE),
+        ..ImportStatus::default()
+    };
+    zone.imports.retain(|piece, import| {
+        let is_own = import.importer == call.from;
+        if call.now >= import.expires_at {
+            return false;
+        }
+        let is_late = call.now >= import.named_at + times::SILENCE;
+        if call.local.contains(*piece) {
+            // The import stays until its importer has called, whose window it widens.
+            status.arrived += usize::from(is_own && !is_late);
+            return !is_own;
+        }
+        let supplier = if is_own {
+            import.exporter
+        } else {
+            import.importer
+        };
+        if call.distrusted.contains(&supplier) {
+            return false;
+        }
+        if is_late {
+            status.late_exporters.insert(import.exporter);
+        }
+        if is_own {
+            status.pending += 1;
+            status.late.extend(is_late.then_some(*piece));
+        } else {
+            status.other_importers.insert(import.importer);
+        }
+        true
+    });
+    status
+}
+
+/// Returns those of `pieces` that `request` lists as lacking.
+fn listed_pieces(request: &PullPieceRequest, pieces: &Bitmap) -> Bitmap {
+    let total = pieces.pieces();
+    let lacking = request
+        .lacking
+        .iter()
+        .flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
+    let mut listed = Bitmap::new(total);
+    // The cap keeps a list of repeated ranges from costing more work than the blob has pieces.
+    for piece in lacking.take(total as usize) {
+        if pieces.contains(piece) {
+            listed.insert(piece);
+        }
+    }
+    listed
+}
+
+/// Finds exporters for the urgent piece, the late imports, and as many other pieces as there is
+/// room for. Consecutive pieces share an exporter, so that they can travel as a batch.
+fn choose_sources(
+    candidates: &Candidates,
+    status: &ImportStatus,
+    exporters: &Exporters<'_>,
+    rng: &mut impl Rng,
+) -> Vec<PieceSource> {
+    let mut sources: Vec<PieceSource> = Vec::new();
+    // Returns whether the piece has found an exporter. A late one is better than none only for a
+    // piece that a reader waits for.
+    let mut add = |piece: PieceIndex, is_awaited: bool| {
+        if sources.len() >= RUNS_MAX {
+            return false;
+        }
+        let run = sources.last_mut().filter(|run| run.pieces.end() == piece.0);
+        let preferred = run.as_ref().map(|run| run.node);
+        let is_eligible = |node| is_awaited || !status.late_exporters.contains(&node);
+        let Some(node) = exporters.choose(piece, preferred, is_eligible, rng) else {
+            return false;
+        };
+        let pieces = batch::single(piece);
+        match run {
+            Some(run) if run.node == node => run.pieces.count += 1,
+            _ => sources.push(PieceSource { node, pieces }),
+        }
+        true
+    };
+    if let Some(piece) = candidates.urgent {
+        add(piece, true);
+    }
+    // A late import gets a second exporter, and the member takes it from the first to respond.
+    for piece in &status.late {
+        add(*piece, false);
+    }
+    let mut room = candidates.room;
+    for piece in candidates.unassigned.iter() {
+        if room == 0 {
+            break;
+        }
+        room -= usize::from(add(piece, candidates.is_partial_read));
+    }
+    sources
+}

@@ -1,0 +1,142 @@
+//! Keeps count of a task's members and pieces in each zone, so that a call need not visit every
+//! member to learn what its zone lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use darter_tracker::{Bitmap, NodeId, PieceIndex, PullPieceRequest};
+
+use crate::home::introductions::Zone;
+
+/// The zones that have a member of the task. Members without a zone form one.
+#[derive(Debug, Default)]
+pub(super) struct Zones(BTreeMap<Zone, ZoneState>);
+
+/// One zone's share of a task.
+#[derive(Debug, Default)]
+pub(super) struct ZoneState {
+    members: BTreeSet<NodeId>,
+    /// The number of the zone's members that hold each piece. Pieces past the end have none.
+    holder_counts: Vec<u32>,
+    /// The pieces that are on their way into the zone.
+    pub(super) imports: BTreeMap<PieceIndex, Import>,
+    /// When a reader in the zone last waited too long for another zone to pass a piece on.
+    pub(super) starved_at: Option<Instant>,
+}
+
+/// The assignment of one piece to the member that brings it into its zone.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Import {
+    pub(super) importer: NodeId,
+    /// The holder that the importer was last sent to.
+    pub(super) exporter: NodeId,
+    /// When the importer was sent to that holder.
+    pub(super) named_at: Instant,
+    /// When the piece is left to other members.
+    pub(super) expires_at: Instant,
+}
+
+/// A PullPiece, with the pieces that the caller can get without leaving its zone.
+pub(super) struct ZoneRequest<'a> {
+    pub(super) from: NodeId,
+    pub(super) request: &'a PullPieceRequest,
+    /// The members that `from` cannot get pieces from.
+    pub(super) distrusted: &'a BTreeSet<NodeId>,
+    /// The zone of `from`.
+    pub(super) zone: Zone,
+    /// The pieces that `from` holds, or can get from a member of its zone.
+    pub(super) local: Bitmap,
+    pub(super) now: Instant,
+}
+
+impl Zones {
+    /// Adds a member that holds no piece.
+    pub(super) fn insert(&mut self, node: NodeId, zone: Zone) {
+        self.0.entry(zone).or_default().members.insert(node);
+    }
+
+    /// Removes a member and its imports. Its pieces must have been forgotten.
+    pub(super) fn remove(&mut self, node: NodeId, zone: Zone) {
+        let Some(state) = self.0.get_mut(&zone) else {
+            return;
+        };
+        state.members.remove(&node);
+        state.imports.retain(|_, import| import.importer != node);
+        if state.members.is_empty() {
+            self.0.remove(&zone);
+        }
+    }
+
+    /// The number of zones.
+    pub(super) fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The approximate memory use for a task of that many `pieces`.
+    pub(super) fn bytes(&self, pieces: usize) -> usize {
+        let imports: usize = self.0.values().map(|state| state.imports.len()).sum();
+        self.count() * pieces * size_of::<u32>() + imports * size_of::<(PieceIndex, Import)>()
+    }
+
+    /// The members of `zone`.
+    pub(super) fn members(&self, zone: Zone) -> impl Iterator<Item = NodeId> + '_ {
+        let state = self.0.get(&zone);
+        state.into_iter().flat_map(|state| &state.members).copied()
+    }
+
+    pub(super) fn get_mut(&mut self, zone: Zone) -> Option<&mut ZoneState> {
+        self.0.get_mut(&zone)
+    }
+
+    /// Records that one more member of `zone` holds `piece`.
+    pub(super) fn add_holder(&mut self, zone: Zone, piece: PieceIndex) {
+        let Some(state) = self.0.get_mut(&zone) else {
+            return;
+        };
+        let index = piece.0 as usize;
+        if state.holder_counts.len() <= index {
+            state.holder_counts.resize(index + 1, 0);
+        }
+        state.holder_counts[index] += 1;
+    }
+
+    /// Records that a member of `zone` no longer holds `piece`.
+    pub(super) fn remove_holder(&mut self, zone: Zone, piece: PieceIndex) {
+        if let Some(state) = self.0.get_mut(&zone) {
+            state.holder_counts[piece.0 as usize] -= 1;
+        }
+    }
+
+    /// Returns the pieces that members of `zone` hold, out of `total`. The members whose bitmaps
+    /// are in `ignored` do not count.
+    pub(super) fn held(&self, zone: Zone, ignored: &[&Bitmap], total: u32) -> Bitmap {
+        let mut held = Bitmap::new(total);
+        let counts = self.0.get(&zone).map(|state| &state.holder_counts);
+        for (index, count) in (0..).zip(counts.into_iter().flatten()) {
+            let piece = PieceIndex(index);
+            let count = *count as usize;
+            let ignored_holders = || ignored.iter().filter(|have| have.contains(piece)).count();
+            if count > ignored.len() || count > ignored_holders() {
+                held.insert(piece);
+            }
+        }
+        held
+    }
+
+    /// Counts the zones into which `piece` is on its way.
+    pub(super) fn importing(&self, piece: PieceIndex, now: Instant) -> usize {
+        self.0
+            .values()
+            .filter(|state| !state.holds(piece))
+            .filter_map(|state| state.imports.get(&piece))
+            .filter(|import| now < import.expires_at)
+            .count()
+    }
+}
+
+impl ZoneState {
+    fn holds(&self, piece: PieceIndex) -> bool {
+        let count = self.holder_counts.get(piece.0 as usize);
+        count.is_some_and(|count| *count > 0)
+    }
+}

@@ -1,0 +1,116 @@
+//! One member per zone imports each piece, and another takes over if it fails.
+
+use super::*;
+use crate::import_mark;
+
+/// The holder of the blob.
+const HOLDER: u8 = 10;
+
+/// Returns a home with [`HOLDER`] and the registered `pullers`. The tens of a member's number are
+/// its zone.
+fn zoned_rig(pullers: &[u8]) -> HomeRig {
+    let mut rig = HomeRig::new(pullers.len() + 1);
+    let members = pullers.iter().chain([&HOLDER]);
+    let zones = members.map(|byte| (node(*byte), u16::from(byte / 10)));
+    rig.home.set_zones(zones.collect());
+    rig.home.learn_holder(task(), &holder(HOLDER), rig.now);
+    for byte in pullers {
+        rig.register(*byte);
+    }
+    rig
+}
+
+/// Sends a PullPiece, and returns the pieces that the member is to import.
+fn imports(rig: &mut HomeRig, byte: u8, urgent: Option<u32>) -> Vec<u32> {
+    let PullPieceResponse::Pieces(sources) = rig.pull(byte, urgent, true) else {
+        return Vec::new();
+    };
+    sources
+        .iter()
+        .filter(|source| import_mark::is_on(&sources, source.node))
+        .flat_map(|source| source.pieces.iter())
+        .map(|piece| piece.0)
+        .collect()
+}
+
+#[test]
+fn members_of_a_zone_import_different_pieces() {
+    let mut rig = zoned_rig(&[20, 21]);
+    assert_eq!(imports(&mut rig, 20, None), [0]);
+    assert_eq!(imports(&mut rig, 21, Some(0)), [1]);
+    assert!(imports(&mut rig, 20, None).is_empty());
+}
+
+#[test]
+fn an_arrival_widens_the_importers_window() {
+    let mut rig = zoned_rig(&[20]);
+    assert_eq!(imports(&mut rig, 20, None), [0]);
+    rig.report(20, None, 0, 1);
+    assert_eq!(imports(&mut rig, 20, None), [1, 2, 3, 4, 5]);
+}
+
+#[test]
+fn an_import_that_does_not_arrive_goes_to_another_member() {
+    let mut rig = zoned_rig(&[20, 21]);
+    assert_eq!(imports(&mut rig, 20, None), [0]);
+    rig.now += Tuning::DEFAULT.withheld;
+    assert_eq!(imports(&mut rig, 21, None), [0]);
+}
+
+#[test]
+fn the_import_of_a_dead_member_goes_to_another_at_once() {
+    let mut rig = zoned_rig(&[20, 21]);
+    assert_eq!(imports(&mut rig, 20, None), [0]);
+    rig.home.member_down(node(20));
+    assert_eq!(imports(&mut rig, 21, None), [0]);
+}
+
+#[test]
+fn a_member_imports_what_its_own_zone_fails_to_deliver() {
+    let mut rig = zoned_rig(&[20, 21]);
+    rig.report(20, None, 0, 256);
+    assert!(imports(&mut rig, 21, None).is_empty());
+    complain(&mut rig, 21, 20, ErrorKind::Unreachable);
+    assert_eq!(imports(&mut rig, 21, None), [0]);
+}
+
+#[test]
+fn a_single_holder_is_spared_until_a_reader_waits() {
+    let mut rig = zoned_rig(&[11, 20]);
+    assert!(imports(&mut rig, 20, None).is_empty());
+    assert_eq!(imports(&mut rig, 20, Some(0)), [0, 1]);
+}
+
+#[test]
+fn a_partial_read_imports_only_its_pieces() {
+    let mut rig = zoned_rig(&[20]);
+    let wanted = PieceRange {
+        first: PieceIndex(7),
+        count: 3,
+    };
+    let mut request = PullPieceRequest {
+        task: task(),
+        have: None,
+        lacking: vec![wanted],
+        urgent: None,
+        can_fetch: true,
+        registry: Added::default(),
+    };
+    Mark::Only.put(&mut request.lacking);
+    let response = rig.home.pull_piece(node(20), &request, rig.now).unwrap();
+    let source = darter_tracker::PieceSource {
+        node: node(HOLDER),
+        pieces: wanted,
+    };
+    let expected = PullPieceResponse::Pieces(import_mark::put(vec![source]));
+    assert_eq!(response, expected);
+}
+
+#[test]
+fn a_task_within_one_zone_has_no_imports() {
+    let mut rig = zoned_rig(&[11, 12]);
+    let PullPieceResponse::Pieces(sources) = rig.pull(11, None, true) else {
+        panic!("the holder is not named");
+    };
+    assert!(!import_mark::is_on(&sources, node(HOLDER)));
+}
