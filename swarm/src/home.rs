@@ -102,7 +102,7 @@ impl Home {
         self.cluster_size = members.max(1);
     }
 
-    /// Sets the zones for future registrations. Unlisted members have no zone.
+    /// Sets the zones. A member moves to its new zone at its next call. Unlisted members have no zone.
     pub fn set_zones(&mut self, zones: BTreeMap<NodeId, Zone>) {
         self.zones = zones;
     }
@@ -203,6 +203,8 @@ impl Home {
             .tasks
             .get_mut(&request.task)
             .ok_or(TrackerError::NotRegistered { task: request.task })?;
+        let zone = self.zones.get(&from).copied().unwrap_or_default();
+        swarm.update_zone(from, zone, &mut self.rng);
         swarm.pull_piece(
             from,
             request,

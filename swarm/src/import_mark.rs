@@ -4,7 +4,7 @@
 //! An empty range before a holder's range tells it to take only that range. A member of an earlier
 //! release ignores the mark.
 
-use darter_tracker::{NodeId, PieceRange, PieceSource};
+use darter_tracker::{NodeId, PieceIndex, PieceRange, PieceSource};
 
 /// Marks each of `sources` as an import.
 pub(crate) fn put(sources: Vec<PieceSource>) -> Vec<PieceSource> {
@@ -16,6 +16,15 @@ pub(crate) fn put(sources: Vec<PieceSource>) -> Vec<PieceSource> {
         [PieceSource { pieces, ..source }, source]
     };
     sources.into_iter().flat_map(with_mark).collect()
+}
+
+/// Returns a mark without pieces. It only tells a member that `node` takes part in the task.
+pub(crate) fn without_pieces(node: NodeId) -> Vec<PieceSource> {
+    let pieces = PieceRange {
+        first: PieceIndex(0),
+        count: 0,
+    };
+    vec![PieceSource { node, pieces }]
 }
 
 /// Whether `sources` marks the ranges of `holder` as imports.

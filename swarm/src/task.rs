@@ -370,7 +370,7 @@ impl Downloader {
                 self.requeue([requested]);
             }
         }
-        self.record_imports(peer, pieces);
+        self.record_imports_arrived(peer, pieces);
         self.advance(now);
     }
 
@@ -695,6 +695,7 @@ impl Downloader {
         // pass. The home comes last, so that its calls describe the state after all other steps.
         self.expire_requests(now);
         self.announce_pieces(now);
+        self.drive_imports(now);
         self.drive_fallback(now);
         self.drive_requests(now);
         self.drive_runs(now);

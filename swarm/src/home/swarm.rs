@@ -86,6 +86,10 @@ struct MemberState {
     zone: Zone,
     /// When the member was last sent to another zone because its own is slow.
     zone_bypassed_at: Option<Instant>,
+    /// Whether the member has been told that another zone pulls the task.
+    knows_of_other_zones: bool,
+    /// Whether the member last asked for only some of the pieces that it lacks.
+    reads_in_part: bool,
     /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
     /// When the member first registered.
@@ -106,6 +110,11 @@ struct MemberState {
 impl MemberState {
     fn is_complete(&self) -> bool {
         self.have.as_ref().is_some_and(Bitmap::is_full)
+    }
+
+    /// Whether the member lacks pieces and has called this home lately.
+    fn is_pulling(&self, now: Instant) -> bool {
+        !self.is_complete() && self.last_seen.is_some_and(|at| now < at + times::GONE)
     }
 }
 
@@ -221,10 +230,12 @@ impl Swarm {
         self.leases.release_all(from);
         let sort_key = rng.random();
         let zone = zones.get(&from).copied().unwrap_or_default();
+        self.update_zone(from, zone, rng);
         self.introductions.insert(from, zone, sort_key);
         self.suspects.remove(&from);
         let member = self.place(from, zone);
         member.registered = true;
+        member.knows_of_other_zones = false;
         member.neighbours_sent_at = None;
         member.last_seen = Some(now);
         member.registered_at.get_or_insert(now);
@@ -240,13 +251,32 @@ impl Swarm {
         })
     }
 
-    /// Adds `node` to the members of `zone`, and ends its imports. It must hold no piece.
+    /// Adds `node` to the members of `zone`, and ends its imports. Its pieces must not be counted.
     fn place(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
         let member = self.members.entry(node).or_default();
         self.zones.remove(node, member.zone);
         self.zones.insert(node, zone);
         member.zone = zone;
         member
+    }
+
+    /// Moves a member with its pieces to `zone`. A new node may register before gossip has told the
+    /// home its zone.
+    pub(super) fn update_zone(&mut self, node: NodeId, zone: Zone, rng: &mut impl Rng) {
+        let Some(member) = self.members.get(&node).filter(|member| member.zone != zone) else {
+            return;
+        };
+        let earlier_zone = member.zone;
+        let pieces: Vec<PieceIndex> = member.have.iter().flat_map(Bitmap::iter).collect();
+        for piece in &pieces {
+            self.zones.remove_holder(earlier_zone, *piece);
+        }
+        self.place(node, zone);
+        for piece in pieces {
+            self.zones.add_holder(zone, piece);
+        }
+        self.introductions.remove(node);
+        self.introductions.insert(node, zone, rng.random());
     }
 
     /// Grants leases for runs that `node` is already fetching, up to the first piece that another
@@ -317,7 +347,16 @@ impl Swarm {
         }
         self.detect_withholding(from, request, now);
         let distrusted = self.distrusted(from, now);
+        if let Some(member) = self.members.get_mut(&from) {
+            member.reads_in_part =
+                Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
+        }
         let zoned = self.zone_request(from, request, &distrusted, now);
+        if let Some(zoned) = &zoned
+            && let Some(mark) = self.announce_other_zones(zoned)
+        {
+            return Ok(PullPieceResponse::Pieces(mark));
+        }
         if let Some(zoned) = &zoned
             && let Some(source) = self.bypass_slow_zone(zoned, rng)
         {

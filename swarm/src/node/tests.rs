@@ -5,6 +5,7 @@
 
 mod search;
 mod transient;
+mod zones;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

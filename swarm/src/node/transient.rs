@@ -16,7 +16,7 @@ use crate::wire::{Call, Holder};
 
 impl Node {
     /// Makes a pull transient, and returns whether it has. It does not if its neighbours need it,
-    /// which is when more of them download the blob than hold it.
+    /// which is when more of them download the blob than hold it, or if it depends on another zone.
     ///
     /// `choose_window` is called last. It returns how many pieces to fetch ahead of the reader, or
     /// `None` to keep the pull as it is.
@@ -30,7 +30,9 @@ impl Node {
             return false;
         };
         let pull = &self.pulls[at].pull;
-        if pull.is_alone() || pull.pulling_neighbours() > pull.holders() {
+        // A private home cannot assign imports, and would lease those pieces from the upstream.
+        let needs_imports = pull.task.has_exporters() && pull.holders() == 0;
+        if pull.is_alone() || needs_imports || pull.pulling_neighbours() > pull.holders() {
             return false;
         }
         let Some(window) = choose_window() else {

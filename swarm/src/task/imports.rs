@@ -1,6 +1,8 @@
 //! The downloader's part in *imports*: the pieces that it takes from another zone, for all of its
 //! own zone. The home assigns them.
 
+use std::time::Instant;
+
 use darter_tracker::{NodeId, PieceRange};
 
 use super::Downloader;
@@ -18,8 +20,31 @@ impl Downloader {
             .is_some_and(|neighbour| neighbour.is_exporter)
     }
 
+    /// Whether the home has named a member of another zone. This node has no session with it, so it
+    /// does not know all the pieces that it can get from there.
+    #[must_use]
+    pub fn has_exporters(&self) -> bool {
+        self.neighbours
+            .values()
+            .any(|neighbour| neighbour.is_exporter)
+    }
+
+    /// Opens sessions with the exporters while the home is silent and assigns no imports. Traffic
+    /// between zones is then the lesser evil than every node fetching from the upstream.
+    pub(super) fn drive_imports(&mut self, now: Instant) {
+        if !self.has_zones || !self.link.is_silent(&self.timeouts, now) {
+            return;
+        }
+        let exporters = self
+            .neighbours
+            .iter()
+            .filter(|(_, neighbour)| neighbour.is_exporter);
+        let exporters: Vec<NodeId> = exporters.map(|(peer, _)| *peer).collect();
+        self.connect_to(&exporters, now);
+    }
+
     /// Records that `pieces` have arrived, if they are imports from `peer`.
-    pub(super) fn record_imports(&mut self, peer: NodeId, pieces: PieceRange) {
+    pub(super) fn record_imports_arrived(&mut self, peer: NodeId, pieces: PieceRange) {
         if !self.imports_from(peer) {
             return;
         }

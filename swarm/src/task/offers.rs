@@ -105,7 +105,11 @@ impl Downloader {
     /// and stops listing that peer.
     ///
     /// An exporter gets no session, so this node knows only the pieces that it is to import.
-    pub(super) fn add_sources(&mut self, sources: &[PieceSource], now: Instant) {
+    pub(crate) fn add_sources(&mut self, sources: &[PieceSource], now: Instant) {
+        // A mark without pieces has taken the place of the reply that this node asked for.
+        if matches!(sources, [mark] if mark.pieces.count == 0) {
+            self.link.pull_calls.is_outdated = true;
+        }
         for source in sources {
             if !import_mark::is_on(sources, source.node) {
                 self.connect_to(&[source.node], now);

@@ -54,10 +54,12 @@ impl Downloader {
         }
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
         let piece_time = Duration::from_secs_f64(piece_bytes / rate.max(1) as f64);
+        // An exporter shows only the few pieces that are assigned to this node.
+        let has_exporters = self.has_exporters();
         let offered = self
             .wanted()
             .iter()
-            .filter(|piece| self.is_offered(*piece))
+            .filter(|piece| has_exporters || self.is_offered(*piece))
             .count() as u32;
         let usual = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
         // A shorter trial would measure the latency.

@@ -11,7 +11,6 @@ use rand::seq::IteratorRandom as _;
 use super::Swarm;
 use super::zones::ZoneRequest;
 use crate::home::introductions::Zone;
-use crate::times;
 
 /// Limit on the concurrent imports of a piece, per member that holds it. Further zones wait for
 /// more holders, or dozens of zones would queue at the piece's fetcher.
@@ -126,16 +125,11 @@ impl<'a> Exporters<'a> {
     }
 }
 
-/// Whether a member of `zone` lacks pieces and has called this home lately.
+/// Whether a member of `zone` is pulling every piece that it lacks.
 fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &ZoneRequest<'_>) -> bool {
     let mut members = swarm
         .zones
         .members(zone)
         .filter_map(|node| swarm.members.get(&node));
-    members.any(|member| {
-        let is_active = member
-            .last_seen
-            .is_some_and(|at| call.now < at + times::GONE);
-        is_active && !member.is_complete()
-    })
+    members.any(|member| member.is_pulling(call.now) && !member.reads_in_part)
 }

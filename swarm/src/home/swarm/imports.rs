@@ -133,7 +133,7 @@ impl Swarm {
             exporters.stop_sparing();
         }
         let sources = choose_sources(&candidates, &status, &exporters, rng);
-        self.record_imports(call, &sources, starves);
+        self.record_assignments(call, &sources, starves);
         import_mark::put(sources)
     }
 
@@ -167,7 +167,12 @@ impl Swarm {
         }
     }
 
-    fn record_imports(&mut self, call: &ZoneRequest<'_>, sources: &[PieceSource], starves: bool) {
+    fn record_assignments(
+        &mut self,
+        call: &ZoneRequest<'_>,
+        sources: &[PieceSource],
+        starves: bool,
+    ) {
         let expires_at = call.now + self.withhold_timeout();
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return;
@@ -177,8 +182,7 @@ impl Swarm {
         }
         for source in sources {
             for piece in source.pieces.iter() {
-                // A second exporter does not extend the time, or the importer could keep the piece
-                // from its zone forever.
+                // A second exporter does not extend the time, so that other members get their turn.
                 let earlier = zone.imports.get(&piece);
                 let import = Import {
                     importer: call.from,
@@ -189,6 +193,24 @@ impl Swarm {
                 zone.imports.insert(piece, import);
             }
         }
+    }
+
+    /// Tells a member that is alone in its zone, once, that another zone pulls the task. It has no
+    /// neighbours, and would otherwise give up on a failing upstream as quickly as a lone pull.
+    pub(super) fn announce_other_zones(
+        &mut self,
+        call: &ZoneRequest<'_>,
+    ) -> Option<Vec<PieceSource>> {
+        let is_alone = self.zones.members(call.zone).nth(1).is_none();
+        if !is_alone || self.members.get(&call.from)?.knows_of_other_zones {
+            return None;
+        }
+        let (other, _) = self.members.iter().find(|(node, member)| {
+            **node != call.from && member.is_pulling(call.now) && !call.distrusted.contains(node)
+        })?;
+        let mark = import_mark::without_pieces(*other);
+        self.members.get_mut(&call.from)?.knows_of_other_zones = true;
+        Some(mark)
     }
 
     /// Returns a holder in another zone for a member whose own zone is so slow that it asks for an

@@ -1,7 +1,7 @@
 //! One member per zone imports each piece, and another takes over if it fails.
 
 use super::*;
-use crate::import_mark;
+use crate::{batch, import_mark};
 
 /// The holder of the blob.
 const HOLDER: u8 = 10;
@@ -31,6 +31,20 @@ fn imports(rig: &mut HomeRig, byte: u8, urgent: Option<u32>) -> Vec<u32> {
         .flat_map(|source| source.pieces.iter())
         .map(|piece| piece.0)
         .collect()
+}
+
+/// Sends a PullPiece for only the `wanted` pieces.
+fn partial_read(rig: &mut HomeRig, byte: u8, wanted: PieceRange) -> PullPieceResponse {
+    let mut request = PullPieceRequest {
+        task: task(),
+        have: None,
+        lacking: vec![wanted],
+        urgent: None,
+        can_fetch: true,
+        registry: Added::default(),
+    };
+    Mark::Only.put(&mut request.lacking);
+    rig.home.pull_piece(node(byte), &request, rig.now).unwrap()
 }
 
 #[test]
@@ -76,7 +90,7 @@ fn a_member_imports_what_its_own_zone_fails_to_deliver() {
 
 #[test]
 fn a_single_holder_is_spared_until_a_reader_waits() {
-    let mut rig = zoned_rig(&[11, 20]);
+    let mut rig = zoned_rig(&[11, 20, 21]);
     assert!(imports(&mut rig, 20, None).is_empty());
     assert_eq!(imports(&mut rig, 20, Some(0)), [0, 1]);
 }
@@ -88,16 +102,7 @@ fn a_partial_read_imports_only_its_pieces() {
         first: PieceIndex(7),
         count: 3,
     };
-    let mut request = PullPieceRequest {
-        task: task(),
-        have: None,
-        lacking: vec![wanted],
-        urgent: None,
-        can_fetch: true,
-        registry: Added::default(),
-    };
-    Mark::Only.put(&mut request.lacking);
-    let response = rig.home.pull_piece(node(20), &request, rig.now).unwrap();
+    let response = partial_read(&mut rig, 20, wanted);
     let source = darter_tracker::PieceSource {
         node: node(HOLDER),
         pieces: wanted,
@@ -113,4 +118,33 @@ fn a_task_within_one_zone_has_no_imports() {
         panic!("the holder is not named");
     };
     assert!(!import_mark::is_on(&sources, node(HOLDER)));
+}
+
+#[test]
+fn a_member_alone_in_its_zone_learns_once_that_others_pull() {
+    let mut rig = zoned_rig(&[20, 30]);
+    let mark = PullPieceResponse::Pieces(import_mark::without_pieces(node(30)));
+    assert_eq!(rig.pull(20, None, true), mark);
+    assert_eq!(imports(&mut rig, 20, None), [0]);
+}
+
+#[test]
+fn a_zone_that_is_learnt_late_applies_to_a_running_task() {
+    let mut rig = zoned_rig(&[20]);
+    assert_eq!(imports(&mut rig, 20, None), [0]);
+    rig.report(20, None, 0, 1);
+    rig.home
+        .set_zones([(node(HOLDER), 1), (node(20), 1)].into());
+    let PullPieceResponse::Pieces(sources) = rig.pull(20, None, true) else {
+        panic!("the holder is not named");
+    };
+    assert!(!import_mark::is_on(&sources, node(HOLDER)));
+    rig.home.member_down(node(20));
+}
+
+#[test]
+fn a_partial_read_beside_the_holder_does_not_spare_it() {
+    let mut rig = zoned_rig(&[11, 20, 21]);
+    partial_read(&mut rig, 11, batch::single(PieceIndex(7)));
+    assert_eq!(imports(&mut rig, 20, None), [0]);
 }

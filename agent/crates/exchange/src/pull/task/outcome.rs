@@ -50,9 +50,11 @@ impl PullIo {
         {
             return Some(Err(PullError::Abandoned));
         }
+        let pull = node.pull(&self.id().task);
+        let has_exporters = pull.is_some_and(|pull| pull.task.has_exporters());
         let facts = PullFacts {
             has_served: self.pull_handle().has_served.load(Ordering::Acquire),
-            has_neighbours: !self.sessions.is_empty(),
+            has_neighbours: !self.sessions.is_empty() || has_exporters,
         };
         let error = match node.poll_give_up(&self.id().task, facts, now)? {
             GiveUpReason::Refused if !self.clients.is_empty() => PullError::Refused,
