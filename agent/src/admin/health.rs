@@ -554,9 +554,7 @@ impl NodeHealth {
     /// Checks that no recent request has failed or bypassed the swarm.
     fn requests(&self) -> CheckResult {
         if self.missed.is_empty() {
-            return Ok(
-                "no recent pull has failed or bypassed darter because of this node".to_owned(),
-            );
+            return Ok("recent pulls show no problem on this node".to_owned());
         }
         let line = |record: &MissRecord| {
             let what = record.names.back().unwrap_or(&record.item.host);

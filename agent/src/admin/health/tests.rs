@@ -92,8 +92,7 @@ fn a_healthy_node_has_a_line_per_check() {
                     [+]tcp ok: no peer has refused a TCP connection\n\
                     [+]cache ok: 1.2 GiB of 20.0 GiB, 55.0 GiB free on the disk\n\
                     [+]clients ok: docker has used this agent for quay.io\n\
-                    [+]requests ok: no recent pull has failed or bypassed darter because of \
-                    this node\n\
+                    [+]requests ok: recent pulls show no problem on this node\n\
                     [+]tunnels ok: no host has sent 10.0 MiB or more through the proxy \
                     without being shared\n\
                     readyz check passed\n";
