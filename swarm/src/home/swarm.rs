@@ -8,6 +8,7 @@ mod exporters;
 mod imports;
 mod leasing;
 mod neighbours;
+mod placement;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -249,34 +250,6 @@ impl Swarm {
             advertise: self.nominate(from),
             leases: self.adopt(from, &request.runs, next_lease, now),
         })
-    }
-
-    /// Adds `node` to the members of `zone`, and ends its imports. Its pieces must not be counted.
-    fn place(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
-        let member = self.members.entry(node).or_default();
-        self.zones.remove(node, member.zone);
-        self.zones.insert(node, zone);
-        member.zone = zone;
-        member
-    }
-
-    /// Moves a member with its pieces to `zone`. A new node may register before gossip has told the
-    /// home its zone.
-    pub(super) fn update_zone(&mut self, node: NodeId, zone: Zone, rng: &mut impl Rng) {
-        let Some(member) = self.members.get(&node).filter(|member| member.zone != zone) else {
-            return;
-        };
-        let earlier_zone = member.zone;
-        let pieces: Vec<PieceIndex> = member.have.iter().flat_map(Bitmap::iter).collect();
-        for piece in &pieces {
-            self.zones.remove_holder(earlier_zone, *piece);
-        }
-        self.place(node, zone);
-        for piece in pieces {
-            self.zones.add_holder(zone, piece);
-        }
-        self.introductions.remove(node);
-        self.introductions.insert(node, zone, rng.random());
     }
 
     /// Grants leases for runs that `node` is already fetching, up to the first piece that another

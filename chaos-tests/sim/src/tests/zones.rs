@@ -113,7 +113,7 @@ fn failing_importers_cost_the_others_no_pull() {
 
 #[test]
 fn the_registry_replaces_a_slow_holder_in_another_zone() {
-    let slowdown = |zones| {
+    let time_with_zones = |zones| {
         let report = of(&zoned(|it| {
             (it.nodes, it.holders, it.zones, it.layers) = (2, 1, zones, 1);
             (it.image, it.holder_rate) = (256 << 20, Some(2_000_000));
@@ -121,6 +121,7 @@ fn the_registry_replaces_a_slow_holder_in_another_zone() {
         assert_eq!(report.unfinished, 0, "{report:?}");
         report.last
     };
-    let (with, without) = (slowdown(2), slowdown(0));
+    let with = time_with_zones(2);
+    let without = time_with_zones(0);
     assert!(with <= 1.5 * without, "{with} {without}");
 }
