@@ -8,6 +8,7 @@ use std::time::Duration;
 use darter_common::labels::LabelSelector;
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
+use darter_common::readable::abbreviated_list;
 use darter_config::hold::{ENTRIES_MAX, HoldEntry, HoldSource};
 use darter_config::{Config, Problems};
 use darter_swarm::hash::add_field;
@@ -26,6 +27,9 @@ const REASON_CHARS_MAX: usize = 400;
 /// The shortest pause after an upstream has refused an entry. Repeated wrong passwords can lock an
 /// account.
 pub(super) const REFUSED_RETRY_MIN: Duration = Duration::from_secs(30);
+
+/// The shortest pause between the checks with which a wait looks for the end of a rate limit.
+const RATE_LIMITED_RETRY_MIN: Duration = Duration::from_secs(5);
 
 /// One version of the section `hold`.
 #[derive(Clone)]
@@ -107,8 +111,10 @@ impl EntryState {
             || query
                 .age_max
                 .is_some_and(|max| age.is_none_or(|age| age > max));
-        let pause = if self.is_refused || awaits_rate_limit {
+        let pause = if self.is_refused {
             REFUSED_RETRY_MIN
+        } else if awaits_rate_limit {
+            RATE_LIMITED_RETRY_MIN
         } else {
             Duration::ZERO
         };
@@ -249,9 +255,17 @@ impl HoldStatus {
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let states = lock(&self.states);
-        let problems = states
+        let mut problems = states
             .iter()
-            .filter_map(|(name, state)| Some(format!("{name}: {}", state.problem.as_ref()?)));
+            .filter_map(|(name, state)| Some((name, state.problem.as_ref()?)));
+        // Only the first reason is given, because `darter hold` lists them all.
+        let first = problems
+            .next()
+            .map(|(name, problem)| format!("{name}: {problem}"));
+        let others = Vec::from_iter(problems.map(|(name, _)| name));
+        let others = (!others.is_empty())
+            .then(|| format!("`darter hold` explains {} too", abbreviated_list(others)));
+        let problems = first.into_iter().chain(others);
         let problems = lock(&self.rejection).clone().into_iter().chain(problems);
         let text = Vec::from_iter(problems).join("; ");
         (!text.is_empty()).then_some(text)

@@ -119,19 +119,23 @@ impl<'a> HubModel<'a> {
         };
         *path = format!("the hub's repository {}", self.model);
         if matches!(status.as_u16(), 401 | 403 | 404) {
-            let token = if self.api.client.has_credentials() {
-                "The token may have no access"
-            } else {
-                "No token was sent"
+            // The hub's own explanation is better than a list of possible causes.
+            let cause = match excerpt.trim_end_matches('.') {
+                "" => format!(
+                    "It does not exist, has no revision {}, or is private or gated",
+                    self.model.revision()
+                ),
+                explanation => explanation.to_owned(),
             };
-            let revision = self.model.revision();
-            let hint = format!(
-                "It does not exist, has no revision {revision}, or is private or gated. {token}"
-            );
-            *excerpt = match excerpt.trim_end_matches('.') {
-                "" => hint,
-                said => format!("{said}. {hint}"),
+            let advice = match (self.api.client.has_credentials(), *status) {
+                (_, StatusCode::NOT_FOUND) => "",
+                (true, _) => ". Check the token, and its access to the model",
+                (false, _) => {
+                    ". No token was sent: set HF_TOKEN for a command, or login_file for an entry \
+                     of hold"
+                }
             };
+            *excerpt = format!("{cause}{advice}");
         }
         error
     }

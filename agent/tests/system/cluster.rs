@@ -50,6 +50,7 @@ async fn every_node_is_shown_with_its_gain_and_its_problems() {
     assert!(!is_failing(&stage, 0, "requests").await);
     let text = shows(&stage, "3 of 3 nodes are well", true).await;
     assert!(text.contains("agent-2  well   100 %  4.0 MiB"), "{text}");
+    assert!(text.contains("through darter yet on agent-3."), "{text}");
 
     // The runtime has used its agent, but not for this layer. The init container knows a cause.
     let layer = runtime.join("sha256").join("7".repeat(64));

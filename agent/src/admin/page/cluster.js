@@ -32,7 +32,11 @@ function show(nodes) {
   const sum = (of) => nodes.reduce((bytes, node) => bytes + of(node), 0);
   const well = nodes.filter(({ state }) => state === "well").length;
   const saved = percent(sum((node) => node.from_members), sum(total));
-  write(summary, `${well} of ${count(nodes.length, "node")} are well. The cluster has saved ${saved} of its downloads.`);
+  // A node without a connected runtime fails no check, so it would otherwise look like any other.
+  const unused = nodes.filter((node) => node.state === "well" && total(node) === 0).length;
+  const note = unused > 0 ? ` Nothing has been downloaded through darter yet on ${count(unused, "node")}.` : "";
+  const verb = nodes.length === 1 ? "is" : "are";
+  write(summary, `${well} of ${count(nodes.length, "node")} ${verb} well. The cluster has saved ${saved} of its downloads.${note}`);
   rows.replaceChildren(...nodes.map(row));
 }
 

@@ -76,6 +76,7 @@ function show() {
   amiss.replaceChildren(...found.map(({ title, says }) => make("li", "", make("strong", "", title), make("p", "", ...marked(says)))));
   const lacksRuntime = health.some(({ says }) => says.startsWith("not connected yet"));
   const caveat = lacksRuntime ? ", but no container runtime is connected" : "";
-  write(summary, found.length === 0 ? `All checks pass on this node${caveat}` : "All checks");
+  const heading = lacksRuntime ? "No container runtime is connected. All checks" : "All checks";
+  write(summary, found.length === 0 ? `All checks pass on this node${caveat}` : heading);
   lines.replaceChildren(...health.flatMap(({ name, well, says }) => [make("dt", well ? "well" : "amiss", name), make("dd", "", ...marked(says))]));
 }

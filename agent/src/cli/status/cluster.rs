@@ -45,6 +45,9 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
         json = serde_json::to_value(&nodes)?;
     }
     let mut text = overview(&nodes, args.verbose);
+    if let Some(note) = unused_nodes(&nodes) {
+        let _ = writeln!(text, "\n{note}");
+    }
     if let Some(summary) = images.flatten() {
         let _ = writeln!(text, "\n{summary}");
     }
@@ -52,6 +55,29 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
         text,
         has_failure: !problems(&nodes).is_empty(),
         json,
+    })
+}
+
+/// Names the healthy nodes that have downloaded nothing. A node without a connected runtime fails
+/// no check, because it may serve only models, so it would otherwise look like any other.
+fn unused_nodes(nodes: &[NodeView]) -> Option<String> {
+    let is_unused = |node: &&NodeView| {
+        let report = &node.report;
+        let traffic = [
+            report.from_members,
+            report.from_registries,
+            report.past_swarm,
+        ];
+        node.state == NodeCondition::Healthy && traffic == [0; 3]
+    };
+    let unused = nodes.iter().filter(is_unused);
+    let names = Vec::from_iter(unused.map(|node| sanitized(&node.report.name)));
+    (!names.is_empty()).then(|| {
+        format!(
+            "Nothing has been downloaded through darter yet on {}. `darter status` there says \
+             whether a container runtime is connected.",
+            abbreviated_list(names)
+        )
     })
 }
 

@@ -96,14 +96,17 @@ impl NodeState {
         let lacks_runtime = checks
             .iter()
             .any(|check| check.message.starts_with(CLIENTS_NOTE));
-        let mut lines = vec![match failures {
-            0 if lacks_runtime => {
-                format!("All checks pass on {node}, but no container runtime is connected.")
-            }
-            0 => format!("All checks pass on {node}."),
-            1 => format!("1 check fails on {node}."),
-            _ => format!("{failures} checks fail on {node}."),
-        }];
+        let verdict = match failures {
+            0 => format!("All checks pass on {node}"),
+            1 => format!("1 check fails on {node}"),
+            _ => format!("{failures} checks fail on {node}"),
+        };
+        let caveat = match (lacks_runtime, failures) {
+            (false, _) => "",
+            (true, 0) => ", but no container runtime is connected",
+            (true, _) => ", and no container runtime is connected",
+        };
+        let mut lines = vec![format!("{verdict}{caveat}.")];
         checks.retain(|check| is_verbose || !check.is_quiet());
         checks.sort_by_key(|check| check.ok);
         for check in checks {
