@@ -99,7 +99,7 @@ mod tests {
         let names = |filter| Vec::from_iter(selected(filter).iter().map(|case| case.name));
         assert_eq!(names("cluster"), ["cluster"]);
         assert_eq!(names("upgrade"), ["upgrade"]);
-        assert_eq!(names("cluster-").len(), 4);
+        assert_eq!(names("cluster-").len(), 6);
         assert_eq!(names("docker"), ["docker", "configure-docker"]);
     }
 }
