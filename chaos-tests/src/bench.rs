@@ -27,6 +27,7 @@ pub(crate) mod command;
 mod contestants;
 mod course;
 mod disk;
+mod entrant;
 mod fast;
 mod figures;
 pub(crate) mod join;

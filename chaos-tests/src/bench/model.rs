@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
 use darter_common::hash::DigestHasher;
 use futures_util::future::try_join_all;
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 use super::args::{Contestant, Opponent, Opponents, name, opponents};
 use super::contestants::dragonfly;
+use super::entrant::{Entrant, entrants};
 use super::fast::nginx::{NGINX, Nginx};
 use super::figures::{extend, medians, rounded};
 use super::usage::UsageMeter;
@@ -82,11 +83,27 @@ pub(crate) async fn model(settings: &ModelSettings) -> Result<ExitCode> {
     if let Some(tool) = TOOLS.iter().chain(&[NGINX]).find(|tool| !installed(tool)) {
         bail!("{tool} is not installed");
     }
-    let entrants = entrants(settings)?;
+    let serves_files = |it: &Opponent| {
+        matches!(
+            it.contestant,
+            Contestant::Darter | Contestant::Direct | Contestant::Dragonfly
+        )
+    };
+    ensure!(
+        settings.against.iter().all(serves_files),
+        "--against takes only direct, darter=FILE and dragonfly=DIR in model"
+    );
+    let entrants = entrants(&settings.darter, &settings.against)?;
     let files = ModelFiles::new(settings.mib, settings.files);
     let mut lines: BTreeMap<(ModelStage, &str), Vec<Value>> = BTreeMap::new();
     for run in 1..=settings.runs {
-        for (entrant, contestant, program) in &entrants {
+        for Entrant {
+            name: entrant,
+            contestant,
+            program,
+            ..
+        } in &entrants
+        {
             let play = async |world: &mut World| {
                 play(world, *contestant, program, &files, settings.until).await
             };
@@ -106,30 +123,6 @@ pub(crate) async fn model(settings: &ModelSettings) -> Result<ExitCode> {
         println!("{line}");
     }
     Ok(ExitCode::SUCCESS)
-}
-
-/// Returns each contestant with its name in the output and its program or folder.
-fn entrants(settings: &ModelSettings) -> Result<Vec<(String, Contestant, PathBuf)>> {
-    let mut entrants: Vec<(String, Contestant, PathBuf)> = Vec::new();
-    let darter = Opponent::from(Contestant::Darter);
-    for Opponent { contestant, path } in [&darter].into_iter().chain(&settings.against) {
-        let serves_files = [
-            Contestant::Darter,
-            Contestant::Direct,
-            Contestant::Dragonfly,
-        ];
-        ensure!(
-            serves_files.contains(contestant),
-            "--against takes only direct, darter=FILE and dragonfly=DIR in model"
-        );
-        let name = match entrants.iter().filter(|it| it.1 == *contestant).count() {
-            0 => name(contestant),
-            earlier => format!("{}-{}", name(contestant), earlier + 1),
-        };
-        let program = contestant.program(path.as_ref().unwrap_or(&settings.darter), Path::new(""));
-        entrants.push((name, *contestant, program.map_err(|it| anyhow!(it))?));
-    }
-    Ok(entrants)
 }
 
 /// Sparse files that differ in their last byte. No contestant compresses or deduplicates.

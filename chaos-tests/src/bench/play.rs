@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
@@ -14,6 +13,7 @@ use super::args::{Contestant, RolloutMode, RolloutSettings};
 use super::contestants::Team;
 use super::course::{RolloutCourse, slow_rate};
 use super::disk;
+use super::entrant::Entrant;
 use super::figures::{LinkRates, Measured, Times, extend, rounded};
 use super::usage::UsageMeter;
 use crate::lab::client::{ClientPulls, CompletedPull, all_but, wait_until};
@@ -50,18 +50,6 @@ const WAVE: usize = 4;
 
 /// The number of agents to kill or uplinks to slow down.
 const PICKED: usize = 2;
-
-/// A contestant, with or without injected failures.
-#[derive(Clone, Debug)]
-pub(crate) struct Entrant {
-    /// Its name in the output.
-    pub(crate) name: String,
-    pub(crate) contestant: Contestant,
-    /// Its program, or its folder.
-    pub(crate) program: PathBuf,
-    /// Whether two of its daemons are killed.
-    pub(crate) killed: bool,
-}
 
 /// Runs an entrant in a fresh `world` and returns the fields of its output line. `run` counts from
 /// 0.

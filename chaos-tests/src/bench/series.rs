@@ -7,8 +7,9 @@ use serde_json::{Map, Value, json};
 
 use super::args::{Contestant, Opponent, RolloutMode, RolloutSettings, name};
 use super::course::build_image;
+use super::entrant::{Entrant, next_name};
 use super::figures::{extend, medians, rounded};
-use super::play::{Entrant, play};
+use super::play::play;
 use crate::lab::cases::TOOLS;
 use crate::lab::image::LabImage;
 use crate::lab::netns::congestions;
@@ -130,11 +131,7 @@ fn entrants(settings: &RolloutSettings) -> Result<Vec<Entrant>> {
         [vec![Contestant::Darter.into()], settings.others()].concat()
     {
         let path = path.unwrap_or_else(|| settings.darter.clone());
-        let earlier = entrants.iter().filter(|it| it.contestant == contestant);
-        let name = match earlier.count() {
-            0 => name(&contestant),
-            earlier => format!("{}-{}", name(&contestant), earlier + 1),
-        };
+        let name = next_name(&entrants, contestant);
         match contestant.program(&path, &settings.tools) {
             Ok(program) => entrants.push(Entrant {
                 name,
