@@ -10,6 +10,8 @@
 //! - `fast` separately measures one node on unlimited links, and `links` the cost of the links
 //!   alone.
 //! - `model` measures large files on unlimited links.
+//! - `cloud` measures images and models as cloud nodes pull them, from a source that limits each
+//!   connection.
 //!
 //! The benchmark has no thresholds. These are its aims:
 //!
@@ -23,6 +25,7 @@
 //! | `race` | 1.3 times a direct pull, for one node |
 
 mod args;
+mod cloud;
 pub(crate) mod command;
 mod contestants;
 mod course;
@@ -53,12 +56,12 @@ pub async fn main() -> Result<ExitCode> {
     let BenchArgs { rollout, command } = BenchArgs::parse();
     match (rollout, command) {
         (Some(settings), _) => {
-            if let Err(problem) = settings.check() {
-                BenchArgs::command()
-                    .error(ErrorKind::ArgumentConflict, problem)
-                    .exit();
-            }
+            exit_on_conflict(settings.check());
             world::clearing_up(series::all(settings)).await
+        }
+        (_, Some(BenchCommand::Cloud(settings))) => {
+            exit_on_conflict(settings.check());
+            world::clearing_up(cloud::cloud(&settings)).await
         }
         (_, Some(BenchCommand::Fast { runs, stages })) => {
             world::clearing_up(fast::fast(runs, &stages)).await
@@ -71,5 +74,14 @@ pub async fn main() -> Result<ExitCode> {
         }
         (_, Some(BenchCommand::Inside(inside))) => inside.run().await,
         (None, None) => bail!("no mode is given"),
+    }
+}
+
+/// Reports incompatible options as clap reports its own errors.
+fn exit_on_conflict(checked: Result<()>) {
+    if let Err(problem) = checked {
+        BenchArgs::command()
+            .error(ErrorKind::ArgumentConflict, problem)
+            .exit();
     }
 }

@@ -188,6 +188,9 @@ impl RolloutSettings {
         if any(|it| it == Contestant::Spegel) && (!containerd || self.hosts() < 2) {
             bail!("spegel needs --client containerd and two nodes: it serves containerd's blobs");
         }
+        if any(|it| it == Contestant::Multipart) {
+            bail!("multipart is for `bench cloud`: this registry does not limit a connection");
+        }
         if containerd && any(Contestant::is_torrent) {
             bail!("--client containerd cannot be used with aria2 or rqbit: they serve no images");
         }
@@ -367,7 +370,7 @@ fn opponent(text: &str) -> Result<Opponent, String> {
     }
 }
 
-fn client(text: &str) -> Result<BenchClient, String> {
+pub(crate) fn client(text: &str) -> Result<BenchClient, String> {
     match with_path(text)? {
         ("simple", None) => Ok(BenchClient::Simple),
         // A missing program is reported with the other missing tools.
@@ -397,6 +400,8 @@ pub(super) enum Contestant {
     Darter,
     /// No daemons; clients pull from the registry.
     Direct,
+    /// Like `Direct`, but a client fetches several ranges of a blob at once.
+    Multipart,
     /// Dragonfly's daemon on each node, and its scheduler and a seed client on the hub.
     Dragonfly,
     /// Kraken's agent on each node, and its other services on the hub.
@@ -623,6 +628,7 @@ mod tests {
             ("cold --against spegel=/s", "--client containerd"),
             ("cold --against aria2=/a", "no path"),
             ("cold --against nobody", "dragonfly"),
+            ("race --against multipart", "bench cloud"),
             ("disk --client simple", "--client containerd"),
             ("cold --client docker", "containerd=FILE"),
             ("cold --client containerd=/c --against aria2", "aria2"),

@@ -3,6 +3,7 @@
 use clap::{Parser, Subcommand, value_parser};
 
 use super::args::{RATE_MAX, RolloutSettings};
+use super::cloud::CloudSettings;
 use super::fast::BenchStage;
 use super::model::ModelSettings;
 use crate::inside::Inside;
@@ -24,6 +25,9 @@ pub(super) struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum BenchCommand {
+    /// Measure images and models as cloud nodes pull them, from a source that limits each
+    /// connection
+    Cloud(CloudSettings),
     /// Measure one node on unlimited links; prints one JSON line per measurement
     Fast {
         #[arg(default_value_t = 3, value_parser = value_parser!(u32).range(1..=100))]

@@ -7,7 +7,7 @@ pub(super) mod dragonfly;
 mod kraken;
 mod rival;
 mod sandbox;
-mod spegel;
+pub(super) mod spegel;
 mod swarm;
 
 use std::path::{Path, PathBuf};
@@ -27,8 +27,7 @@ use crate::lab::cluster::LabCluster;
 use crate::lab::ports::PROXY_PORT;
 use crate::lab::world::World;
 use chaos_support::command::{Invocation, installed, is_executable};
-use containerd::NodeContainerd;
-pub(super) use containerd::containerd_var;
+pub(super) use containerd::{ContainerdSettings, MULTIPART_RANGES, NodeContainerd, containerd_var};
 use rival::{RivalDaemons, RivalNeeds};
 use swarm::TorrentSwarm;
 
@@ -44,7 +43,7 @@ impl Contestant {
         match self {
             Self::Darter if is_executable(path) => Ok(path.to_owned()),
             Self::Darter => Err(format!("{} is not an executable", path.display())),
-            Self::Direct => Ok(PathBuf::new()),
+            Self::Direct | Self::Multipart => Ok(PathBuf::new()),
             Self::Dragonfly => folder("dragonfly", dragonfly::NEEDS),
             Self::Kraken => folder("kraken", kraken::NEEDS),
             Self::Spegel => folder("spegel", spegel::NEEDS),
@@ -69,14 +68,21 @@ impl Contestant {
         matches!(self, Self::Aria2 | Self::Rqbit)
     }
 
+    /// Returns whether the contestant runs a daemon on each node.
+    pub(crate) fn has_daemons(self) -> bool {
+        !matches!(self, Self::Direct | Self::Multipart)
+    }
+
     /// Returns the address at which a node's client requests the image.
-    fn server(self, registry: &str) -> String {
+    pub(super) fn server(self, registry: &str) -> String {
         let port = match self {
             Self::Darter => PROXY_PORT,
             Self::Dragonfly => dragonfly::PROXY_PORT,
             Self::Kraken => kraken::REGISTRY_PORT,
             Self::Spegel => spegel::REGISTRY_PORT,
-            Self::Direct | Self::Aria2 | Self::Rqbit => return registry.to_owned(),
+            Self::Direct | Self::Multipart | Self::Aria2 | Self::Rqbit => {
+                return registry.to_owned();
+            }
         };
         format!("127.0.0.1:{port}")
     }
@@ -121,8 +127,11 @@ impl Team {
         let registry = &course.registry;
         let hosts = &course.hosts;
         if let Some(containerd) = containerd {
-            let discards = course.store == Some(RuntimeStore::Discarded);
-            let start = |host| NodeContainerd::start(world, host, containerd, discards);
+            let settings = ContainerdSettings {
+                discards: course.store == Some(RuntimeStore::Discarded),
+                ..ContainerdSettings::default()
+            };
+            let start = |host| NodeContainerd::start(world, host, containerd, settings);
             team.containerds = try_join_all(hosts.iter().map(start)).await?;
         }
         // Spegel writes this setting itself.
@@ -131,7 +140,7 @@ impl Team {
             let header =
                 (contestant == Contestant::Dragonfly).then_some(dragonfly::REGISTRY_HEADER);
             for containerd in &team.containerds {
-                containerd.route(&registry.name, &mirror, header)?;
+                containerd.route(registry.route(), &mirror, header)?;
             }
         }
         match contestant {
@@ -146,7 +155,7 @@ impl Team {
                 try_join_all(team.cluster.agents.iter_mut().map(LabAgent::resume)).await?;
                 team.cluster.wait_for_members(hosts.len()).await?;
             }
-            Contestant::Direct => {}
+            Contestant::Direct | Contestant::Multipart => {}
             Contestant::Dragonfly => {
                 team.rival =
                     dragonfly::start(program, world, &course.hub, hosts, &registry.name).await?;
@@ -154,7 +163,7 @@ impl Team {
             Contestant::Kraken => team.rival = kraken::start(program, world, course).await?,
             Contestant::Spegel => {
                 team.rival =
-                    spegel::start(program, world, &registry.name, &team.containerds).await?;
+                    spegel::start(program, world, registry.route(), &team.containerds).await?;
             }
             Contestant::Aria2 => {
                 team.swarm = Some(TorrentSwarm::start(Api::Aria2, program, world, course).await?);

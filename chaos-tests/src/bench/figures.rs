@@ -9,8 +9,8 @@ use crate::lab::netns::seconds;
 /// Above this CPU utilisation, a run measures the machine rather than the contestant.
 const BUSY_SHARE_MAX: f64 = 0.8;
 
-const GIB: f64 = (1_u64 << 30) as f64;
-const MIB: f64 = (1_u64 << 20) as f64;
+pub(crate) const GIB: f64 = (1_u64 << 30) as f64;
+pub(crate) const MIB: f64 = (1_u64 << 20) as f64;
 
 /// The link rates that bound a rollout, in Mb/s.
 #[derive(Clone, Debug)]

@@ -70,15 +70,15 @@ impl LabAgent {
             .arg(&dir)
             .output()
             .await?;
-        let (scheme, trust) = match registry.ca {
-            Some(ca) => ("https", json!({"ca_file": ca})),
-            None => ("http", json!({"insecure_http": true})),
+        let trust = match registry.ca {
+            Some(ca) => json!({"ca_file": ca}),
+            None => json!({"insecure_http": true}),
         };
         let mut config = json!({
             "node": {"name": host.name, "cluster": "lab", "advertise": host.address.to_string()},
             "cache": {},
             "endpoints": {"hf": null, "pypi": null},
-            "registry_mirror": {"remote": format!("{scheme}://{}", registry.name)},
+            "registry_mirror": {"remote": registry.url()},
             "hijack": {
                 "cert": dir.join("ca.crt"),
                 "key": dir.join("ca.key"),

@@ -1,6 +1,9 @@
 //! Generates images from busybox and layers of random bytes, as an OCI layout on disk.
 //!
 //! Layers are plain tar and the bytes are incompressible, so a blob is as large as its content.
+//! `system_files` builds an image that compresses like a real one.
+
+mod system_files;
 
 use std::fs;
 use std::io::Write as _;

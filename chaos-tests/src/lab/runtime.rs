@@ -24,6 +24,14 @@ pub(crate) struct RegistryRoute<'a> {
     pub(crate) proxy: Option<&'a str>,
 }
 
+impl RegistryRoute<'_> {
+    /// Returns the registry's scheme and name.
+    pub(crate) fn url(&self) -> String {
+        let scheme = if self.ca.is_some() { "https" } else { "http" };
+        format!("{scheme}://{}", self.name)
+    }
+}
+
 pub(crate) trait Runtime {
     async fn pull(&self, name: &str) -> Result<()>;
 

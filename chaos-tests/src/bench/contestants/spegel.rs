@@ -9,6 +9,7 @@ use futures_util::future::try_join_all;
 use super::containerd::{HOSTS, NodeContainerd};
 use super::rival::{RivalDaemons, RivalNeeds};
 use super::sandbox::{DaemonProbe, serve};
+use crate::lab::runtime::RegistryRoute;
 use crate::lab::world::World;
 use chaos_support::daemon::Daemon;
 
@@ -28,10 +29,10 @@ const BOOTSTRAP_PORT: u16 = 5002;
 const MEMORY_LIMIT_BYTES: &str = "134217728";
 
 /// Starts Spegel from `folder` beside each containerd, and has it write their `hosts.toml`.
-pub(super) async fn start(
+pub(crate) async fn start(
     folder: &Path,
     world: &World,
-    registry: &str,
+    registry: RegistryRoute<'_>,
     containerds: &[NodeContainerd],
 ) -> Result<RivalDaemons> {
     let program = folder.join("spegel");
@@ -44,7 +45,7 @@ pub(super) async fn start(
         sandbox
             .run(&program)?
             .args(["configuration", "--containerd-registry-config-path", HOSTS])
-            .args(["--mirrored-registries", &format!("http://{registry}")])
+            .args(["--mirrored-registries", &registry.url()])
             .args(["--mirror-targets", &mirror])
             .output()
             .await?;

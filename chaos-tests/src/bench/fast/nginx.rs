@@ -42,59 +42,27 @@ impl Nginx {
         Self::serve(world, host, &image.layout.join("blobs/sha256"), "").await
     }
 
-    /// Starts a single process, with `sendfile` and `tcp_nopush` as Debian configures them. It
-    /// serves the files in `blobs`, and the further `locations`.
+    /// Serves the files in `blobs`, and the further `locations`.
     pub(crate) async fn serve(
         world: &World,
         host: &Host,
         blobs: &Path,
         locations: &str,
     ) -> Result<Self> {
-        let name = format!("{}-{NGINX}", host.name);
-        let dir = world.directory(&name)?;
-        let RegistryCertificates {
-            ca,
-            certificate,
-            key,
-        } = RegistryCertificates::generate(&dir, &[host.address])?;
-        let shown = dir.display();
         let address = host.address;
-        let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-        let temporary: String = temporary
-            .iter()
-            .map(|name| format!("{name}_temp_path {shown}/{name};\n"))
-            .collect();
         let blobs = blobs.display();
-        let certificate = certificate.display();
-        let key = key.display();
         let served = format!(
             "location = /v2/ {{ return 200; }}\nlocation ~ \"^/v2/.+/blobs/sha256:([0-9a-f]+)$\" \
              {{ alias {blobs}/$1; default_type application/octet-stream; }}\n{locations}"
         );
-        let config = format!(
-            "daemon off;\nmaster_process off;\npid {shown}/pid;\nerror_log {shown}/error.log;\n\
-             events {{}}\nhttp {{\n{temporary}access_log off;\nsendfile on;\ntcp_nopush on;\n\
-             ssl_certificate {certificate};\nssl_certificate_key {key};\nssl_protocols TLSv1.3;\n\
-             server {{\nlisten {address}:{TLS} ssl;\nlisten {address}:{PLAIN};\n{served}}}\n\
+        let servers = format!(
+            "server {{\nlisten {address}:{TLS} ssl;\nlisten {address}:{PLAIN};\n{served}}}\n\
              server {{\nlisten {address}:{LIMITED} ssl;\nlimit_rate {LIMITED_MIB_PER_S}m;\n\
-             {served}}}\n}}\n"
+             {served}}}\n"
         );
-        let file = dir.join("nginx.conf");
-        fs::write(&file, config)?;
-        let run = host.run(NGINX).arg("-p").arg(&dir).arg("-c").arg(&file);
-        let mut daemon = Daemon::start(&name, run, &world.log(&name))?;
-        let url = format!("http://{address}:{PLAIN}/v2/");
-        let answers = || async {
-            host.run("curl")
-                .args(["-sS", "--fail", &url])
-                .output()
-                .await
-                .is_ok()
-        };
-        let started = wait_for(&name, START_DEADLINE, answers).await;
-        daemon.check()?;
+        let (daemon, ca) = launch(world, host, &servers, LIMITED).await?;
         let [tls, plain, limited] = [TLS, PLAIN, LIMITED].map(|port| format!("{address}:{port}"));
-        started.map(|()| Self {
+        Ok(Self {
             daemon,
             ca,
             tls,
@@ -102,4 +70,43 @@ impl Nginx {
             limited,
         })
     }
+}
+
+/// Starts a single process, with `sendfile` and `tcp_nopush` as Debian configures them, and waits
+/// until it listens on `port`. `servers` completes the block `http`. Returns the process and the CA
+/// of its certificate.
+pub(crate) async fn launch(
+    world: &World,
+    host: &Host,
+    servers: &str,
+    port: u16,
+) -> Result<(Daemon, PathBuf)> {
+    let name = format!("{}-{NGINX}", host.name);
+    let dir = world.directory(&name)?;
+    let RegistryCertificates {
+        ca,
+        certificate,
+        key,
+    } = RegistryCertificates::generate(&dir, &[host.address])?;
+    let shown = dir.display();
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+    let temporary: String = temporary
+        .iter()
+        .map(|name| format!("{name}_temp_path {shown}/{name};\n"))
+        .collect();
+    let certificate = certificate.display();
+    let key = key.display();
+    let config = format!(
+        "daemon off;\nmaster_process off;\npid {shown}/pid;\nerror_log {shown}/error.log;\n\
+         events {{}}\nhttp {{\n{temporary}access_log off;\nsendfile on;\ntcp_nopush on;\n\
+         ssl_certificate {certificate};\nssl_certificate_key {key};\nssl_protocols TLSv1.3;\n\
+         {servers}}}\n"
+    );
+    let file = dir.join("nginx.conf");
+    fs::write(&file, config)?;
+    let run = host.run(NGINX).arg("-p").arg(&dir).arg("-c").arg(&file);
+    let mut daemon = Daemon::start(&name, run, &world.log(&name))?;
+    let started = wait_for(&name, START_DEADLINE, || async { host.accepts(port) }).await;
+    daemon.check()?;
+    started.map(|()| (daemon, ca))
 }
