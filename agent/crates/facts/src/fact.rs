@@ -26,9 +26,13 @@ pub const MANIFESTS: &str = "/manifests";
 /// node gets its own, so a new node will not have it.
 pub const SHORT_LIVED: &str = "short-lived";
 
-/// The start of the text in [`Subject::possession`]. Other documents are named by URLs or digests,
-/// which have no space.
+/// The start of the text in [`Subject::possession`]. No other document's name begins with a
+/// parenthesis.
 const POSSESSION: &str = "(possession) ";
+
+/// The starts of the documents that are a hub's listing and its description of a revision.
+const HUB_LISTING: &str = "tree ";
+const HUB_DESCRIPTION: &str = "revision ";
 
 /// The start of the text in [`Subject::manifest_get`], which the manifest's digest follows.
 pub(crate) const MANIFEST_GET: &str = "GET ";
@@ -187,6 +191,24 @@ impl Subject {
         }
     }
 
+    /// Returns the subject of one page of a hub's listing of the folder `path`.
+    #[must_use]
+    pub fn hub_listing(query: &str, revision: &str, path: &str) -> Self {
+        Self::Document(format!("{HUB_LISTING}{query} {revision} {path}"))
+    }
+
+    /// Returns the subject of a hub's description of a revision.
+    #[must_use]
+    pub fn hub_description(query: &str, revision: &str) -> Self {
+        Self::Document(format!("{HUB_DESCRIPTION}{query} {revision}"))
+    }
+
+    /// Returns whether this is a hub's listing or description.
+    pub(crate) fn is_hub_metadata(&self) -> bool {
+        matches!(self, Self::Document(text)
+            if text.starts_with(HUB_LISTING) || text.starts_with(HUB_DESCRIPTION))
+    }
+
     /// Returns the subject of the registry's response to a GET of a manifest. A scanner may refuse
     /// that while a HEAD still confirms [`Self::Manifest`]. It has no variant of its own, because
     /// release 0.4.0 could not read a message or a file with one.
@@ -236,6 +258,9 @@ impl Subject {
     pub fn is_replicated(&self) -> bool {
         match self {
             Self::Name | Self::File(_) => false,
+            // Nodes look for these while another node fetches them. Without a copy, the home would
+            // go on answering from its survey that has found nothing.
+            Self::Document(_) if self.is_hub_metadata() => true,
             Self::Document(_) => self.possessed_blob().is_some(),
             _ => !matches!(self.grantee(), Some(Grantee::Token(_))),
         }

@@ -344,6 +344,9 @@ impl FactExchange {
 fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
     match (subject, before.value()) {
         (Subject::Witness, _) => false,
+        // A description has counters that change with every call. What it is about is a revision,
+        // whose own fact says when that has moved.
+        _ if subject.is_hub_metadata() => false,
         (_, Some(value)) => after.value() != Some(value),
         // Every pull from a registry with tokens begins with this refusal, so it is not sent to all
         // members.

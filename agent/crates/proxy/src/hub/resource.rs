@@ -96,8 +96,8 @@ impl HubItem {
     pub(super) fn subject(&self, query: &str, revision: &str) -> Subject {
         match self {
             Self::File(path) => Subject::File(format!("{revision} {path}")),
-            Self::Revision => Subject::Document(format!("revision {query} {revision}")),
-            Self::Tree(path) => Subject::Document(format!("tree {query} {revision} {path}")),
+            Self::Revision => Subject::hub_description(query, revision),
+            Self::Tree(path) => Subject::hub_listing(query, revision, path),
             Self::Refs => Subject::Document(format!("refs {query}")),
         }
     }
