@@ -64,6 +64,12 @@ impl CheckedPieces {
         self.pieces.contains(piece)
     }
 
+    /// Like [`Self::contains`], as of the last look at the file. This saves a system call before a
+    /// read, which must be followed by [`Self::contains`] anyway.
+    pub(super) fn contained(&self, piece: PieceIndex) -> bool {
+        self.pieces.contains(piece)
+    }
+
     /// Begins a change by this agent, which leaves the checks valid. Any other change of the file
     /// invalidates them.
     pub(super) fn begin_change(&mut self, file: &File) {

@@ -420,6 +420,11 @@ impl BlobFiles {
             && lock(&self.checked).contains(&self.data, piece)
     }
 
+    /// Like [`Self::is_checked`], but does not notice a new change of the file.
+    pub(super) fn was_checked(&self, piece: PieceIndex) -> bool {
+        !self.always_verify.load(Ordering::Relaxed) && lock(&self.checked).contained(piece)
+    }
+
     /// Changes the data file without invalidating the record of verified pieces.
     fn change<T>(&self, change: impl FnOnce(&File) -> T) -> T {
         lock(&self.checked).begin_change(&self.data);

@@ -332,7 +332,7 @@ pub(super) fn try_read_range(
     offset: u64,
     length: u64,
 ) -> Option<VerifiedRange> {
-    if !files.is_checked(piece) {
+    if !files.was_checked(piece) {
         return Some(try_read_piece(files, buffers, piece)?.range(&files.geometry, offset, length));
     }
     let length = chunk_length(&files.geometry, piece, offset, length);
