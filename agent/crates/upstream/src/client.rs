@@ -264,7 +264,7 @@ impl Upstream {
     /// Opens a connection for a tunnel. As for every request, [`crate::dial::filter`] decides which
     /// addresses are allowed.
     pub async fn dial(&self, host: &str, port: u16) -> Result<UpstreamStream, UpstreamError> {
-        Ok(self.egress.open(host, port, None, true).await?)
+        Ok(self.egress.open(host, port, true).await?)
     }
 
     /// Returns whether requests for two URLs go to the same server.

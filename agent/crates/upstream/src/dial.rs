@@ -14,7 +14,6 @@ pub mod proxies;
 pub mod tls;
 pub mod tunnel;
 
-mod distant;
 mod resolver;
 mod trust;
 
@@ -26,11 +25,10 @@ use std::time::Duration;
 
 use darter_common::host::HostPattern;
 use http::Uri;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use distant::DistantHosts;
 use filter::RefusedAddress;
 use resolver::Resolver;
 pub use resolver::ServiceError;
@@ -47,11 +45,6 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Maximum number of addresses tried per name.
 const ADDRESSES_MAX: usize = 4;
-
-/// Receive buffer of a socket for blobs. A small buffer leaves unread data at the registry, so it
-/// is not downloaded twice when another member takes over the lease. 256 KiB still fills 200 Mb/s
-/// at 10 ms.
-pub const BLOB_RECEIVE_BYTES: u32 = 256 * 1024;
 
 /// A failure to open a connection. [`DialError::is_refused`] separates the agent's refusals from
 /// network errors.
@@ -252,7 +245,6 @@ fn split_url(url: &Uri) -> (bool, String, u16) {
 pub struct Dialer {
     listeners: Vec<SocketAddr>,
     local_hosts: Vec<HostPattern>,
-    distant: DistantHosts,
     resolver: Resolver,
 }
 
@@ -266,7 +258,6 @@ impl Dialer {
         Self {
             listeners: listeners.into(),
             local_hosts: local_hosts.into_iter().collect(),
-            distant: DistantHosts::default(),
             resolver: Resolver::default(),
         }
     }
@@ -279,19 +270,12 @@ impl Dialer {
     }
 
     /// Connects to a name or address, with TCP_NODELAY set. The first address to accept wins.
-    /// `recv_buffer_bytes` limits the socket's receive buffer. The kernel chooses its size for
-    /// `None`, and for a distant host.
     ///
     /// # Errors
     /// See [`DialError`]. This function never returns the TLS variants.
-    pub async fn dial(
-        &self,
-        host: &str,
-        port: u16,
-        recv_buffer_bytes: Option<u32>,
-    ) -> Result<TcpStream, DialError> {
+    pub async fn dial(&self, host: &str, port: u16) -> Result<TcpStream, DialError> {
         let host = canonical(host);
-        self.dial_checked(&host, port, recv_buffer_bytes, self.is_local(&host, port))
+        self.dial_checked(&host, port, self.is_local(&host, port))
             .await
     }
 
@@ -300,20 +284,13 @@ impl Dialer {
         &self,
         host: &str,
         port: u16,
-        recv_buffer_bytes: Option<u32>,
         may_be_local: bool,
     ) -> Result<TcpStream, DialError> {
         let resolved = self.resolver.resolve(host, port).await?;
         // Whoever owns a Service can point it at any address, including the node's loopback.
         let may_be_local = may_be_local && !resolved.is_service;
         let addresses = self.allowed(host, may_be_local, resolved.addresses)?;
-        let is_distant = self.distant.contains(host);
-        let recv_buffer_bytes = recv_buffer_bytes.filter(|_| !is_distant);
-        let began = tokio::time::Instant::now();
-        let connected = race(addresses, |address| connect(address, recv_buffer_bytes)).await;
-        if connected.is_ok() {
-            self.distant.record(host, began.elapsed());
-        }
+        let connected = race(addresses, connect).await;
         connected.map_err(|source| DialError::Connect {
             host: host.to_owned(),
             source: Arc::new(source),
@@ -422,17 +399,8 @@ where
     }
 }
 
-async fn connect(address: SocketAddr, recv_buffer_bytes: Option<u32>) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()?
-    } else {
-        TcpSocket::new_v6()?
-    };
-    if let Some(bytes) = recv_buffer_bytes {
-        // Set this before connecting, because the handshake fixes the window scale.
-        socket.set_recv_buffer_size(bytes)?;
-    }
-    let stream = socket.connect(address).await?;
+async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -465,30 +433,25 @@ mod tests {
             "0.0.0.0",
         ] {
             let error = dialer(&[], &["registry.example.org"])
-                .dial(host, port, None)
+                .dial(host, port)
                 .await
                 .unwrap_err();
             assert!(error.is_refused(), "{host}: {error}");
         }
         let stream = dialer(&[], &["127.0.0.1"])
-            .dial("127.0.0.1", port, Some(BLOB_RECEIVE_BYTES))
+            .dial("127.0.0.1", port)
             .await
             .unwrap();
         assert!(stream.nodelay().unwrap());
-        // Linux doubles the requested size.
-        assert!(
-            socket2::SockRef::from(&stream).recv_buffer_size().unwrap()
-                <= 2 * BLOB_RECEIVE_BYTES as usize
-        );
         assert!(
             dialer(&[], &[&format!("127.0.0.1:{port}")])
-                .dial("127.0.0.1", port, None)
+                .dial("127.0.0.1", port)
                 .await
                 .is_ok()
         );
         assert!(
             dialer(&[], &["127.0.0.1:1"])
-                .dial("127.0.0.1", port, None)
+                .dial("127.0.0.1", port)
                 .await
                 .unwrap_err()
                 .is_refused()
@@ -616,7 +579,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let own = listener.local_addr().unwrap();
         let error = dialer(&[own], &["127.0.0.1"])
-            .dial("127.0.0.1", own.port(), None)
+            .dial("127.0.0.1", own.port())
             .await
             .unwrap_err();
         assert!(
@@ -634,11 +597,11 @@ mod tests {
     #[tokio::test]
     async fn a_closed_port_is_down_and_not_refused() {
         // A bound socket that is not listening refuses connections and reserves the port.
-        let socket = TcpSocket::new_v4().unwrap();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let port = socket.local_addr().unwrap().port();
         let error = dialer(&[], &["127.0.0.1"])
-            .dial("127.0.0.1", port, None)
+            .dial("127.0.0.1", port)
             .await
             .unwrap_err();
         assert!(error.is_down() && !error.is_refused(), "{error}");

@@ -24,10 +24,10 @@ use tokio::task::JoinSet;
 use super::body::ProxyBody;
 use super::certificate::CertificateId;
 use super::credential_hash::CredentialHash;
+use crate::dial::DialError;
 use crate::dial::egress::Egress;
 use crate::dial::link::UpstreamStream;
 use crate::dial::tls::PrivateCa;
-use crate::dial::{BLOB_RECEIVE_BYTES, DialError};
 
 /// How long a registry may acknowledge nothing during a forwarded response. The client loses the
 /// response after that, so this allows for a switch failover. Fetches for the swarm can resume
@@ -59,7 +59,7 @@ const HEADERS_MAX: usize = 100;
 /// How long packets for a manifest or a blob may go unacknowledged. A pull can soon try again.
 const PULL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The kind of a request, which decides the timeouts and buffers of its connection.
+/// The kind of a request, which decides the timeouts of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
     /// A forwarded `GET` or `HEAD` of any other kind than [`Self::Manifest`].
@@ -210,15 +210,13 @@ impl tower_service::Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let Self { egress, key } = self.clone();
         Box::pin(async move {
-            let (recv_buffer_bytes, ack_timeout) = match key.purpose {
-                Purpose::Pass => (None, Some(ACK_TIMEOUT)),
-                Purpose::Upload => (None, None),
-                Purpose::Manifest | Purpose::Token | Purpose::Blob => {
-                    (Some(BLOB_RECEIVE_BYTES), Some(PULL_ACK_TIMEOUT))
-                }
+            let ack_timeout = match key.purpose {
+                Purpose::Pass => Some(ACK_TIMEOUT),
+                Purpose::Upload => None,
+                Purpose::Manifest | Purpose::Token | Purpose::Blob => Some(PULL_ACK_TIMEOUT),
             };
             let stream = egress
-                .connect(&uri, recv_buffer_bytes, key.ca, key.certificate.is_some())
+                .connect(&uri, key.ca, key.certificate.is_some())
                 .await?;
             if let Some(Err(error)) = ack_timeout.map(|max| stream.set_ack_timeout(max)) {
                 // The response's own timeout still applies.

@@ -34,16 +34,15 @@ impl Egress {
     pub async fn connect(
         &self,
         url: &Uri,
-        recv_buffer_bytes: Option<u32>,
         extra_ca: Option<PrivateCa>,
         shows_certificate: bool,
     ) -> Result<UpstreamStream, DialError> {
         let (https, host, port) = split_url(url);
         if !https {
-            return self.open(&host, port, recv_buffer_bytes, false).await;
+            return self.open(&host, port, false).await;
         }
         let name = server_name(&host)?;
-        let link = self.open(&host, port, recv_buffer_bytes, true).await?;
+        let link = self.open(&host, port, true).await?;
         let server = Server::from_url(url).ok().filter(|_| shows_certificate);
         // The certificate is looked up by the server, and not by the request's certificate ID. A
         // request that began before a reload still has the ID of the previous certificate.
@@ -58,13 +57,10 @@ impl Egress {
         &self,
         host: &str,
         port: u16,
-        recv_buffer_bytes: Option<u32>,
         is_raw: bool,
     ) -> Result<UpstreamStream, DialError> {
         let Some(proxy) = self.proxies.select(is_raw, host, port) else {
-            return Ok(UpstreamStream::Plain(
-                self.dialer.dial(host, port, recv_buffer_bytes).await?,
-            ));
+            return Ok(UpstreamStream::Plain(self.dialer.dial(host, port).await?));
         };
         self.dialer.check_unresolved(host, port)?;
         let (https, name, proxy_port) = split_url(proxy.uri());
@@ -75,9 +71,7 @@ impl Egress {
         };
         let connecting = async {
             // The operator has chosen the proxy, so it may be on this machine.
-            let stream = self
-                .dialer
-                .dial_checked(&name, proxy_port, recv_buffer_bytes, true);
+            let stream = self.dialer.dial_checked(&name, proxy_port, true);
             let link = UpstreamStream::Plain(stream.await?);
             if !https {
                 return Ok(link);

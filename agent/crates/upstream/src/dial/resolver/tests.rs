@@ -178,13 +178,9 @@ async fn a_service_is_reached_by_each_of_its_names() {
         "minio.store",
         "cache",
     ] {
-        cluster.dialer.dial(host, 9000, None).await.unwrap();
+        cluster.dialer.dial(host, 9000).await.unwrap();
     }
-    let error = cluster
-        .dialer
-        .dial("minio.stor", 9000, None)
-        .await
-        .unwrap_err();
+    let error = cluster.dialer.dial("minio.stor", 9000).await.unwrap_err();
     assert!(error.is_down());
     assert_eq!(
         error.cause(),
@@ -280,7 +276,7 @@ async fn a_service_cannot_lead_to_the_nodes_loopback_even_if_configured() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     cluster.publish(MINIO, "127.0.0.1");
-    let dialled = cluster.dialer.dial("minio.store.svc", port, None).await;
+    let dialled = cluster.dialer.dial("minio.store.svc", port).await;
     assert!(dialled.unwrap_err().is_refused());
 }
 
