@@ -7,10 +7,14 @@
 
 use std::time::Duration;
 
-use darter_tracker::{Geometry, PieceIndex, PieceRange};
+use darter_tracker::{Geometry, PieceIndex, PieceRange, PieceSizeRule};
 
 /// Limit on the bytes of a batch of several pieces. A receiver holds them all in memory.
 pub const BYTES_MAX: u32 = 4 * 1024 * 1024;
+
+/// Limit on the bytes of a batch that a run reads from an upstream. Many runs hold one at a time.
+/// It is the size of a huge page, which costs less CPU time than as many small pages.
+const RUN_BYTES_MAX: u32 = 2 * 1024 * 1024;
 
 /// Limit on the pieces of a batch. More save no noticeable time.
 pub const PIECES_MAX: u32 = 16;
@@ -39,6 +43,20 @@ pub fn count_max(geometry: &Geometry) -> u32 {
     (BYTES_MAX / geometry.piece_size().bytes())
         .min(geometry.pieces() / BATCHES_MIN)
         .clamp(1, PIECES_MAX)
+}
+
+/// Returns the fewest pieces that a batch should have, for a part of a file of `file_length` bytes.
+///
+/// A part has the small pieces of a short blob, and members of earlier releases rely on that layout.
+/// Its batches are therefore as large as the pieces that the whole file would have.
+pub(crate) fn count_min(geometry: &Geometry, file_length: u64) -> u32 {
+    let file_piece_bytes = PieceSizeRule::Auto.piece_size(file_length).bytes();
+    size(geometry, file_piece_bytes / geometry.piece_size().bytes())
+}
+
+/// Returns the most pieces that a run of this blob may read as one batch.
+pub(crate) fn run_count_max(geometry: &Geometry) -> u32 {
+    size(geometry, RUN_BYTES_MAX / geometry.piece_size().bytes())
 }
 
 /// Returns the largest power of two that is at most `count` and within the limits for this blob.
@@ -95,6 +113,21 @@ mod tests {
         assert_eq!(count(1024, 2048, 0, 16), 2, "large pieces");
         assert_eq!(count(1024, 16384, 0, 16), 1);
         assert_eq!(count(63, 256, 0, 16), 1, "a small blob");
+    }
+
+    #[test]
+    fn the_batches_of_a_part_match_the_pieces_of_its_file() {
+        let count = |part_mib: u64, piece_kib: u32, file_gib: u64| {
+            let size = PieceSize::new(piece_kib << 10).unwrap();
+            count_min(
+                &Geometry::new(part_mib << 20, size).unwrap(),
+                file_gib << 30,
+            )
+        };
+        assert_eq!(count(128, 256, 2), 8);
+        assert_eq!(count(128, 256, 100), PIECES_MAX);
+        assert_eq!(count(128, 8192, 2), 1, "a configured piece size");
+        assert_eq!(count(4, 256, 2), 1, "a short last part");
     }
 
     #[test]

@@ -15,9 +15,12 @@ use crate::{batch, latency, times};
 /// allowed.
 pub const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// On a link that carries more than [`BYTES_MAX`] in [`Tuning::batch_time`], the limit grows up to
+/// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the limit grows up to
 /// this. More batches are then decrypted, hashed and written in parallel.
 const WINDOW_BYTES_MAX: u64 = 4 * BYTES_MAX;
+
+/// The time for which the bytes in flight should keep the link busy.
+const WINDOW_TIME: Duration = times::REPEAT_DELAY_MIN;
 
 /// The download slots in use and the pulls waiting for one. `W` identifies a pull.
 #[derive(Debug)]
@@ -160,7 +163,7 @@ impl<W: PartialEq> DownloadSlots<W> {
         }
         self.arrivals.push_back((now, bytes));
         let before = self.free_slots();
-        let carried = self.rate(now).unwrap_or(0) as f64 * self.tuning.batch_time.as_secs_f64();
+        let carried = self.rate(now).unwrap_or(0) as f64 * WINDOW_TIME.as_secs_f64();
         self.window_bytes = (carried as u64).clamp(BYTES_MAX, WINDOW_BYTES_MAX);
         self.unoffered_slots += self.free_slots().saturating_sub(before);
     }

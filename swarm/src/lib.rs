@@ -74,3 +74,4 @@ mod import_mark;
 mod latency;
 mod lru;
 mod silence;
+mod speedup;

@@ -27,9 +27,12 @@ pub(crate) const FAR_FASTER: u32 = 3;
 #[serde(deny_unknown_fields)]
 pub struct Tuning {
     // === the home: leases ===
-    /// Concurrent fetchers. More would make runs too short to be worth a request. Fewer do not fill
-    /// 10 Gb/s links.
+    /// Concurrent runs of a task, unless its upstream is known to limit each connection. More would
+    /// share a slow link so thinly that each piece arrives late.
     pub fetchers: usize,
+    /// Concurrent runs of a task whose upstream limits each connection. At the 85 MB/s of a
+    /// connection to S3, this many fill 10 Gb/s.
+    pub fetchers_max: usize,
     /// The longest time that a single member fetches alone while no piece is held. Every client
     /// waits for the first piece, so it should not share the registry's link with other runs.
     pub first_alone: Duration,
@@ -65,6 +68,9 @@ pub struct Tuning {
     /// Concurrent runs of a node at one upstream, unless a reader is waiting or more runs raise the
     /// throughput. Without this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
+    /// A run hands on as many pieces at once as it delivers in this time. Each handover wakes
+    /// several threads and neighbours. A piece is delayed only at its fetcher, not at every hop.
+    pub run_batch_time: Duration,
 
     // === the downloader and its neighbours ===
     /// After this wait, a reader's piece takes priority over all others. Without the delay, all
@@ -93,7 +99,7 @@ pub struct Tuning {
     /// link carries this many in 2.5 ms.
     pub more_in_flight: usize,
     /// A batch has as many pieces as its sender delivers in this time. They are passed on only when
-    /// all have arrived.
+    /// all have arrived. With a quarter of this time, links of 1 Gb/s would carry single pieces.
     pub batch_time: Duration,
 }
 
@@ -101,6 +107,7 @@ impl Tuning {
     /// The values that agents use.
     pub const DEFAULT: Self = Self {
         fetchers: 5,
+        fetchers_max: 16,
         first_alone: times::PAUSE,
         withheld: times::TIMEOUT,
         homes_told: 12,
@@ -109,6 +116,7 @@ impl Tuning {
         urgent_retry_delay: times::PAUSE,
         taken_within: times::PULSE,
         runs_per_node: 2,
+        run_batch_time: Duration::from_millis(50),
         reader_priority_delay: times::PULSE,
         announce_delay: Duration::from_millis(5),
         uploads: 4,
@@ -116,7 +124,7 @@ impl Tuning {
         first_uploads: 2,
         downloads: 5,
         more_in_flight: 12,
-        batch_time: times::REPEAT_DELAY_MIN,
+        batch_time: times::PULSE,
     };
 
     /// Disables one of the [`RULES`].
@@ -160,6 +168,9 @@ pub const RULES: &[RuleSwitch] = &[
     }),
     ("reader-first", |tuning| {
         tuning.reader_priority_delay = NEVER
+    }),
+    ("run-batches", |tuning| {
+        tuning.run_batch_time = Duration::ZERO
     }),
     ("runs-per-node", |tuning| tuning.runs_per_node = usize::MAX),
     ("slow-uplink", |tuning| tuning.uploads_min = tuning.uploads),

@@ -70,7 +70,7 @@ pub struct RegisterRequest {
 }
 
 impl RegisterRequest {
-    /// Limit on `runs`: twice the number that a downloader fetches concurrently.
+    /// Limit on `runs`: the most that a downloader fetches concurrently.
     pub const RUNS_MAX: usize = 16;
 
     /// The first request of a member that is not fetching yet.

@@ -66,6 +66,8 @@ pub struct Flow {
     pub sent: u64,
     /// Bytes received.
     pub received: u64,
+    /// The time at which its latest chunk arrives.
+    arrives: Nanos,
     waiting: bool,
 }
 
@@ -91,6 +93,8 @@ pub struct Links {
     chunk: u64,
     /// Limit on a flow's bytes in transit.
     window: u64,
+    /// Limit on the rate of each response from the registry, in bits per second.
+    pub connection_rate: Option<u64>,
 }
 
 /// A chunk that an uplink is sending.
@@ -122,6 +126,7 @@ impl Links {
             free: Vec::new(),
             chunk,
             window,
+            connection_rate: None,
         }
     }
 
@@ -147,6 +152,7 @@ impl Links {
             allowed: 0,
             sent: 0,
             received: 0,
+            arrives: 0,
             waiting: false,
         };
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -257,10 +263,19 @@ impl Links {
         self.line_up(id);
         let way = &mut self.ins[to];
         way.free_at = way.free_at.max(now + latency) + takes(bytes, way.bits_per_second);
+        let unlimited = way.free_at;
+        let connection_rate = self.connection_rate;
+        let flow = self.flow_mut(id)?;
+        flow.arrives = match (flow.cargo, connection_rate) {
+            (FlowPayload::Run { .. }, Some(rate)) => {
+                unlimited.max(flow.arrives.max(now) + takes(bytes, rate))
+            }
+            _ => unlimited,
+        };
         Some(SentChunk {
             flow: id,
             bytes,
-            arrives: way.free_at,
+            arrives: flow.arrives,
         })
     }
 

@@ -1,5 +1,7 @@
 //! Delivers events to a node and carries out its outputs.
 
+use std::collections::VecDeque;
+
 use std::rc::Rc;
 
 use darter_swarm::batch;
@@ -199,13 +201,14 @@ impl SimWorld {
                         let fetched = SimRun {
                             pieces,
                             credit: 0,
+                            batches: VecDeque::new(),
                             flow: None,
                             asked: false,
                             next: pieces.first.0,
                         };
                         self.pull(node, layer).runs.insert(run, fetched);
                     }
-                    Action::ReadNextPiece { run } => self.read_run(node, layer, run),
+                    Action::ReadBatch { run, count } => self.read_run(node, layer, run, count),
                     Action::Stop { run } => self.stop_run(node, layer, run),
                     _ => self.peer_traffic.fallbacks += 1,
                 }

@@ -53,6 +53,10 @@ pub struct Scenario {
     /// Rate of the registry's link
     #[arg(long, default_value = "1G", value_parser = size)]
     pub registry_rate: u64,
+    /// Rate to which the registry limits each connection, as an object store does
+    #[arg(long, value_parser = size)]
+    #[serde(default)]
+    pub connection_rate: Option<u64>,
     /// Latency between two nodes
     #[arg(long, default_value = "500us", value_parser = humantime::parse_duration)]
     pub latency: Duration,
@@ -197,6 +201,10 @@ impl Scenario {
         expect(
             self.registry_requests_max != Some(0),
             "--registry-requests-max: at least 1",
+        );
+        expect(
+            self.connection_rate != Some(0),
+            "--connection-rate: at least 1",
         );
         problems.extend(self.tuning().err());
         if problems.is_empty() {

@@ -164,6 +164,23 @@ fn a_far_registry_gets_fewer_and_longer_runs() {
 }
 
 #[test]
+fn a_registry_that_limits_each_connection_gets_many_at_once() {
+    const CONNECTION_RATE: u64 = 16_000_000;
+    const IMAGE_BYTES: u64 = 112 << 20;
+    for nodes in [2, 4, 24] {
+        let report = of(&scenario(|it| {
+            (it.nodes, it.image, it.layers) = (nodes, IMAGE_BYTES, 1);
+            (it.rate, it.registry_rate) = (1_000_000_000, 1_000_000_000);
+            it.connection_rate = Some(CONNECTION_RATE);
+        }));
+        let one_connection = (IMAGE_BYTES * 8 / CONNECTION_RATE) as f64;
+        let speedup = one_connection / (report.last * report.bound_s);
+        assert!(speedup >= 10.0, "{speedup}: {report:?}");
+        assert!(report.egress <= 1.0, "{report:?}");
+    }
+}
+
+#[test]
 fn a_registry_that_allows_one_connection_seldom_refuses() {
     for (layers, last) in [(1, 1.05), (12, 1.3)] {
         let report = of(&scenario(|it| {

@@ -13,9 +13,9 @@ use super::event::{LayerNumber, NodeNumber, SimEvent};
 use super::links::{FlowId, FlowPayload};
 use super::world::SimWorld;
 
-/// Bytes that a registry connection buffers ahead of its reader. The agent's socket buffers are
-/// small.
-const SOCKET_BYTES: u64 = 64 * 1024;
+/// Bytes that a registry connection buffers ahead of its reader. Linux begins with this receive
+/// buffer (`tcp_rmem`), and enlarges it only for a reader that is fast.
+const SOCKET_BYTES: u64 = 128 * 1024;
 
 /// The backoff that a busy registry requests.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -128,12 +128,19 @@ impl SimWorld {
 
     // === the registry ===
 
-    /// Grants a run credit for one more piece. The first credit sends the request.
-    pub(crate) fn read_run(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId) {
+    /// Grants a run credit for one more batch. The first credit sends the request.
+    pub(crate) fn read_run(
+        &mut self,
+        node: NodeNumber,
+        layer: LayerNumber,
+        run: RunId,
+        count: u32,
+    ) {
         let Some(open) = self.pull(node, layer).runs.get_mut(&run) else {
             return;
         };
-        open.credit += 1;
+        open.credit += count;
+        open.batches.push_back(count);
         if !std::mem::replace(&mut open.asked, true) {
             self.peer_traffic.registry_requests += 1;
             self.peer_traffic.control_bytes += REQUEST_BYTES;
@@ -194,31 +201,37 @@ impl SimWorld {
         self.allow(node, layer, run);
     }
 
-    /// Handles new bytes of a run and delivers each completed piece.
+    /// Handles new bytes of a run and delivers each completed batch.
     fn run_comes(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId, received: u64) {
         let now = self.instant();
         let geometry = self.layers[layer as usize].geometry;
         let mut whole = false;
         while let Some(open) = self.pull(node, layer).runs.get_mut(&run) {
-            let piece = PieceIndex(open.next);
-            let start = geometry.offset(open.pieces.first);
-            let end = geometry.offset(piece) + u64::from(geometry.piece_length(piece)) - start;
-            if received < end || open.next >= open.pieces.end() {
+            let Some(&count) = open.batches.front() else {
+                break;
+            };
+            let first = PieceIndex(open.next);
+            let pieces = PieceRange { first, count };
+            let end = geometry.offset(first) + u64::from(batch::length(&geometry, pieces));
+            if received < end - geometry.offset(open.pieces.first) {
                 break;
             }
-            open.next += 1;
+            open.batches.pop_front();
+            open.next += count;
             whole = true;
             if open.next == open.pieces.end() {
                 self.stop_run(node, layer, run);
             }
-            if self
-                .held(node, layer)
-                .is_some_and(|have| have.contains(piece))
-            {
-                self.peer_traffic.wasted_bytes += u64::from(geometry.piece_length(piece));
+            for piece in pieces.iter() {
+                if self
+                    .held(node, layer)
+                    .is_some_and(|have| have.contains(piece))
+                {
+                    self.peer_traffic.wasted_bytes += u64::from(geometry.piece_length(piece));
+                }
             }
             self.tell(node, layer, |task| {
-                task.handle_origin_piece(run, piece, now)
+                task.handle_origin_pieces(run, pieces, now)
             });
             self.came(node, layer);
         }

@@ -118,6 +118,8 @@ pub(crate) struct SimRun {
     pub(crate) pieces: PieceRange,
     /// The number of pieces that may be read.
     pub(crate) credit: u32,
+    /// The lengths of the batches among them that have not arrived.
+    pub(crate) batches: VecDeque<u32>,
     pub(crate) flow: Option<FlowId>,
     pub(crate) asked: bool,
     /// The next piece.
@@ -182,6 +184,7 @@ impl SimWorld {
         let wire = u128::from(scenario.rate) * scenario.latency.as_nanos()
             / (8 * u128::from(super::agenda::SECOND));
         let mut links = Links::new(u64::from(geometry.piece_size().bytes()), wire as u64);
+        links.connection_rate = scenario.connection_rate;
         let mut agenda = Agenda::default();
         // Only offsets from this instant matter, and those are virtual.
         let start = Instant::now();

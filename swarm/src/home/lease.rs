@@ -2,23 +2,24 @@
 //! registry once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use darter_tracker::{
     Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange, RegistryTag,
 };
 
 use crate::silence::SilenceEstimator;
+use crate::speedup::{self, Speedup};
 use crate::times;
 use crate::tuning::Tuning;
 
-/// Pieces that a fetcher reads ahead of its store in one run, so that the download does not wait
-/// for the disk. On a fast link it reads a whole batch ahead.
+/// The pieces that a run may always have outstanding, so that it does not wait for its node after
+/// each. A run with no more than these left is about to end.
 pub const READ_AHEAD_PIECES: u32 = 2;
 
-/// Concurrent runs allowed for a task's only member. It opens another only if that raises
+/// Concurrent runs allowed for a task's only member. It opens that many only if they raise
 /// throughput.
-pub const RUNS_ALONE_MAX: usize = 8;
+pub const RUNS_ALONE_MAX: usize = 16;
 
 /// The number of runs for a large blob in a single-member cluster: few requests, but enough to read
 /// several concurrently.
@@ -39,6 +40,8 @@ pub struct Leases {
     /// When the first lease was granted.
     first_granted_at: Option<Instant>,
     silence: SilenceEstimator,
+    speedup: Speedup,
+    has_backed_off: bool,
 }
 
 #[derive(Debug)]
@@ -46,6 +49,9 @@ struct ActiveLease {
     fetcher: NodeId,
     /// Pieces of the run that have not been reported yet.
     open: Bitmap,
+    granted_at: Instant,
+    /// The number of pieces that the fetcher has reported.
+    delivered: u32,
     /// When the fetcher last reported progress.
     renewed_at: Instant,
     /// When the fetcher last completed a piece of the run, or started it.
@@ -70,6 +76,8 @@ impl Leases {
             active: BTreeMap::new(),
             first_granted_at: None,
             silence: SilenceEstimator::default(),
+            speedup: Speedup::default(),
+            has_backed_off: false,
         }
     }
 
@@ -187,6 +195,29 @@ impl Leases {
         self.active.len()
     }
 
+    /// Whether several runs have been much faster together than any one of them (`speedup`), and
+    /// the upstream accepts them.
+    #[must_use]
+    pub fn gains_from_more_runs(&self) -> bool {
+        !self.has_backed_off && self.speedup.significant().is_some()
+    }
+
+    /// Records that the upstream has asked for a pause. The task then keeps to few runs.
+    pub fn back_off(&mut self) {
+        self.has_backed_off = true;
+    }
+
+    /// Returns the time within which more runs may be allowed, or `None` if the limit cannot rise.
+    /// Runs show their rate early, so that time grows with the age of the first lease.
+    #[must_use]
+    pub fn limit_changes_within(&self, now: Instant) -> Option<Duration> {
+        if self.active.is_empty() || self.active.len() >= self.tuning.fetchers_max {
+            return None;
+        }
+        let age = now.saturating_duration_since(self.first_granted_at?);
+        Some((age / 4).max(times::REPEAT_DELAY_MIN))
+    }
+
     /// Whether the first fetcher should still fetch alone, provided no member holds a piece. Every
     /// client waits for the first piece, and other runs would share the upstream's link with it.
     /// The period starts with the task's first lease, so a member cannot block others by repeatedly
@@ -233,6 +264,8 @@ impl Leases {
             ActiveLease {
                 fetcher: node,
                 open,
+                granted_at: now,
+                delivered: 0,
                 renewed_at: now,
                 last_piece_at: now,
                 last_seen: now,
@@ -315,8 +348,17 @@ impl Leases {
         for lease in self.active.values_mut() {
             if lease.open.remove(piece) && lease.fetcher == node {
                 lease.last_piece_at = now;
+                lease.delivered += 1;
             }
         }
+        // An adopted run has begun before its lease, so its rate is unknown.
+        let measured = self.active.values().filter(|lease| !lease.adopted);
+        self.speedup.record(measured.map(|lease| {
+            let elapsed = lease
+                .last_piece_at
+                .saturating_duration_since(lease.granted_at);
+            speedup::run_rate(lease.delivered, elapsed)
+        }));
         self.remove_finished();
     }
 
@@ -382,7 +424,7 @@ pub fn run_length(tuning: &Tuning, geometry: &Geometry, free: u32, cluster_size:
     let length_min = u64::from(geometry.pieces()).div_ceil(requests);
     // Each fetcher takes half of an equal share, which leaves the other half for later and shorter
     // runs.
-    let shares = 2 * tuning.fetchers as u64;
+    let shares = 2 * tuning.fetchers_max as u64;
     // Bounded by the piece count, which is a u32.
     u64::from(free)
         .div_ceil(shares)

@@ -422,6 +422,7 @@ impl Swarm {
                     "the registry asked for a backoff"
                 );
                 self.pauses.record_pause(from, pause, now);
+                self.leases.back_off();
             }
             // A registry that has delivered any piece has the blob and is merely slow.
             Some(pause) if self.fetched_at.iter().all(Option::is_none) => {

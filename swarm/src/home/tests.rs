@@ -59,6 +59,15 @@ impl HomeRig {
         self.pull_from(byte, 0, urgent, can_fetch)
     }
 
+    fn leases_until_refused(&mut self, byte: u8) -> Vec<Lease> {
+        // The member lacks no piece that the home could name a holder for.
+        let next = || match self.pull_from(byte, 255, None, true) {
+            PullPieceResponse::Lease(lease) => Some(lease),
+            _ => None,
+        };
+        std::iter::from_fn(next).collect()
+    }
+
     /// Sends a PullPiece that lacks all pieces from `first` on.
     fn pull_from(
         &mut self,
@@ -181,36 +190,54 @@ fn a_lone_member_gets_long_concurrent_runs() {
     }
     let mut rig = HomeRig::new(3);
     rig.register(1);
-    let mut leases = vec![rig.lease(1)];
-    rig.report(1, Some(leases[0]), 0, 1);
-    leases.extend((1..RUNS_ALONE_MAX).map(|_| rig.lease(1)));
-    assert!(matches!(
-        rig.pull(1, None, true),
-        PullPieceResponse::Wait { .. }
-    ));
-    // A second member joins. Running leases continue, but new ones wait until the count fits two
-    // members.
-    rig.register(2);
-    assert!(matches!(
-        rig.pull(1, None, true),
-        PullPieceResponse::Wait { .. }
-    ));
-    for lease in &leases[..RUNS_ALONE_MAX - 1] {
-        rig.report(1, Some(*lease), lease.pieces.first.0, lease.pieces.count);
+    let first = rig.lease(1);
+    rig.report(1, Some(first), 0, 1);
+    let further = rig.leases_until_refused(1);
+    assert_eq!(further.len() + 1, 12, "the whole blob, in its 12 requests");
+}
+
+/// Three members begin a run each, whose next pieces take `piece_time`. If a member `keeps_up`, it
+/// gets the others' pieces at once. Returns the number of runs that the home then allows.
+fn runs_after(piece_time: Duration, keeps_up: bool) -> usize {
+    const ALONE: Duration = Duration::from_millis(100);
+    let members = [1, 2, 3];
+    let mut rig = HomeRig::new(3);
+    for member in members {
+        rig.register(member);
     }
-    rig.lease(1);
-    assert!(matches!(
-        rig.pull(1, None, true),
-        PullPieceResponse::Wait { .. }
-    ));
+    let first = rig.lease(1);
+    rig.now += ALONE;
+    rig.report(1, Some(first), 0, 1);
+    let mut leases = vec![first];
+    leases.extend(rig.leases_until_refused(2));
+    leases.extend(rig.leases_until_refused(3));
+    rig.now += piece_time;
+    for (member, lease) in members.into_iter().zip(leases.clone()) {
+        let piece = lease.pieces.first.0 + u32::from(member == 1);
+        rig.report(member, Some(lease), piece, 1);
+        for other in members.into_iter().filter(|_| keeps_up) {
+            rig.report(other, None, 0, 1);
+            rig.report(other, None, piece, 1);
+        }
+    }
+    let further = members.map(|member| rig.leases_until_refused(member).len());
+    leases.len() + further.iter().sum::<usize>()
+}
+
+#[test]
+fn a_herd_gets_more_runs_only_if_they_gain_something() {
+    let [unchanged, shared] = [100, 300].map(Duration::from_millis);
+    assert_eq!(runs_after(unchanged, true), 12, "the whole blob");
+    assert_eq!(runs_after(shared, true), 3, "the upstream's link is full");
+    assert_eq!(runs_after(unchanged, false), 3, "the members' links are");
 }
 
 #[test]
 fn all_open_runs_move_to_a_new_home() {
     let runs: Vec<PieceRange> = (0..RUNS_ALONE_MAX as u32)
         .map(|run| PieceRange {
-            first: PieceIndex(run * 20),
-            count: 20,
+            first: PieceIndex(run * 10),
+            count: 10,
         })
         .collect();
     let mut rig = HomeRig::new(3);

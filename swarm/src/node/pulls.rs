@@ -40,6 +40,8 @@ pub struct PullStart {
     pub alone: bool,
     /// Whether the pull is [scattered](crate::scatter).
     pub is_scattered: bool,
+    /// The length of the whole file, if the task is one of its parts.
+    pub file_length: Option<u64>,
     /// The pull's upstream. The pulls of one upstream share a limit on their runs.
     pub upstream: RegistryTag,
     /// Identifies the upstream together with the client's credentials there.
@@ -59,6 +61,7 @@ impl PullStart {
             wanted_pieces: None,
             alone: false,
             is_scattered: false,
+            file_length: None,
             upstream: RegistryTag::default(),
             credentials: RegistryTag(1),
             seed,
@@ -139,6 +142,9 @@ impl Node {
         );
         downloader.set_tuning(self.tuning);
         downloader.set_scattered(start.is_scattered);
+        if let Some(length) = start.file_length {
+            downloader.set_file_length(length);
+        }
         downloader.set_has_zones(self.home().has_several_zones());
         downloader.set_wanted_pieces(start.wanted_pieces, now);
         self.pulls.push(ActivePull {
@@ -460,7 +466,7 @@ impl Node {
                 pieces,
             }),
             Action::Fetch { .. }
-            | Action::ReadNextPiece { .. }
+            | Action::ReadBatch { .. }
             | Action::Stop { .. }
             | Action::CountFallback(_) => {
                 self.outputs.push_back(NodeOutput::Registry(task, action));

@@ -42,14 +42,14 @@ impl Node {
             .pulls
             .iter()
             .filter(|active| controller(&self.controllers, active) == key);
-        let open = pulls.map(|active| active.pull.task.open_runs()).sum();
+        let rates = Vec::from_iter(pulls.flat_map(|active| active.pull.task.run_rates()));
         let concurrency = self
             .controllers
             .entry(key)
             .or_insert_with(|| Concurrency::new(now));
-        let before = concurrency.runs();
-        concurrency.record(sample, open, now);
-        let has_changed = concurrency.runs() != before;
+        let before = concurrency.runs(now);
+        concurrency.record(sample, &rates, now);
+        let has_changed = concurrency.runs(now) != before;
         if sample.pause.is_some()
             && key != credentials
             && let Some(limited) = concurrency.split_off_limited(now)
@@ -72,7 +72,7 @@ impl Node {
         for (at, active) in self.pulls.iter_mut().enumerate() {
             let key = controller(&self.controllers, active);
             let concurrency = self.controllers.get(&key);
-            let runs_max = concurrency.map_or(1, Concurrency::runs);
+            let runs_max = concurrency.map_or(1, |controller| controller.runs(now));
             let advice = concurrency
                 .map(|controller| controller.advice(now))
                 .unwrap_or_default();
@@ -90,28 +90,12 @@ impl Node {
         resumed
     }
 
-    /// Updates the controllers and the upstream trials. Call this every pulse.
+    /// Drops the controllers that are stale, and updates the upstream trials. Call this every pulse.
     pub(super) fn pulse_upstreams(&mut self, now: Instant) {
-        self.update_idle_controllers(now);
-        let on_trial = self.collect_trial_results(now);
-        self.start_trials(on_trial, now);
-    }
-
-    /// Drops the controllers that are stale, and tells the others if they have no runs.
-    fn update_idle_controllers(&mut self, now: Instant) {
         self.controllers
             .retain(|_, concurrency| !concurrency.is_stale(now));
-        let fetching = self
-            .pulls
-            .iter()
-            .filter(|active| active.pull.task.has_runs());
-        let busy =
-            BTreeSet::from_iter(fetching.map(|active| controller(&self.controllers, active)));
-        for (key, concurrency) in &mut self.controllers {
-            if !busy.contains(key) {
-                concurrency.record_idle();
-            }
-        }
+        let on_trial = self.collect_trial_results(now);
+        self.start_trials(on_trial, now);
     }
 
     /// Records the results of the trials that have ended. Returns the upstreams that still have a

@@ -73,18 +73,20 @@ pub enum Action {
         /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Send a ranged request, but read nothing before [`Action::ReadNextPiece`]. Call
-    /// `handle_origin_piece` for each piece, or `handle_origin_failed`.
+    /// Send a ranged request, but read nothing before [`Action::ReadBatch`]. Call
+    /// `handle_origin_pieces` for the stored pieces, or `handle_origin_failed`.
     Fetch {
         /// Identifies the response.
         run: RunId,
         /// The pieces to request.
         pieces: PieceRange,
     },
-    /// Read one more piece of a response.
-    ReadNextPiece {
+    /// Read the next pieces of a response, and store them together unless the response stalls.
+    ReadBatch {
         /// The response.
         run: RunId,
+        /// The number of pieces.
+        count: u32,
     },
     /// Drop a response.
     Stop {

@@ -22,13 +22,12 @@ use super::origin::RunReport;
 use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
-use crate::home::lease::RUNS_ALONE_MAX;
 use crate::silence::SilenceEstimator;
-use crate::{run_length, scatter, times};
+use crate::{batch, run_length, scatter, times};
 
 /// Limit on the total size of the pieces that a node's runs from one upstream are reading. Each run
-/// holds its current piece in memory, so large pieces allow fewer runs.
-const RUNS_BYTES_MAX: u32 = 32 << 20;
+/// holds its current batch in memory, so large batches allow fewer runs.
+const RUNS_BYTES_MAX: u32 = 48 << 20;
 
 /// The state of the calls to the homes.
 #[derive(Debug)]
@@ -490,14 +489,10 @@ impl Downloader {
         std::mem::take(&mut self.upstream.sample)
     }
 
-    /// The number of runs with pieces left to read.
-    pub(crate) fn open_runs(&self) -> usize {
-        self.upstream.open_count()
-    }
-
-    /// Whether any response of the registry is open.
-    pub(crate) fn has_runs(&self) -> bool {
-        !self.upstream.is_idle()
+    /// The rates of the open runs, in bytes per second.
+    pub(crate) fn run_rates(&self) -> impl Iterator<Item = f64> {
+        let piece_bytes = f64::from(self.geometry.piece_size().bytes());
+        self.upstream.rates().map(move |rate| rate * piece_bytes)
     }
 
     pub(crate) fn set_upstream_advice(&mut self, advice: UpstreamAdvice) {
@@ -514,10 +509,9 @@ impl Downloader {
         now: Instant,
     ) -> bool {
         let could_start = self.upstream.can_start(now);
-        let piece_bytes = self.geometry.piece_size().bytes();
+        let batch_bytes = batch::run_count_max(&self.geometry) * self.geometry.piece_size().bytes();
         self.upstream.fetching_elsewhere = runs;
-        self.upstream.upstream_runs_max =
-            runs_max.min(RUNS_ALONE_MAX.max((RUNS_BYTES_MAX / piece_bytes) as usize));
+        self.upstream.upstream_runs_max = runs_max.min((RUNS_BYTES_MAX / batch_bytes) as usize);
         let was_waiting =
             self.link.pull_calls.throttled || (!could_start && self.upstream.can_start(now));
         let resumes = was_waiting && self.may_fetch_more();

@@ -1,41 +1,44 @@
 //! The state of the runs that this node fetches from the upstream, and the reports that the home
-//! gets about them. `runs` starts and ends them, and `hedge` replaces slow ones.
+//! gets about them. `run` is one of them, `runs` starts and ends them, `events` handles their
+//! responses, and `hedge` replaces slow ones.
 //!
-//! A run is read on *credit*: the caller reads one piece for each [`Action::ReadNextPiece`]. The
-//! task can thus pause a response, and bounds the pieces that wait in memory for the disk.
+//! A run is read on *credit*: the caller reads only the pieces that [`Action::ReadBatch`] allows.
+//! The task can thus pause a response, and bounds the pieces that wait in memory for the disk.
 
+mod events;
 mod hedge;
+mod run;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use darter_tracker::{
-    Bitmap, Geometry, Lease, LeaseId, LeaseState, NodeId, Pause, PieceIndex, PieceRange,
-    RegisterRequest, RegistryTag,
+    Bitmap, Lease, LeaseId, LeaseState, NodeId, Pause, PieceIndex, PieceRange, RegisterRequest,
+    RegistryTag,
 };
 
+use self::run::{ResponseExtent, ResponseState, Run};
 use super::action::{Action, RunId};
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::home::lease::{READ_AHEAD_PIECES, RUNS_ALONE_MAX};
-use crate::retry::{ErrorClass, RetryPolicy, STALL_TIMEOUT};
-use crate::tuning::Tuning;
-use crate::{batch, times};
+use crate::retry::{ErrorClass, RetryPolicy};
+use crate::times;
 
 /// Time to first byte for a registry that has already served part of the blob. It allows for a cold
 /// object store behind two redirects. Longer silence costs the lease. Until the registry has
 /// responded quickly, [`times::LONGEST_WAIT`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit on the pieces of a run that may be read but have not been reported.
-pub const CREDITS_MAX: u32 = batch::PIECES_MAX;
+/// Limit on the batches of a run that may be read but have not been reported.
+pub const CREDITS_MAX: u32 = READ_AHEAD_PIECES;
 
 /// Limit on concurrent runs for partial reads. It is one less than a Register can list, because one
 /// more run may overlap with them.
 const READS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
 
 const _: () = assert!(
-    RUNS_ALONE_MAX <= READS_MAX,
+    RUNS_ALONE_MAX <= RegisterRequest::RUNS_MAX,
     "a Register must be able to list all runs"
 );
 
@@ -86,122 +89,6 @@ struct PendingRelease {
     paused_until: Option<Instant>,
 }
 
-#[derive(Debug)]
-struct Run {
-    /// The lease and the home that granted it. `None` if the run started without one.
-    lease: Option<(NodeId, LeaseId)>,
-    pieces: PieceRange,
-    /// The outstanding pieces of a scattered run, which has credit for all of them.
-    scattered: Option<BTreeSet<PieceIndex>>,
-    /// The slow run that this one hedges. This run takes over its lease once its own bytes arrive.
-    hedges: Option<RunId>,
-    /// The next piece to arrive.
-    next: u32,
-    /// Pieces that may be read but have not arrived.
-    credit: u32,
-    /// Whether pieces have arrived since the last report.
-    unreported: bool,
-    reported_at: Instant,
-    started_at: Instant,
-    /// When the run's first piece arrived.
-    first_piece_at: Option<Instant>,
-    /// The start of the current measurement of the run's pace.
-    measured_since: Instant,
-    /// The value of `next` at that time.
-    measured_from: u32,
-    /// When the run last received bytes, started or was paused.
-    last_active: Instant,
-    response: ResponseState,
-    extent: ResponseExtent,
-}
-
-/// The progress of the registry's response to a run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ResponseState {
-    /// No bytes have arrived.
-    Awaited,
-    /// The registry is taking unusually long to start.
-    Preparing,
-    /// Bytes have arrived.
-    Streaming,
-}
-
-/// The bytes of a response, compared with the pieces of its run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ResponseExtent {
-    /// The response ends with the run.
-    Exact,
-    /// The run was truncated, so the response must be stopped.
-    Longer,
-    /// The registry ignores ranges and sends the whole blob.
-    WholeBlob,
-}
-
-impl Run {
-    /// The timeout for silence from the registry.
-    fn timeout(&self) -> Duration {
-        match self.response {
-            // Another response would begin at the first byte again.
-            ResponseState::Streaming if self.is_whole() => STALL_TIMEOUT,
-            ResponseState::Streaming => times::TIMEOUT,
-            ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE_TIMEOUT,
-        }
-    }
-
-    /// Whether the run counts towards the limit on runs. One whose last pieces are in flight does
-    /// not, so that the next request overlaps with its end.
-    fn is_open(&self) -> bool {
-        self.scattered.is_none()
-            && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
-    }
-
-    /// Returns the number of pieces that the run reads ahead and announces together. They are lost
-    /// if this node fails, so there are several only if the run delivers the largest batch within
-    /// [`Tuning::announce_delay`].
-    fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, now: Instant) -> u32 {
-        let time = tuning.announce_delay;
-        let elapsed = now.saturating_duration_since(self.measured_since).max(time);
-        let delivered = self.next - self.measured_from;
-        let count = (time * delivered).as_micros() / elapsed.as_micros().max(1);
-        if count >= u128::from(batch::PIECES_MAX) {
-            batch::size(geometry, batch::PIECES_MAX)
-        } else {
-            1
-        }
-    }
-
-    fn will_deliver(&self, piece: PieceIndex) -> bool {
-        self.pieces.contains(piece)
-            && piece.0 >= self.next
-            && self
-                .scattered
-                .as_ref()
-                .is_none_or(|outstanding| outstanding.contains(&piece))
-    }
-
-    fn is_whole(&self) -> bool {
-        self.extent == ResponseExtent::WholeBlob
-    }
-
-    fn is_preparing(&self) -> bool {
-        self.response == ResponseState::Preparing
-    }
-
-    /// Whether any remaining piece is wanted. A whole-blob run continues while any piece of the
-    /// blob is.
-    fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
-        let Some(unwanted) = unwanted else {
-            return true;
-        };
-        let mut remaining = (self.next + self.credit..self.pieces.end()).map(PieceIndex);
-        if self.is_whole() {
-            !unwanted.is_full()
-        } else {
-            remaining.any(|piece| !unwanted.contains(piece))
-        }
-    }
-}
-
 impl UpstreamRuns {
     /// Starts a run.
     pub(super) fn start(
@@ -225,6 +112,7 @@ impl UpstreamRuns {
                 reported_at: now,
                 started_at: now,
                 first_piece_at: None,
+                last_piece_at: now,
                 measured_since: now,
                 measured_from: pieces.first.0,
                 last_active: now,
@@ -384,6 +272,7 @@ impl UpstreamRuns {
                 state.credit = state.credit.saturating_sub(1);
             }
             state.unreported = true;
+            state.last_piece_at = now;
             if state.next >= state.pieces.end() {
                 let elapsed = now
                     .saturating_duration_since(state.started_at)
@@ -560,6 +449,12 @@ impl UpstreamRuns {
         self.runs.values().filter(|run| run.is_open()).count()
     }
 
+    /// The rates of the runs that have pieces left, in pieces per second.
+    pub(super) fn rates(&self) -> impl Iterator<Item = f64> {
+        let is_measured = |run: &&Run| run.scattered.is_none() && run.next < run.pieces.end();
+        self.runs.values().filter(is_measured).map(Run::rate)
+    }
+
     /// The number of open runs whose response the upstream is still preparing.
     pub(super) fn preparing_count(&self) -> usize {
         let open = self.runs.values().filter(|run| run.is_open());
@@ -596,9 +491,11 @@ impl UpstreamRuns {
     }
 
     /// Whether any registry request is allowed. One run beyond the concurrency limit may be open,
-    /// to overlap with the end of another or to fetch an urgent piece.
+    /// to overlap with the end of another or to fetch an urgent piece, if a Register could
+    /// still list them all.
     pub(super) fn may_request(&self, now: Instant) -> bool {
-        self.policy.may_request(now) && self.runs.len() <= self.concurrency()
+        let runs_max = (self.concurrency() + 1).min(RegisterRequest::RUNS_MAX);
+        self.policy.may_request(now) && self.runs.len() < runs_max
     }
 
     /// Applies the reported state of a lease. A run may have a new lease by now, from a home that

@@ -105,7 +105,7 @@ impl Downloader {
             let remaining = self.pieces.unrequested().count();
             count = (count / 2).min(remaining / self.tuning.downloads as u32);
         }
-        batch::size(&self.geometry, count)
+        batch::size(&self.geometry, count.max(self.batch_count_min))
     }
 
     /// Whether the task is waiting for [`Self::handle_capacity`].

@@ -11,6 +11,10 @@ use super::Swarm;
 use crate::home::lease::{RUNS_ALONE_MAX, run_length};
 use crate::{run_length, scatter, times};
 
+/// A member keeps up with the upstream if it holds this share of the fetched pieces. The others
+/// may still be on their way to it.
+const KEEPING_UP_SHARE: f64 = 0.75;
+
 /// One member's request for a lease, with the facts that decide about it.
 struct LeaseRequest<'a> {
     swarm: &'a Swarm,
@@ -139,7 +143,7 @@ impl LeaseRequest<'_> {
     /// Whether the task or the member has as many runs as it may.
     fn is_at_limit(&self) -> bool {
         let leases = &self.swarm.leases;
-        let (total_max, member_max) = self.swarm.runs_max();
+        let (total_max, member_max) = self.swarm.runs_max(self.from);
         // A member that asks for long runs has measured a distant upstream. It gets one extra
         // lease, so that members which have not measured it cannot crowd it out.
         let usual_length = self.usual_length(self.geometry.pieces());
@@ -161,7 +165,14 @@ impl LeaseRequest<'_> {
         if self.is_last_request {
             return free;
         }
-        self.usual_length(free).max(self.asked_length)
+        // If the upstream limits each connection, long runs must leave pieces for all the others.
+        let asked_max = if self.swarm.leases.gains_from_more_runs() {
+            self.geometry.pieces() / self.swarm.tuning.fetchers_max as u32
+        } else {
+            u32::MAX
+        };
+        self.usual_length(free)
+            .max(self.asked_length.min(asked_max))
     }
 
     /// Returns the run length for a member that asks for nothing special.
@@ -268,8 +279,12 @@ impl Swarm {
     /// Returns the limits on concurrent runs, in total and per member. With few members, each may
     /// have several. A lone member may have all, because it opens another only if that raises
     /// throughput.
-    fn runs_max(&self) -> (usize, usize) {
-        let total_max = self.tuning.fetchers;
+    fn runs_max(&self, caller: NodeId) -> (usize, usize) {
+        let total_max = if self.leases.gains_from_more_runs() && self.keeps_up(caller) {
+            self.tuning.fetchers_max
+        } else {
+            self.tuning.fetchers
+        };
         let lacking = self
             .members
             .values()
@@ -278,6 +293,19 @@ impl Swarm {
             0 | 1 => (RUNS_ALONE_MAX, RUNS_ALONE_MAX),
             lacking => (total_max, total_max / lacking),
         }
+    }
+
+    /// Whether `node` has most of the pieces that have left the upstream. If it has not, the links
+    /// between members are the bottleneck. More runs would then only add pieces that a single member
+    /// holds, and that are lost with it.
+    fn keeps_up(&self, node: NodeId) -> bool {
+        let have = self
+            .members
+            .get(&node)
+            .and_then(|member| member.have.as_ref());
+        let held = have.map_or(0, Bitmap::count);
+        let fetched = self.holder_counts.iter().filter(|holders| **holders > 0);
+        f64::from(held) >= KEEPING_UP_SHARE * fetched.count() as f64
     }
 
     /// Leases all pieces without a holder to `node`, whose registry serves the blob only whole.
@@ -326,6 +354,7 @@ impl Swarm {
         } else {
             times::SILENCE
         };
+        let base = base.min(self.leases.limit_changes_within(now).unwrap_or(base));
         // Longer delays in a large swarm bound the rate of calls to this home.
         base.max(times::PER_MEMBER * self.members.len() as u32)
     }

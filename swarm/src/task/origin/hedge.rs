@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use darter_tracker::{PieceIndex, PieceRange};
 
-use super::{ResponseExtent, ResponseState, Run};
+use super::run::{ResponseExtent, ResponseState, Run};
 use crate::task::Downloader;
 use crate::task::action::Action;
 use crate::times;

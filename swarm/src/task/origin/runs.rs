@@ -2,10 +2,10 @@
 
 use std::time::Instant;
 
-use darter_tracker::{Lease, NodeId, PieceIndex, PieceRange};
+use darter_tracker::{Lease, NodeId, PieceIndex};
 
 use super::super::Downloader;
-use super::ResponseExtent;
+use super::run::ResponseExtent;
 use crate::home::lease::READ_AHEAD_PIECES;
 use crate::retry::ErrorClass;
 use crate::task::action::{Action, RunId};
@@ -54,7 +54,6 @@ impl Downloader {
     pub(in crate::task) fn record_fetched(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
         self.measure_run(run, now);
         self.upstream.sample.bytes += u64::from(self.geometry.piece_length(piece));
-        self.upstream.sample.pieces += 1;
         if self.neighbours.is_empty() && self.upstream.can_start(now) {
             self.link.pull_at(now);
         }
@@ -71,7 +70,6 @@ impl Downloader {
         else {
             return;
         };
-        upstream.sample.responses += usize::from(run.first_piece_at.is_none());
         let first_piece_at = *run.first_piece_at.get_or_insert(now);
         let further = run.next.saturating_sub(run.pieces.first.0 + 1);
         let elapsed = now.saturating_duration_since(first_piece_at);
@@ -82,16 +80,7 @@ impl Downloader {
         let bytes = u64::from(further) * u64::from(self.geometry.piece_size().bytes());
         let run_bytes = run_length::estimate(upstream.advice.run_bytes, wait, bytes, elapsed);
         upstream.advice.run_bytes = run_bytes;
-        upstream.sample.wait = Some(wait);
         upstream.sample.run_bytes = Some(run_bytes);
-    }
-
-    /// Whether `pieces` of a run complete a group that peers can take as one batch.
-    pub(in crate::task) fn ends_batch(&self, run: RunId, pieces: PieceRange, now: Instant) -> bool {
-        self.upstream.runs.get(&run).is_none_or(|run| {
-            let size = run.batch_size(&self.geometry, &self.tuning, now);
-            !run.is_open() || pieces.first.0 / size < pieces.end() / size
-        })
     }
 
     /// Lets each run read further pieces (its credit, see `origin`), and drops dead and finished
@@ -106,8 +95,8 @@ impl Downloader {
         let ended = self.upstream.end_unwanted(self.pieces.unwanted());
         self.actions.extend(ended);
         for (id, run) in &mut self.upstream.runs {
-            let credits = READ_AHEAD_PIECES.max(run.batch_size(&self.geometry, &self.tuning, now));
-            while run.credit < credits
+            let size = run.batch_size(&self.geometry, &self.tuning, self.batch_count_min);
+            while run.credit < READ_AHEAD_PIECES
                 && run.next + run.credit < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
@@ -117,8 +106,12 @@ impl Downloader {
                     run.last_active = now;
                     break;
                 }
-                run.credit += 1;
-                self.actions.push_back(Action::ReadNextPiece { run: *id });
+                // A batch ends with its aligned group, so that a peer can take it on one turn.
+                let first = run.next + run.credit;
+                let count = (size - first % size).min(run.pieces.end() - first);
+                run.credit += count;
+                self.actions
+                    .push_back(Action::ReadBatch { run: *id, count });
             }
         }
         let home = self.link.home();

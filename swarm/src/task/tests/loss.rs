@@ -20,10 +20,10 @@ const SEED_VARIABLE: &str = "DARTER_SEED";
 const NODES: usize = 10;
 const PIECES: u32 = 256;
 
-/// Limits on copies from the registry when nodes die or freeze: at most 1.1 for 99 % of the seeds.
-/// Two fetchers that die together lose the pieces that only they had: eight each, plus any that one
-/// passed to the other.
-const KILLED: [f64; 3] = [1.03, 1.10, 1.20];
+/// Limits on copies from the registry when two nodes die, at p50, p99 and the maximum. Each fetcher
+/// loses the batch that it is reading, and the pieces that only it had. This registry is fast and
+/// limits only single connections, so batches are large and most nodes are fetchers.
+const KILLED: [f64; 3] = [1.06, 1.15, 1.20];
 
 const ONE_SECOND: Duration = Duration::from_secs(1);
 
@@ -137,9 +137,7 @@ fn the_home_dies() {
 
 #[test]
 fn the_home_and_its_first_standby_die() {
-    // Half of the seeds lose eight pieces or fewer.
-    let copies = [1.0 + 8.0 / f64::from(PIECES), KILLED[1], KILLED[2]];
-    play(|net| kill(net, homes(net, 2))).check("home and stand-by killed", copies, ONE_SECOND);
+    play(|net| kill(net, homes(net, 2))).check("home and stand-by killed", KILLED, ONE_SECOND);
 }
 
 #[test]
@@ -167,7 +165,7 @@ fn three_freeze_for_twenty_seconds() {
         frozen
     };
     // At worst all three are fetchers, and the first three homes.
-    play(scene).check("three frozen", [KILLED[0], 1.125, 1.25], ONE_SECOND);
+    play(scene).check("three frozen", [1.08, 1.25, 1.35], ONE_SECOND);
 }
 
 #[test]

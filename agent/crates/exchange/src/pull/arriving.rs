@@ -6,7 +6,7 @@
 //! the stored piece, which may have come from a peer or from another run. Pieces from peers are
 //! never forwarded before they match their digest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -23,10 +23,19 @@ const NOTIFY_INTERVAL: Duration = Duration::from_millis(2);
 /// The bytes received so far for the incomplete pieces of one pull.
 #[derive(Debug, Default)]
 pub(super) struct ArrivingPieces {
-    /// At most one piece per open run.
-    pieces: Mutex<BTreeMap<PieceIndex, PartialPiece>>,
-    /// Counts chunks and arrivals, to wake waiting readers.
-    changes: watch::Sender<u64>,
+    state: Mutex<ArrivingState>,
+    /// Wakes the waiting readers.
+    changes: watch::Sender<()>,
+}
+
+#[derive(Debug, Default)]
+struct ArrivingState {
+    /// At most one batch per open run.
+    pieces: BTreeMap<PieceIndex, PartialPiece>,
+    /// The pieces at which a reader has run out of bytes. Most runs are ahead of all readers, and
+    /// wake nobody.
+    awaited: BTreeSet<PieceIndex>,
+    last_arrival: u64,
 }
 
 #[derive(Debug, Default)]
@@ -52,16 +61,14 @@ pub(super) struct PieceArrival<'a> {
 impl ArrivingPieces {
     /// Registers a piece that starts to arrive.
     pub(super) fn begin(&self, piece: PieceIndex) -> PieceArrival<'_> {
-        let mut id = 0;
-        self.changes.send_modify(|count| {
-            *count += 1;
-            id = *count;
-        });
+        let mut state = lock(&self.state);
+        state.last_arrival += 1;
+        let id = state.last_arrival;
         let partial = PartialPiece {
             arrival: id,
             ..PartialPiece::default()
         };
-        lock(&self.pieces).insert(piece, partial);
+        state.pieces.insert(piece, partial);
         PieceArrival {
             owner: self,
             piece,
@@ -73,22 +80,37 @@ impl ArrivingPieces {
     pub(super) async fn bytes_from(&self, piece: PieceIndex, offset: u64) -> Bytes {
         let mut changes = self.changes.subscribe();
         loop {
-            if let Some(bytes) = lock(&self.pieces)
-                .get(&piece)
-                .and_then(|partial| chunk_at(&partial.chunks, offset))
-            {
+            if let Some(bytes) = self.chunk_or_await(piece, offset) {
                 return bytes;
             }
             // This cannot fail, because `self` owns the sender.
             let _ = changes.changed().await;
         }
     }
+
+    /// Returns the bytes of `piece` from `offset`, or else records that a reader waits for them.
+    fn chunk_or_await(&self, piece: PieceIndex, offset: u64) -> Option<Bytes> {
+        let mut state = lock(&self.state);
+        let partial = state.pieces.get(&piece);
+        let chunk = partial.and_then(|partial| chunk_at(&partial.chunks, offset));
+        if chunk.is_none() {
+            state.awaited.insert(piece);
+        }
+        chunk
+    }
 }
 
 impl PieceArrival<'_> {
+    pub(super) fn piece(&self) -> PieceIndex {
+        self.piece
+    }
+
     /// Adds a chunk to the piece. Wake-ups of readers are batched when chunks arrive quickly.
     pub(super) fn push(&self, bytes: &Bytes) {
-        let mut pieces = lock(&self.owner.pieces);
+        let mut state = lock(&self.owner.state);
+        let ArrivingState {
+            pieces, awaited, ..
+        } = &mut *state;
         let Some(partial) = pieces
             .get_mut(&self.piece)
             .filter(|partial| partial.arrival == self.id)
@@ -98,20 +120,20 @@ impl PieceArrival<'_> {
         partial.chunks.push(bytes.clone());
         partial.unnotified_bytes += bytes.len();
         let now = Instant::now();
-        if partial.unnotified_bytes >= NOTIFY_BYTES
-            || partial.notify_at.is_none_or(|due| now >= due)
-        {
+        let is_due = partial.unnotified_bytes >= NOTIFY_BYTES
+            || partial.notify_at.is_none_or(|due| now >= due);
+        if is_due && awaited.remove(&self.piece) {
             partial.unnotified_bytes = 0;
             partial.notify_at = Some(now + NOTIFY_INTERVAL);
-            drop(pieces);
-            self.owner.changes.send_modify(|count| *count += 1);
+            drop(state);
+            self.owner.changes.send_replace(());
         }
     }
 }
 
 impl Drop for PieceArrival<'_> {
     fn drop(&mut self) {
-        let mut pieces = lock(&self.owner.pieces);
+        let pieces = &mut lock(&self.owner.state).pieces;
         if pieces
             .get(&self.piece)
             .is_some_and(|partial| partial.arrival == self.id)
@@ -172,7 +194,10 @@ mod tests {
         let part = Bytes::from(vec![7; NOTIFY_BYTES / 4]);
         let arrival = arriving.begin(PieceIndex(0));
         let mut changes = arriving.changes.subscribe();
+        arrival.push(&part);
+        assert!(!changes.has_changed().unwrap(), "no reader is waiting");
         let mut notified = |times| {
+            assert_eq!(arriving.chunk_or_await(PieceIndex(0), u64::MAX), None);
             (0..times).for_each(|_| arrival.push(&part));
             let notified = changes.has_changed().unwrap();
             changes.mark_unchanged();

@@ -1,5 +1,6 @@
 //! Fetches a run from the upstream, and reports to the node's loop in events.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,8 +12,8 @@ use darter_swarm::task::RunId;
 use darter_swarm::{batch, times};
 use darter_tracker::{PieceIndex, PieceRange};
 use darter_upstream::{RangeBody, UpstreamError, UpstreamRequest};
-use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::arriving::PieceArrival;
 use super::piece_ranges::bytes_of;
@@ -51,13 +52,13 @@ pub(super) enum RunError {
 type ReadPiece<'a> = (PieceArrival<'a>, Vec<Bytes>);
 
 impl Run {
-    /// Fetches `pieces` with one range request. The node's loop paces the run: it sends a credit
-    /// for each piece that may be read. Returns an event if the run has failed.
+    /// Fetches `pieces` with one range request. The node's loop paces the run: its `credits` are
+    /// the lengths of the batches that may be read. Returns an event if the run has failed.
     pub(super) async fn fetch(
         &self,
         pieces: PieceRange,
         is_awaited: bool,
-        credits: mpsc::Receiver<()>,
+        credits: mpsc::Receiver<u32>,
     ) -> Option<PullEvent> {
         let started_at = clock::now();
         let server = self
@@ -82,43 +83,58 @@ impl Run {
         &self,
         pieces: PieceRange,
         is_awaited: bool,
-        mut credits: mpsc::Receiver<()>,
+        mut credits: mpsc::Receiver<u32>,
     ) -> Result<(), RunError> {
         // Send the request only with the first credit, so that a delayed run does not keep the
         // registry waiting.
-        credits.recv().await.ok_or(RunError::Unwanted)?;
+        let mut credit = credits.recv().await.ok_or(RunError::Unwanted)?;
         let mut body = self.await_headers(self.request(pieces, is_awaited)).await?;
         // The response has confirmed the length. A full disk must be known before a client gets
         // bytes.
         self.handle.blob.reserve().await?;
-        let (read_sender, read_pieces) = mpsc::channel(batch::PIECES_MAX as usize);
-        let read = async move {
-            for (index, piece) in pieces.iter().enumerate() {
-                if index > 0 {
-                    credits.recv().await.ok_or(RunError::Unwanted)?;
-                }
-                let began = clock::now();
-                let piece = self.read_piece(&mut body, piece).await?;
-                let next_piece_due = clock::now() + 2 * clock::since(began);
-                read_sender
-                    .send(piece)
-                    .await
-                    .map_err(|_| RunError::Unwanted)?;
-                // The run ends between two pieces if the agent would stop within the next. It does
-                // not end before its last piece, which may be short, because a signed URL may allow
-                // no further request.
-                let has_several_left = index + 2 < pieces.count as usize;
-                if has_several_left && self.pulls.running.stops_before(next_piece_due) {
-                    break;
-                }
+        let mut unstored = Vec::new();
+        for piece in pieces.iter() {
+            if credit == 0 {
+                self.store_batch(&mut unstored).await?;
+                credit = credits.recv().await.ok_or(RunError::Unwanted)?;
             }
-            Ok(())
+            credit -= 1;
+            let began = clock::now();
+            self.extend_batch(&mut unstored, &mut body, piece).await?;
+            let next_piece_due = clock::now() + 2 * clock::since(began);
+            // The run ends between two pieces if the agent would stop within the next. It does not
+            // end before its last piece, which may be short, because a signed URL may allow no
+            // further request.
+            let has_several_left = piece.0 + 2 < pieces.end();
+            if has_several_left && self.pulls.running.stops_before(next_piece_due) {
+                break;
+            }
+        }
+        self.store_batch(&mut unstored).await
+    }
+
+    /// Reads `piece` into a batch. If the response stalls or fails, the earlier pieces are stored
+    /// without it, because clients and peers may be waiting for them.
+    async fn extend_batch<'a>(
+        &'a self,
+        unstored: &mut Vec<ReadPiece<'a>>,
+        body: &mut RangeBody,
+        piece: PieceIndex,
+    ) -> Result<(), RunError> {
+        let mut reading = pin!(self.read_piece(body, piece));
+        let read = match timeout(times::PULSE, &mut reading).await {
+            Ok(Ok(read)) => read,
+            Ok(Err(error)) => {
+                self.store_batch(unstored).await?;
+                return Err(error.into());
+            }
+            Err(_) => {
+                self.store_batch(unstored).await?;
+                reading.await?
+            }
         };
-        // A failed read does not cancel the store, so the loop gets the earlier pieces before the
-        // error.
-        let store = self.store_in_batches(pieces.first, read_pieces);
-        let (read_result, ()) = tokio::try_join!(read.map(Ok), store)?;
-        read_result
+        unstored.push(read);
+        Ok(())
     }
 
     /// Requests `pieces`. `is_awaited` says that a client is waiting for one of them, so the
@@ -189,25 +205,17 @@ impl Run {
         Ok(bytes)
     }
 
-    /// Stores and reports pieces from `first` on. Those that arrive meanwhile make the next batch,
-    /// so batches grow with the link, and no piece waits for another.
-    async fn store_in_batches(
-        &self,
-        mut first: PieceIndex,
-        mut arrived: mpsc::Receiver<ReadPiece<'_>>,
-    ) -> Result<(), RunError> {
-        let mut read = Vec::new();
-        let count_max = batch::count_max(self.handle.blob.geometry()) as usize;
-        while arrived.recv_many(&mut read, count_max).await > 0 {
-            let pieces = PieceRange {
-                first,
-                count: read.len() as u32,
-            };
-            let (_arrivals, chunks): (Vec<_>, Vec<_>) = read.drain(..).unzip();
-            self.store(pieces, chunks.concat()).await?;
-            first = PieceIndex(pieces.end());
-        }
-        Ok(())
+    /// Stores and reports the consecutive pieces in `unstored`, if there are any.
+    async fn store_batch(&self, unstored: &mut Vec<ReadPiece<'_>>) -> Result<(), RunError> {
+        let Some((arrival, _)) = unstored.first() else {
+            return Ok(());
+        };
+        let pieces = PieceRange {
+            first: arrival.piece(),
+            count: unstored.len() as u32,
+        };
+        let (_arrivals, chunks): (Vec<_>, Vec<_>) = unstored.drain(..).unzip();
+        self.store(pieces, chunks.concat()).await
     }
 
     /// Signs and stores pieces, and reports them.

@@ -125,6 +125,9 @@ impl PullIo {
             ),
             alone: avoids_peers,
             is_scattered: is_excerpt(blob.task()),
+            file_length: client
+                .and_then(|client| client.request.part)
+                .map(|part| part.of),
             upstream: client.map(PullClient::server_tag).unwrap_or_default(),
             credentials: client.map(PullClient::account_tag).unwrap_or_default(),
             seed: rand::random(),

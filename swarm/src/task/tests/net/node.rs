@@ -265,7 +265,12 @@ impl Net {
                     .runs
                     .insert(run, (pieces, begins.max(now), piece_time));
             }
-            Action::ReadNextPiece { run } => {
+            Action::ReadBatch { run, count } if count > 1 => {
+                for _ in 0..count {
+                    self.ask_registry(node, Action::ReadBatch { run, count: 1 });
+                }
+            }
+            Action::ReadBatch { run, .. } => {
                 if let Some((pieces, free, piece_time)) = self.nodes[node].runs.get_mut(&run)
                     && pieces.count > 0
                 {

@@ -35,10 +35,10 @@ impl PullIo {
     pub(crate) fn execute_upstream_action(&mut self, action: Action, step: NodeStep<'_>) {
         match action {
             Action::Fetch { run, pieces } => self.fetch(run, pieces, step),
-            Action::ReadNextPiece { run } => {
+            Action::ReadBatch { run, count } => {
                 if let Some(open) = self.runs.get(&run) {
                     // The downloader never has more credits outstanding than the queue holds.
-                    let _ = open.credits.try_send(());
+                    let _ = open.credits.try_send(count);
                 }
             }
             Action::Stop { run } => {

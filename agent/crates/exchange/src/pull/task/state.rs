@@ -73,7 +73,7 @@ impl PullReaders {
 /// A request to the upstream that has not ended.
 pub(super) struct OpenRun {
     /// Each credit lets the job read one more piece.
-    pub(super) credits: mpsc::Sender<()>,
+    pub(super) credits: mpsc::Sender<u32>,
     pub(super) job: AbortHandle,
     /// The client whose URL and headers the request has.
     pub(super) client: PullClient,

@@ -1,0 +1,83 @@
+//! Measures whether an upstream is faster with more connections.
+//!
+//! Object stores and CDNs limit the rate of each connection, while a link has the same rate for any
+//! number of them. A download begins with one run, and continues with a few. Their rates show which
+//! limit applies, usually within two responses. A node decides by them about its own runs
+//! (`concurrency`), and a home about the runs of its task.
+
+use std::time::Duration;
+
+/// From this speedup on, the upstream limits each connection.
+///
+/// A link cannot give as much. The first run has the link to itself while the next ones wait for
+/// their responses, so it reaches at least half of the link's rate.
+const SIGNIFICANT: f64 = 2.0;
+
+/// No response arrives sooner. The limit keeps a rate finite.
+const ELAPSED_MIN: Duration = Duration::from_millis(1);
+
+/// Returns the rate of a run that has delivered `pieces` within `elapsed` since its request.
+///
+/// The rate of single pieces would be too high after every delay, because the bytes that have
+/// collected in the socket then arrive at once.
+pub(crate) fn run_rate(pieces: u32, elapsed: Duration) -> f64 {
+    f64::from(pieces) / elapsed.max(ELAPSED_MIN).as_secs_f64()
+}
+
+/// The best rate of all runs together, compared with the best rate of a single run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Speedup {
+    single: f64,
+    total: f64,
+}
+
+impl Speedup {
+    /// Records the rates of all runs that are open at one moment. Their unit does not matter.
+    pub(crate) fn record(&mut self, rates: impl IntoIterator<Item = f64>) {
+        let mut total = 0.0;
+        for rate in rates {
+            self.single = self.single.max(rate);
+            total += rate;
+        }
+        self.total = self.total.max(total);
+    }
+
+    /// Whether any run has delivered.
+    pub(crate) fn is_measured(&self) -> bool {
+        self.single > 0.0
+    }
+
+    /// Returns how many times as fast several runs have been as one, if the upstream limits each
+    /// connection.
+    pub(crate) fn significant(&self) -> Option<f64> {
+        let factor = self.is_measured().then(|| self.total / self.single)?;
+        (factor >= SIGNIFICANT).then_some(factor)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after(moments: &[&[f64]]) -> Option<f64> {
+        let mut speedup = Speedup::default();
+        for rates in moments {
+            speedup.record(rates.iter().copied());
+        }
+        speedup.significant()
+    }
+
+    #[test]
+    fn runs_that_keep_their_rate_are_a_speedup_and_runs_that_share_one_are_not() {
+        assert_eq!(after(&[]), None);
+        assert_eq!(after(&[&[0.0, 0.0]]), None);
+        assert_eq!(after(&[&[6.0], &[6.0, 6.0, 6.0]]), Some(3.0));
+        assert_eq!(after(&[&[6.0], &[2.0, 2.0, 2.0]]), None);
+    }
+
+    #[test]
+    fn the_end_of_a_download_keeps_the_result_unless_its_last_run_is_much_faster() {
+        assert_eq!(after(&[&[2.0, 2.0, 2.0], &[2.0]]), Some(3.0));
+        assert_eq!(after(&[&[2.0, 2.0, 2.0], &[6.0]]), None);
+    }
+}

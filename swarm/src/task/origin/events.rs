@@ -1,0 +1,161 @@
+//! The downloader's inputs from the upstream, and what it can tell about the upstream's health.
+
+use std::time::Instant;
+
+use darter_tracker::{PieceIndex, PieceRange};
+
+use crate::retry::{ErrorClass, GiveUpReason, PullFacts, PullState};
+use crate::task::Downloader;
+use crate::task::action::RunId;
+use crate::task::trial_state::TrialState;
+use crate::times;
+
+impl Downloader {
+    /// Handles a piece from the registry, after it has been stored.
+    pub fn handle_origin_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
+        self.handle_origin_pieces(run, crate::batch::single(piece), now);
+    }
+
+    /// Like [`Self::handle_origin_piece`] for several.
+    pub fn handle_origin_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
+        for piece in pieces.iter() {
+            self.upstream.record_piece(run, piece, now);
+            self.record_fetched(run, piece, now);
+            self.record_trial_piece(piece, now);
+            self.record_arrival(piece, now);
+        }
+        self.unannounced.announce_by(now);
+        self.advance(now);
+    }
+
+    /// Handles bytes of a run that do not complete a piece.
+    pub fn handle_origin_progress(&mut self, run: RunId, now: Instant) {
+        self.upstream.record_progress(run, now);
+        self.advance(now);
+    }
+
+    /// Records that the registry has not started to respond to a run's request. Call this again
+    /// within [`super::FIRST_BYTE_TIMEOUT`].
+    pub fn handle_origin_preparing(&mut self, run: RunId, now: Instant) {
+        self.upstream.record_preparing(run, now);
+        self.advance(now);
+    }
+
+    /// Handles a run that ended before its last piece.
+    pub fn handle_origin_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
+        // Peers or another run still supply these pieces, so this failure must not count towards
+        // giving up.
+        if self.is_trial(run) {
+            if !self.upstream.is_hedge(run) {
+                self.trial = TrialState::BackingOff(now + times::PAUSE_MAX);
+                self.has_won_trial = Some(false);
+            }
+            self.upstream.sample.record_failure(error_class);
+            self.upstream.abandon(run);
+            return self.advance(now);
+        }
+        self.upstream.record_failure(run, error_class, false, now);
+        if error_class == ErrorClass::WholeOnly {
+            self.request_whole();
+        }
+        self.advance(now);
+    }
+
+    /// Handles a run that failed with one client's credentials, while another client's are left to
+    /// try.
+    pub fn handle_client_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
+        self.upstream.record_failure(run, error_class, true, now);
+        self.advance(now);
+    }
+
+    /// Handles a pause of the upstream that another member has reported for the credentials of this
+    /// node's client.
+    pub fn handle_origin_paused(&mut self, pause: std::time::Duration, now: Instant) {
+        self.upstream.policy.on_pause(pause, now);
+    }
+
+    /// Decides whether the pull gives up without its blob. Call this regularly.
+    pub(crate) fn poll_give_up(&mut self, facts: PullFacts, now: Instant) -> Option<GiveUpReason> {
+        // The policy is copied, because `is_offered` below borrows all of `self`.
+        let mut policy = self.upstream.policy;
+        let pull = PullState {
+            facts,
+            held: self.have().count(),
+            is_idle: self.has_wanted_pieces()
+                || self.is_prefetch_suspended()
+                || self.stalled.is_queued(now),
+            is_receiving: self.upstream.is_receiving(now),
+            is_preparing: self.upstream.waits_for_registry(now),
+            is_awaited: self.is_awaited(),
+            is_home_awaited: self.link.is_unanswered(),
+            is_offered: &|| {
+                self.have()
+                    .missing()
+                    .any(|piece| self.wants(piece) && self.is_offered(piece))
+            },
+        };
+        let reason = policy.poll_give_up(&pull, now);
+        self.upstream.policy = policy;
+        // With all pieces present, only the digest of the whole blob is pending.
+        if self.is_complete() { None } else { reason }
+    }
+
+    /// Whether `piece` is missing, no neighbour offers it, and the upstream keeps failing.
+    #[must_use]
+    pub fn is_unobtainable(&self, piece: PieceIndex) -> bool {
+        self.upstream.policy.is_failing() && !self.have().contains(piece) && !self.is_offered(piece)
+    }
+
+    /// Whether a backoff, or a pause that the home has reported, delays requests to the upstream.
+    #[must_use]
+    pub fn is_upstream_paused(&self, now: Instant) -> bool {
+        self.upstream.policy.retry_at().is_some_and(|at| now < at)
+    }
+
+    /// Whether a request to the upstream has failed since its last piece.
+    #[must_use]
+    pub fn is_retrying_upstream(&self) -> bool {
+        self.upstream.policy.is_retrying()
+    }
+
+    /// Whether this node has a request open at the upstream, for this task or for another.
+    #[must_use]
+    pub fn is_upstream_in_use(&self) -> bool {
+        self.upstream.open_count() + self.upstream.fetching_elsewhere > 0
+    }
+
+    /// Whether the home has yet to name the holders.
+    #[must_use]
+    pub fn awaits_holders(&self) -> bool {
+        !self.link.has_named_holders()
+    }
+
+    /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
+    /// That is so if this node has no other request there, and no peer takes part in the pull.
+    #[must_use]
+    pub fn is_rate_limited_alone(&self, now: Instant) -> bool {
+        self.upstream.policy.waits_for_rate_limit(now)
+            && !self.is_upstream_in_use()
+            && self.neighbours.is_empty()
+            && self.link.has_named_holders()
+    }
+
+    /// Returns the ranges that a new run of a scattered pull consists of. Such a run needs no
+    /// [`crate::task::Action::ReadBatch`], and its pieces may arrive in any order.
+    #[must_use]
+    pub fn scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
+        self.upstream.scattered(run)
+    }
+
+    /// Ends the backoff from the upstream, because requests now use another client's credentials.
+    pub fn handle_new_credentials(&mut self, now: Instant) {
+        self.upstream.policy.reset_failures();
+        self.advance(now);
+    }
+
+    /// Whether the registry has refused every client of this node.
+    #[must_use]
+    pub fn is_refused_by_upstream(&self) -> bool {
+        self.upstream.policy.is_refused()
+    }
+}

@@ -1,0 +1,136 @@
+//! The state of one run.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use darter_tracker::{Bitmap, Geometry, LeaseId, NodeId, PieceIndex, PieceRange};
+
+use super::FIRST_BYTE_TIMEOUT;
+use crate::home::lease::READ_AHEAD_PIECES;
+use crate::retry::STALL_TIMEOUT;
+use crate::task::action::RunId;
+use crate::tuning::Tuning;
+use crate::{batch, speedup, times};
+
+/// One request to the upstream, and its response.
+#[derive(Debug)]
+pub(super) struct Run {
+    /// The lease and the home that granted it. `None` if the run started without one.
+    pub(super) lease: Option<(NodeId, LeaseId)>,
+    pub(super) pieces: PieceRange,
+    /// The outstanding pieces of a scattered run, which has credit for all of them.
+    pub(super) scattered: Option<BTreeSet<PieceIndex>>,
+    /// The slow run that this one hedges. This run takes over its lease once its own bytes arrive.
+    pub(super) hedges: Option<RunId>,
+    /// The next piece to arrive.
+    pub(super) next: u32,
+    /// Pieces that may be read but have not arrived.
+    pub(super) credit: u32,
+    /// Whether pieces have arrived since the last report.
+    pub(super) unreported: bool,
+    pub(super) reported_at: Instant,
+    pub(super) started_at: Instant,
+    /// When the run's first piece arrived.
+    pub(super) first_piece_at: Option<Instant>,
+    /// When its latest piece arrived, or it started.
+    pub(super) last_piece_at: Instant,
+    /// The start of the current measurement of the run's pace.
+    pub(super) measured_since: Instant,
+    /// The value of `next` at that time.
+    pub(super) measured_from: u32,
+    /// When the run last received bytes, started or was paused.
+    pub(super) last_active: Instant,
+    pub(super) response: ResponseState,
+    pub(super) extent: ResponseExtent,
+}
+
+/// The progress of the registry's response to a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ResponseState {
+    /// No bytes have arrived.
+    Awaited,
+    /// The registry is taking unusually long to start.
+    Preparing,
+    /// Bytes have arrived.
+    Streaming,
+}
+
+/// The bytes of a response, compared with the pieces of its run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ResponseExtent {
+    /// The response ends with the run.
+    Exact,
+    /// The run was truncated, so the response must be stopped.
+    Longer,
+    /// The registry ignores ranges and sends the whole blob.
+    WholeBlob,
+}
+
+impl Run {
+    /// The timeout for silence from the registry.
+    pub(super) fn timeout(&self) -> Duration {
+        match self.response {
+            // Another response would begin at the first byte again.
+            ResponseState::Streaming if self.is_whole() => STALL_TIMEOUT,
+            ResponseState::Streaming => times::TIMEOUT,
+            ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE_TIMEOUT,
+        }
+    }
+
+    /// Whether the run counts towards the limit on runs. One whose last pieces are in flight does
+    /// not, so that the next request overlaps with its end.
+    pub(super) fn is_open(&self) -> bool {
+        self.scattered.is_none()
+            && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
+    }
+
+    /// The pieces per second that the run has delivered, as of its latest piece.
+    pub(super) fn rate(&self) -> f64 {
+        let elapsed = self
+            .last_piece_at
+            .saturating_duration_since(self.started_at);
+        speedup::run_rate(self.next - self.pieces.first.0, elapsed)
+    }
+
+    /// Returns the number of pieces that are stored and announced together. A client may be waiting
+    /// for the first piece, so `count_min` applies only after it.
+    pub(super) fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, count_min: u32) -> u32 {
+        if self.first_piece_at.is_none() {
+            return 1;
+        }
+        let in_time = (self.rate() * tuning.run_batch_time.as_secs_f64()) as u32;
+        let count = in_time.max(count_min);
+        batch::size(geometry, count.min(batch::run_count_max(geometry)))
+    }
+
+    pub(super) fn will_deliver(&self, piece: PieceIndex) -> bool {
+        self.pieces.contains(piece)
+            && piece.0 >= self.next
+            && self
+                .scattered
+                .as_ref()
+                .is_none_or(|outstanding| outstanding.contains(&piece))
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.extent == ResponseExtent::WholeBlob
+    }
+
+    pub(super) fn is_preparing(&self) -> bool {
+        self.response == ResponseState::Preparing
+    }
+
+    /// Whether any remaining piece is wanted. A whole-blob run continues while any piece of the
+    /// blob is.
+    pub(super) fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
+        let Some(unwanted) = unwanted else {
+            return true;
+        };
+        let mut remaining = (self.next + self.credit..self.pieces.end()).map(PieceIndex);
+        if self.is_whole() {
+            !unwanted.is_full()
+        } else {
+            remaining.any(|piece| !unwanted.contains(piece))
+        }
+    }
+}
