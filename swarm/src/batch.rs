@@ -14,7 +14,7 @@ pub const BYTES_MAX: u32 = 4 * 1024 * 1024;
 
 /// Limit on the bytes of a batch that a run reads from an upstream. Many runs hold one at a time.
 /// It is the size of a huge page, which costs less CPU time than as many small pages.
-const RUN_BYTES_MAX: u32 = 2 * 1024 * 1024;
+const RUN_BATCH_BYTES_MAX: u32 = 2 * 1024 * 1024;
 
 /// Limit on the pieces of a batch. More save no noticeable time.
 pub const PIECES_MAX: u32 = 16;
@@ -56,7 +56,10 @@ pub(crate) fn count_min(geometry: &Geometry, file_length: u64) -> u32 {
 
 /// Returns the most pieces that a run of this blob may read as one batch.
 pub(crate) fn run_count_max(geometry: &Geometry) -> u32 {
-    size(geometry, RUN_BYTES_MAX / geometry.piece_size().bytes())
+    size(
+        geometry,
+        RUN_BATCH_BYTES_MAX / geometry.piece_size().bytes(),
+    )
 }
 
 /// Returns the largest power of two that is at most `count` and within the limits for this blob.

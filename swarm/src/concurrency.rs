@@ -1,25 +1,19 @@
 //! Sets the number of a node's concurrent runs from one upstream.
 //!
-//! The first run is alone until it delivers a piece, and then a few follow. If they show that the
-//! upstream limits each connection (`speedup`), many more open at once. A rate limit halves their
-//! number. The homes still limit the runs of each task, and with them the cluster's total.
+//! A node tries a few more runs, and opens many at once if they gain something (`probe`). A rate
+//! limit reduces their number. The homes still limit the runs of each task, and with them the
+//! cluster's total.
+
+mod probe;
 
 use std::time::{Duration, Instant};
 
+use self::probe::Probe;
 use crate::retry::ErrorClass;
-use crate::speedup::Speedup;
 use crate::times;
 
 /// Limit on a node's runs from one upstream. The model hub's own client uses as many connections.
 pub const RUNS_MAX: usize = 64;
-
-/// The runs at an upstream that is not known to limit each connection. Fewer could never show that
-/// it does. More would take a slow link from the pieces that a client needs first.
-const RUNS_MIN: usize = 3;
-
-/// The runs for each time that the speedup contains the rate of one run. The smallest speedup thus
-/// opens all runs of one blob.
-const RUNS_PER_SPEEDUP: f64 = 8.0;
 
 /// After a rate limit, the number of runs stays reduced for this many times the pause that the
 /// upstream has asked for. Trying more runs again may cost another pause.
@@ -54,10 +48,10 @@ pub(crate) struct UpstreamAdvice {
 /// The controller of the number of runs at one upstream.
 #[derive(Debug)]
 pub(crate) struct Concurrency {
-    speedup: Speedup,
+    probe: Probe,
     /// The latest estimate of the run length that amortises the time to first byte.
     run_bytes: u64,
-    /// The most runs that rate limits have left, and the time until which that applies.
+    /// The most runs that rate limits have left, and the earliest time for more.
     reduced: Option<(usize, Instant)>,
     /// When a rate limit last halved the runs.
     halved_at: Option<Instant>,
@@ -72,7 +66,7 @@ pub(crate) struct Concurrency {
 impl Concurrency {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            speedup: Speedup::default(),
+            probe: Probe::Due(now),
             run_bytes: 0,
             reduced: None,
             halved_at: None,
@@ -84,17 +78,17 @@ impl Concurrency {
 
     /// The number of runs allowed.
     pub(crate) fn runs(&self, now: Instant) -> usize {
-        let useful = match self.speedup.significant() {
-            Some(factor) => RUNS_MAX.min((factor * RUNS_PER_SPEEDUP) as usize),
-            None if self.speedup.is_measured() => RUNS_MIN,
-            None => 1,
+        let useful = self.probe.runs();
+        let Some((runs, until)) = self.reduced else {
+            return useful;
         };
-        match self.reduced {
-            Some((runs, until)) if now < until.max(self.limited_until.unwrap_or(until)) => {
-                useful.min(runs)
-            }
-            _ => useful,
-        }
+        // An upstream that counts connections refuses the runs beyond its limit again, so they
+        // return gradually.
+        let until = until.max(self.limited_until.unwrap_or(until));
+        let doublings = now
+            .checked_duration_since(until)
+            .map_or(0, |since| 1 + since.div_duration_f64(times::TIMEOUT) as u32);
+        useful.min(runs << doublings.min(RUNS_MAX.ilog2()))
     }
 
     pub(crate) fn advice(&self, now: Instant) -> UpstreamAdvice {
@@ -129,7 +123,7 @@ impl Concurrency {
     pub(crate) fn record(&mut self, sample: UpstreamSample, rates: &[f64], now: Instant) {
         self.used_at = now;
         self.run_bytes = sample.run_bytes.unwrap_or(self.run_bytes);
-        self.speedup.record(rates.iter().copied());
+        self.probe.record(sample.bytes, rates, now);
         if let Some(pause) = sample.pause {
             self.back_off(pause, rates.len(), now);
         }
@@ -170,49 +164,32 @@ mod tests {
         pause: Some(Duration::ZERO),
     };
 
-    /// Opens as many runs as are allowed, four times. Returns their numbers.
-    fn steps(concurrency: &mut Concurrency, link_rate: f64, now: Instant) -> [usize; 4] {
-        const CONNECTION_RATE: f64 = 1.0;
-        std::array::from_fn(|_| {
-            let open = concurrency.runs(now);
-            let rate = CONNECTION_RATE.min(link_rate / open as f64);
-            concurrency.record(PIECE, &vec![rate; open], now);
-            open
-        })
-    }
-
-    #[test]
-    fn many_runs_open_at_once_if_they_gain_something() {
-        let now = Instant::now();
-        for (link_rate, runs) in [
-            (100.0, [1, 3, 24, RUNS_MAX]),
-            (2.25, [1, 3, 18, 18]),
-            (1.5, [1, 3, 3, 3]),
-            (0.5, [1, 3, 3, 3]),
-        ] {
-            assert_eq!(steps(&mut Concurrency::new(now), link_rate, now), runs);
+    /// Returns a controller that allows all runs.
+    fn at_full_speed(now: Instant) -> Concurrency {
+        let mut concurrency = Concurrency::new(now);
+        for open in [1, RUNS_MAX] {
+            concurrency.record(PIECE, &vec![1.0; open], now);
         }
+        concurrency
     }
 
     #[test]
-    fn a_rate_limit_halves_the_runs_once_a_second_and_for_a_while() {
+    fn a_rate_limit_halves_the_runs_once_a_second_and_they_return_gradually() {
         let begin = Instant::now();
         let at = |millis| begin + Duration::from_millis(millis);
-        let mut concurrency = Concurrency::new(begin);
-        steps(&mut concurrency, 100.0, begin);
+        let mut concurrency = at_full_speed(begin);
         for (millis, runs) in [(0, 32), (10, 32), (1000, 16), (2500, 8)] {
             concurrency.record(REFUSAL, &[1.0; RUNS_MAX], at(millis));
             assert_eq!(concurrency.runs(at(millis)), runs, "{millis}");
         }
-        assert_eq!(steps(&mut concurrency, 100.0, at(12_000)), [8; 4]);
-        assert_eq!(concurrency.runs(at(13_000)), RUNS_MAX);
+        let later = [12_000, 13_000, 18_000, 100_000].map(|millis| concurrency.runs(at(millis)));
+        assert_eq!(later, [8, 16, 32, RUNS_MAX]);
     }
 
     #[test]
     fn an_upstream_that_counts_connections_gets_no_more_than_it_has_accepted() {
         let now = Instant::now();
-        let mut concurrency = Concurrency::new(now);
-        steps(&mut concurrency, 100.0, now);
+        let mut concurrency = at_full_speed(now);
         for open in (4..RUNS_MAX).rev() {
             concurrency.record(REFUSAL, &vec![1.0; open], now);
         }

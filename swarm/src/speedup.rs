@@ -1,7 +1,7 @@
 //! Measures whether an upstream is faster with more connections.
 //!
 //! Object stores and CDNs limit the rate of each connection, while a link has the same rate for any
-//! number of them. A download begins with one run, and continues with a few. Their rates show which
+//! number of them. A download begins with few runs, and then adds some. Their rates show which
 //! limit applies, usually within two responses. A node decides by them about its own runs
 //! (`concurrency`), and a home about the runs of its task.
 
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 /// From this speedup on, the upstream limits each connection.
 ///
-/// A link cannot give as much. The first run has the link to itself while the next ones wait for
-/// their responses, so it reaches at least half of the link's rate.
+/// A link cannot give as much. The first runs have the link to themselves while the next ones wait
+/// for their responses, so they reach at least half of the link's rate.
 const SIGNIFICANT: f64 = 2.0;
 
 /// No response arrives sooner. The limit keeps a rate finite.
@@ -24,33 +24,37 @@ pub(crate) fn run_rate(pieces: u32, elapsed: Duration) -> f64 {
     f64::from(pieces) / elapsed.max(ELAPSED_MIN).as_secs_f64()
 }
 
-/// The best rate of all runs together, compared with the best rate of a single run.
+/// The best rate of all runs together, compared with the rate of fewer runs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Speedup {
-    single: f64,
+    /// The best rate of a single run, or the rate before runs were added if that is higher.
+    base: f64,
     total: f64,
 }
 
 impl Speedup {
+    /// Starts to compare with `rate`.
+    pub(crate) fn over(rate: f64) -> Self {
+        Self {
+            base: rate,
+            total: 0.0,
+        }
+    }
+
     /// Records the rates of all runs that are open at one moment. Their unit does not matter.
     pub(crate) fn record(&mut self, rates: impl IntoIterator<Item = f64>) {
         let mut total = 0.0;
         for rate in rates {
-            self.single = self.single.max(rate);
+            self.base = self.base.max(rate);
             total += rate;
         }
         self.total = self.total.max(total);
     }
 
-    /// Whether any run has delivered.
-    pub(crate) fn is_measured(&self) -> bool {
-        self.single > 0.0
-    }
-
     /// Returns how many times as fast several runs have been as one, if the upstream limits each
     /// connection.
-    pub(crate) fn significant(&self) -> Option<f64> {
-        let factor = self.is_measured().then(|| self.total / self.single)?;
+    pub(crate) fn significant_factor(&self) -> Option<f64> {
+        let factor = (self.base > 0.0).then(|| self.total / self.base)?;
         (factor >= SIGNIFICANT).then_some(factor)
     }
 }
@@ -64,7 +68,7 @@ mod tests {
         for rates in moments {
             speedup.record(rates.iter().copied());
         }
-        speedup.significant()
+        speedup.significant_factor()
     }
 
     #[test]

@@ -82,7 +82,7 @@ pub struct Downloader {
     geometry: Geometry,
     /// Whether readers want many short ranges, which share one lease ([`crate::scatter`]).
     is_scattered: bool,
-    /// The pieces that a batch should have on any link.
+    /// The pieces that a batch should have, unless its sender is slow.
     batch_count_min: u32,
     /// Whether the cluster has several zones.
     has_zones: bool,

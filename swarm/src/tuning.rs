@@ -69,7 +69,7 @@ pub struct Tuning {
     /// throughput. Without this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
     /// A run hands on as many pieces at once as it delivers in this time. Each handover wakes
-    /// several threads and neighbours. A piece is delayed only at its fetcher, not at every hop.
+    /// several threads and neighbours. This delays a piece once, and not at every hop.
     pub run_batch_time: Duration,
 
     // === the downloader and its neighbours ===
@@ -99,7 +99,7 @@ pub struct Tuning {
     /// link carries this many in 2.5 ms.
     pub more_in_flight: usize,
     /// A batch has as many pieces as its sender delivers in this time. They are passed on only when
-    /// all have arrived. With a quarter of this time, links of 1 Gb/s would carry single pieces.
+    /// all have arrived. A longer time saves CPU time, but makes a holder send more pieces twice.
     pub batch_time: Duration,
 }
 
@@ -124,7 +124,7 @@ impl Tuning {
         first_uploads: 2,
         downloads: 5,
         more_in_flight: 12,
-        batch_time: times::PULSE,
+        batch_time: Duration::from_millis(50),
     };
 
     /// Disables one of the [`RULES`].

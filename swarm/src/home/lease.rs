@@ -13,8 +13,8 @@ use crate::speedup::{self, Speedup};
 use crate::times;
 use crate::tuning::Tuning;
 
-/// The pieces that a run may always have outstanding, so that it does not wait for its node after
-/// each. A run with no more than these left is about to end.
+/// A run is allowed its next batch when it has fewer pieces than this outstanding. A run with no
+/// more than these left is about to end.
 pub const READ_AHEAD_PIECES: u32 = 2;
 
 /// Concurrent runs allowed for a task's only member. It opens that many only if they raise
@@ -199,10 +199,11 @@ impl Leases {
     /// the upstream accepts them.
     #[must_use]
     pub fn gains_from_more_runs(&self) -> bool {
-        !self.has_backed_off && self.speedup.significant().is_some()
+        !self.has_backed_off && self.speedup.significant_factor().is_some()
     }
 
-    /// Records that the upstream has asked for a pause. The task then keeps to few runs.
+    /// Records that the upstream has asked for a pause. Several members then share few runs. A
+    /// lone member reduces its own (`concurrency`).
     pub fn back_off(&mut self) {
         self.has_backed_off = true;
     }
@@ -211,7 +212,7 @@ impl Leases {
     /// Runs show their rate early, so that time grows with the age of the first lease.
     #[must_use]
     pub fn limit_changes_within(&self, now: Instant) -> Option<Duration> {
-        if self.active.is_empty() || self.active.len() >= self.tuning.fetchers_max {
+        if self.has_backed_off || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
             return None;
         }
         let age = now.saturating_duration_since(self.first_granted_at?);

@@ -25,8 +25,9 @@ use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::silence::SilenceEstimator;
 use crate::{batch, run_length, scatter, times};
 
-/// Limit on the total size of the pieces that a node's runs from one upstream are reading. Each run
-/// holds its current batch in memory, so large batches allow fewer runs.
+/// Limit on the total size of the batches that a node's runs from one upstream are reading. Each run
+/// holds its current batch in memory, so large batches allow fewer runs. A partial read
+/// may have this much for itself.
 const RUNS_BYTES_MAX: u32 = 48 << 20;
 
 /// The state of the calls to the homes.

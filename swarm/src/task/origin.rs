@@ -30,7 +30,8 @@ use crate::times;
 /// responded quickly, [`times::LONGEST_WAIT`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit on the batches of a run that may be read but have not been reported.
+/// Limit on the batches of a run that may be read but have not been reported. Each has at least
+/// one piece.
 pub const CREDITS_MAX: u32 = READ_AHEAD_PIECES;
 
 /// Limit on concurrent runs for partial reads. It is one less than a Register can list, because one
@@ -69,6 +70,8 @@ pub(super) struct UpstreamRuns {
     /// is known to hold.
     unshared: BTreeSet<PieceIndex>,
     pub(super) policy: RetryPolicy,
+    /// When the latest failure was counted, if the upstream asked for a pause with it.
+    refused_at: Option<Instant>,
     /// Whether the registry serves the blob only whole.
     whole_only: bool,
     /// Whether a lease for the whole blob is being requested, or is about to be.
@@ -246,6 +249,7 @@ impl UpstreamRuns {
             awaiting_upload: BTreeMap::new(),
             unshared: held.iter().collect(),
             policy: RetryPolicy::new(held.count(), now),
+            refused_at: None,
             whole_only: false,
             wants_whole_lease: false,
             is_prompt: false,
@@ -328,7 +332,17 @@ impl UpstreamRuns {
             state.lease,
             pause.map(|pause| now + pause.min(times::PAUSE_MAX)),
         );
-        self.policy.record_failure(error_class, is_replaced, now);
+        match pause {
+            // Many runs may be refused at once, which counts as one failure.
+            Some(pause) if self.refused_at.is_some_and(|at| state.started_at < at) => {
+                self.policy.on_pause(pause, now);
+                self.policy.wait_until(now + pause);
+            }
+            _ => {
+                self.refused_at = pause.map(|_| now);
+                self.policy.record_failure(error_class, is_replaced, now);
+            }
+        }
     }
 
     /// Applies a registry backoff reported by the home, capped at [`times::STALE`]. The home is
@@ -572,33 +586,31 @@ impl UpstreamRuns {
                 pause,
             });
         }
-        for state in self.runs.values_mut() {
-            let Some((to, lease)) = state.lease else {
-                continue;
-            };
-            let alive = now.saturating_duration_since(state.last_active) < times::SIGN_OF_LIFE * 2
-                || state.response != ResponseState::Streaming;
-            let due = now.saturating_duration_since(state.reported_at) >= times::SIGN_OF_LIFE;
-            if to == home && (state.unreported || due) {
-                // A stalled registry eventually costs the lease. The report still shows that the
-                // fetcher is alive.
-                let lease = (state.unreported || alive).then_some(lease);
-                state.unreported = false;
-                state.reported_at = now;
-                // Other members send the registry no request for this long, unless the report is
-                // repeated.
-                let pause = state.is_preparing().then(|| Pause {
-                    registry: RegistryTag::default(),
-                    left: times::PAUSE,
-                });
-                return Some(RunReport {
-                    lease,
-                    release: false,
-                    pause,
-                });
-            }
-        }
-        None
+        let is_due = |run: &&mut Run| {
+            let needs_renewal = now >= run.reported_at + times::SIGN_OF_LIFE;
+            run.lease.is_some_and(|(to, _)| to == home) && (run.unreported || needs_renewal)
+        };
+        // A report renews one lease, and takes a round trip. The runs take turns, so that none
+        // expires.
+        let due = self.runs.values_mut().filter(is_due);
+        let run = due.min_by_key(|run| run.reported_at)?;
+        let is_alive = now.saturating_duration_since(run.last_active) < times::SIGN_OF_LIFE * 2
+            || run.response != ResponseState::Streaming;
+        // A stalled registry eventually costs the lease. The report still shows that the fetcher is
+        // alive.
+        let renewed = run.lease.filter(|_| run.unreported || is_alive);
+        run.unreported = false;
+        run.reported_at = now;
+        // Other members send the registry no request for this long, unless the report is repeated.
+        let pause = run.is_preparing().then(|| Pause {
+            registry: RegistryTag::default(),
+            left: times::PAUSE,
+        });
+        Some(RunReport {
+            lease: renewed.map(|(_, lease)| lease),
+            release: false,
+            pause,
+        })
     }
 
     pub(super) fn deadlines(&self, now: Instant) -> impl Iterator<Item = Instant> {
@@ -653,6 +665,22 @@ mod tests {
                 .collect::<Vec<_>>(),
             [3, 5]
         );
+    }
+
+    #[test]
+    fn runs_that_are_refused_together_cost_one_pause() {
+        let now = Instant::now();
+        let mut upstream = UpstreamRuns::new(&Bitmap::new(16), now);
+        for piece in 0..16 {
+            upstream.start(None, crate::batch::single(PieceIndex(piece)), now);
+        }
+        let later = now + times::PULSE;
+        for run in 5..=16 {
+            let refusal = ErrorClass::Overloaded(times::PAUSE);
+            upstream.record_failure(RunId(run), refusal, false, later);
+        }
+        assert_eq!(upstream.policy.retry_at(), Some(later + times::PAUSE));
+        assert!(!upstream.policy.is_failing());
     }
 
     #[test]

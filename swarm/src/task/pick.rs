@@ -101,11 +101,14 @@ impl Downloader {
     fn batch_size(&self, neighbour: &Neighbour) -> u32 {
         let is_pulling = |offered: &Bitmap| !offered.is_empty() && !offered.is_full();
         let mut count = neighbour.batch_size();
+        // A neighbour that is new, slow or has just failed sends single pieces, which keeps every
+        // request within its timeouts.
+        let count_min = if count > 1 { self.batch_count_min } else { 1 };
         if !self.is_scattered && self.neighbours().any(|(_, offered)| is_pulling(offered)) {
             let remaining = self.pieces.unrequested().count();
             count = (count / 2).min(remaining / self.tuning.downloads as u32);
         }
-        batch::size(&self.geometry, count.max(self.batch_count_min))
+        batch::size(&self.geometry, count.max(count_min))
     }
 
     /// Whether the task is waiting for [`Self::handle_capacity`].

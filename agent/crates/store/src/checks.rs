@@ -66,7 +66,7 @@ impl CheckedPieces {
 
     /// Like [`Self::contains`], as of the last look at the file. This saves a system call before a
     /// read, which must be followed by [`Self::contains`] anyway.
-    pub(super) fn contained(&self, piece: PieceIndex) -> bool {
+    pub(super) fn contains_without_stat(&self, piece: PieceIndex) -> bool {
         self.pieces.contains(piece)
     }
 

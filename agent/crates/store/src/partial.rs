@@ -422,7 +422,8 @@ impl BlobFiles {
 
     /// Like [`Self::is_checked`], but does not notice a new change of the file.
     pub(super) fn was_checked(&self, piece: PieceIndex) -> bool {
-        !self.always_verify.load(Ordering::Relaxed) && lock(&self.checked).contained(piece)
+        !self.always_verify.load(Ordering::Relaxed)
+            && lock(&self.checked).contains_without_stat(piece)
     }
 
     /// Changes the data file without invalidating the record of verified pieces.

@@ -170,7 +170,7 @@ fn chunks(bytes: &[u8]) -> Vec<u8> {
 
 /// Drops the second half of the blob or of the requested range.
 fn halved(asked: &UnrulyRequest<'_>, mut answer: Vec<u8>) -> Vec<u8> {
-    answer.truncate(answer.len() - part(asked).2.len() / 2);
+    answer.truncate(answer.len() - part(asked).2.len().div_ceil(2));
     answer
 }
 

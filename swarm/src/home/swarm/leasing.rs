@@ -13,7 +13,7 @@ use crate::{run_length, scatter, times};
 
 /// A member keeps up with the upstream if it holds this share of the fetched pieces. The others
 /// may still be on their way to it.
-const KEEPING_UP_SHARE: f64 = 0.75;
+const MOST_PIECES_SHARE: f64 = 0.75;
 
 /// One member's request for a lease, with the facts that decide about it.
 struct LeaseRequest<'a> {
@@ -280,7 +280,7 @@ impl Swarm {
     /// have several. A lone member may have all, because it opens another only if that raises
     /// throughput.
     fn runs_max(&self, caller: NodeId) -> (usize, usize) {
-        let total_max = if self.leases.gains_from_more_runs() && self.keeps_up(caller) {
+        let total_max = if self.leases.gains_from_more_runs() && self.has_most_pieces(caller) {
             self.tuning.fetchers_max
         } else {
             self.tuning.fetchers
@@ -298,14 +298,14 @@ impl Swarm {
     /// Whether `node` has most of the pieces that have left the upstream. If it has not, the links
     /// between members are the bottleneck. More runs would then only add pieces that a single member
     /// holds, and that are lost with it.
-    fn keeps_up(&self, node: NodeId) -> bool {
+    fn has_most_pieces(&self, node: NodeId) -> bool {
         let have = self
             .members
             .get(&node)
             .and_then(|member| member.have.as_ref());
         let held = have.map_or(0, Bitmap::count);
         let fetched = self.holder_counts.iter().filter(|holders| **holders > 0);
-        f64::from(held) >= KEEPING_UP_SHARE * fetched.count() as f64
+        f64::from(held) >= MOST_PIECES_SHARE * fetched.count() as f64
     }
 
     /// Leases all pieces without a holder to `node`, whose registry serves the blob only whole.

@@ -92,13 +92,13 @@ impl Run {
         speedup::run_rate(self.next - self.pieces.first.0, elapsed)
     }
 
-    /// Returns the number of pieces that are stored and announced together. A client may be waiting
-    /// for the first piece, so `count_min` applies only after it.
+    /// Returns the number of pieces that are stored and announced together. A client waits for the
+    /// whole batch, so `count_min` does not apply to a run that is new or slow.
     pub(super) fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, count_min: u32) -> u32 {
-        if self.first_piece_at.is_none() {
+        let in_time = (self.rate() * tuning.run_batch_time.as_secs_f64()) as u32;
+        if in_time == 0 {
             return 1;
         }
-        let in_time = (self.rate() * tuning.run_batch_time.as_secs_f64()) as u32;
         let count = in_time.max(count_min);
         batch::size(geometry, count.min(batch::run_count_max(geometry)))
     }

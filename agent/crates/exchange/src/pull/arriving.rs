@@ -1,5 +1,6 @@
 //! Streams incomplete pieces from the upstream to waiting clients. A client receives the bytes as
-//! they arrive, however large the piece or slow the link.
+//! they arrive, however large the piece or slow the link. A fast run stores several pieces at once,
+//! and the client then waits for those after the first.
 //!
 //! The upstream's bytes have no digest per piece, so only the whole blob can be verified.
 //! They are therefore forwarded as received. [`darter_store::BlobReader`] later compares them with

@@ -101,7 +101,8 @@ impl Run {
             credit -= 1;
             let began = clock::now();
             self.extend_batch(&mut unstored, &mut body, piece).await?;
-            let next_piece_due = clock::now() + 2 * clock::since(began);
+            // The batch must also be stored by then.
+            let next_piece_due = clock::now() + 2 * clock::since(began) + times::PULSE;
             // The run ends between two pieces if the agent would stop within the next. It does not
             // end before its last piece, which may be short, because a signed URL may allow no
             // further request.

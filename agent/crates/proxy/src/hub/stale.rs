@@ -252,10 +252,13 @@ impl StaleSearch<'_> {
         }
     }
 
-    /// Returns a saved response of the API. A description counts only if the cluster still has its
-    /// body, because another one can be composed.
+    /// Returns a saved response of the API. A description or a listing counts only if the cluster
+    /// still has its body, because another one may be derived.
     async fn api_response(&self, saved: SavedResponse) -> Option<StaleContent> {
-        if self.hub_facts.resource.item == HubItem::Revision {
+        if matches!(
+            self.hub_facts.resource.item,
+            HubItem::Revision | HubItem::Tree(_)
+        ) {
             let repository = &self.hub_facts.repository;
             drop(documents::open(&self.services.blobs, repository, &saved).await?);
         }

@@ -16,7 +16,7 @@ use super::table::Table;
 const REGISTRY_OVER_IMAGE_MAX: f64 = 1.02;
 
 /// The most bytes that an aborted response can leave sent but unread. The registry's buffers hold
-/// less than 200 KiB, and the agent's receive buffer is small too.
+/// less than 200 KiB, and the agent reads faster than the registry sends.
 const ABORT_LOSS_BYTES_MAX: u64 = 1 << 20;
 
 /// The results of one agent.

@@ -72,7 +72,7 @@ impl PullReaders {
 
 /// A request to the upstream that has not ended.
 pub(super) struct OpenRun {
-    /// Each credit lets the job read one more piece.
+    /// Each credit is the number of pieces in a batch that the job may read.
     pub(super) credits: mpsc::Sender<u32>,
     pub(super) job: AbortHandle,
     /// The client whose URL and headers the request has.
