@@ -57,11 +57,11 @@ async fn a_layer_arrives_through_several_hand_overs_and_is_fetched_once() {
         assert!(bytes.unwrap() == layer.read(0..SLOW_BYTES));
     }
     let piece = u64::from(stage.geometry(&layer).piece_size().bytes());
-    // Only the pieces in flight come twice, and a fetcher has three runs.
+    // Only the pieces in flight come twice, and a fetcher probes with up to six runs.
     let sent = stage.sent(&layer);
     let unfinished = sent.served.iter().map(|it| it.sent_bytes % piece);
     let unfinished: Vec<_> = unfinished.filter(|it| *it > 0).collect();
-    assert!(unfinished.len() <= 3 * order.len(), "{sent:?}");
+    assert!(unfinished.len() <= 6 * order.len(), "{sent:?}");
     assert!(sent.repeated_bytes() <= unfinished.iter().sum(), "{sent:?}");
 }
 
