@@ -1,6 +1,8 @@
 //! The connections of an agent to a source.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use darter_common::sizes::Sizes;
@@ -56,6 +58,60 @@ async fn a_large_file_gets_more_connections_from_a_source_that_limits_each() {
         stage.sum("darter_registry_received_bytes_total").await,
         length
     );
+}
+
+/// Downloads a file of 64 MiB without a digest from a source that limits each connection, and that
+/// replaces the file after `gets_before_change` requests for its bytes. Returns the time over that
+/// of one response, the copies that the agent has received, and the source's number of such requests.
+async fn download_without_digest(gets_before_change: usize) -> (f64, f64, usize) {
+    const STEPS: u32 = 256;
+    let stage = stage().await;
+    let pause = Duration::from_millis(15);
+    let length = u64::from(STEPS) * 256 * KIB;
+    let old = DemoBlob::layer(1, length).read(0..length);
+    let new = DemoBlob::layer(2, length).read(0..length);
+    let expected = old.clone();
+    let gets = Arc::new(AtomicUsize::new(0));
+    let counter = gets.clone();
+    let source = stage
+        .origin(move |seen| {
+            let has_bytes = seen.method == "GET" && seen.header("range") != Some("bytes=0-0");
+            let earlier = counter.fetch_add(usize::from(has_bytes), Ordering::SeqCst);
+            let bytes = if earlier < gets_before_change {
+                right(seen, &old, &[("etag", "\"old\"")])
+            } else {
+                right(seen, &new, &[("etag", "\"new\"")])
+            };
+            ScriptedReply::Dribble {
+                bytes,
+                step: 256 << 10,
+                pause,
+            }
+        })
+        .await;
+    let began = Instant::now();
+    let reply = wire::get(&stage.way(0, source.address), "/files/a", &[]).await;
+    assert!(reply.whole().await == expected);
+    let time = began.elapsed().div_duration_f64(pause * STEPS);
+    let received = stage.sum("darter_registry_received_bytes_total").await;
+    let copies = received as f64 / length as f64;
+    (time, copies, gets.load(Ordering::SeqCst))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_without_a_digest_gets_more_connections_too() {
+    let (time, copies, _) = download_without_digest(usize::MAX).await;
+    assert!(time < 0.25 && copies < 1.07, "{time} {copies}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_with_several_connections_arrives_whole_if_it_is_replaced() {
+    // The file changes before the first tail run, during the probe, and while all of them open.
+    for gets_before_change in [1, 2, 8] {
+        let (time, _, gets) = download_without_digest(gets_before_change).await;
+        assert!(time < 1.05, "{gets_before_change}: {time}");
+        assert!((gets_before_change + 1..=18).contains(&gets), "{gets}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! The state of the runs that this node fetches from the upstream, and the reports that the home
 //! gets about them. `run` is one of them, `runs` starts and ends them, `events` handles their
-//! responses, and `hedge` replaces slow ones.
+//! responses, `hedge` replaces slow ones, and `tail` speeds up a long one.
 //!
 //! A run is read on *credit*: the caller reads only the pieces that [`Action::ReadBatch`] allows.
 //! The task can thus pause a response, and bounds the pieces that wait in memory for the disk.
@@ -9,6 +9,7 @@ mod events;
 mod hedge;
 mod run;
 mod runs;
+mod tail;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use darter_tracker::{
     RegistryTag,
 };
 
-use self::run::{ResponseExtent, ResponseState, Run};
+use self::run::{Purpose, ResponseExtent, ResponseState, Run};
 use super::action::{Action, RunId};
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::home::lease::{READ_AHEAD_PIECES, RUNS_ALONE_MAX};
@@ -57,6 +58,10 @@ pub(super) struct UpstreamRuns {
     pub(super) sample: UpstreamSample,
     /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
     pub(super) may_replace: bool,
+    /// Whether a long run may get tail runs.
+    may_fetch_tails: bool,
+    /// Whether a tail run has failed. The file has probably changed, so no further one starts.
+    has_failed_tail: bool,
     /// The *pace*, in pieces per [`times::TIMEOUT`], of the last run that has finished or was
     /// hedged.
     usual_pace: Option<u32>,
@@ -108,7 +113,7 @@ impl UpstreamRuns {
                 lease,
                 pieces,
                 scattered: None,
-                hedges: None,
+                purpose: Purpose::Regular,
                 next: pieces.first.0,
                 credit: 0,
                 unreported: false,
@@ -124,6 +129,15 @@ impl UpstreamRuns {
             },
         );
         vec![Action::Fetch { run, pieces }]
+    }
+
+    /// Starts a run without a lease, for pieces that another run covers as well.
+    fn start_for(&mut self, purpose: Purpose, pieces: PieceRange, now: Instant) -> Vec<Action> {
+        let actions = self.start(None, pieces, now);
+        if let Some(run) = self.runs.get_mut(&RunId(self.next_run)) {
+            run.purpose = purpose;
+        }
+        actions
     }
 
     /// Starts a run of only `pieces` within `span`.
@@ -200,11 +214,9 @@ impl UpstreamRuns {
         })
     }
 
-    /// Whether `run` is a second request for the pieces of a slow run.
-    pub(super) fn is_hedge(&self, run: RunId) -> bool {
-        self.runs
-            .get(&run)
-            .is_some_and(|state| state.hedges.is_some())
+    /// Whether another run covers the pieces of `run` as well.
+    pub(super) fn is_redundant(&self, run: RunId) -> bool {
+        self.runs.get(&run).is_some_and(Run::is_redundant)
     }
 
     /// Forgets a run, and releases its lease.
@@ -244,6 +256,8 @@ impl UpstreamRuns {
             advice: UpstreamAdvice::default(),
             sample: UpstreamSample::default(),
             may_replace: true,
+            may_fetch_tails: false,
+            has_failed_tail: false,
             usual_pace: None,
             reads: 0,
             awaiting_upload: BTreeMap::new(),
@@ -311,8 +325,11 @@ impl UpstreamRuns {
         let Some(state) = self.runs.remove(&run) else {
             return;
         };
-        // The run that a hedge competes with is still delivering.
-        if state.hedges.is_some() {
+        // Another run is still delivering these pieces, so the failure does not count towards
+        // giving up.
+        if state.is_redundant() {
+            self.has_failed_tail |= state.purpose == Purpose::Tail;
+            self.sample.record_failure(error_class);
             return;
         }
         if error_class == ErrorClass::WholeOnly && !is_replaced {
@@ -384,9 +401,8 @@ impl UpstreamRuns {
             let own = |lease: &&Lease| {
                 run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end()
             };
-            let is_usable = |lease: &&Lease| {
-                run.hedges.is_none() && (finished || run.next < lease.pieces.end())
-            };
+            let is_usable =
+                |lease: &&Lease| !run.is_redundant() && (finished || run.next < lease.pieces.end());
             let Some(lease) = leases.iter().find(own).filter(is_usable) else {
                 if !finished {
                     tracing::debug!(%home, run = ?id, "run not leased by the new home");

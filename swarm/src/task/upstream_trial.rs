@@ -136,7 +136,7 @@ impl Downloader {
     /// pull.
     #[must_use]
     pub fn is_trial(&self, run: RunId) -> bool {
-        self.upstream.is_hedge(run) || matches!(self.trial, TrialState::Running(..))
+        self.upstream.is_redundant(run) || matches!(self.trial, TrialState::Running(..))
     }
 
     /// Starts the trial with the leased `pieces`, if the last PullPiece has requested one.

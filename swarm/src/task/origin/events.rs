@@ -43,13 +43,14 @@ impl Downloader {
 
     /// Handles a run that ended before its last piece.
     pub fn handle_origin_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
-        // Peers or another run still supply these pieces, so this failure must not count towards
-        // giving up.
+        if self.upstream.is_redundant(run) {
+            self.upstream.record_failure(run, error_class, false, now);
+            return self.advance(now);
+        }
+        // Peers still supply a trial's pieces, so its failure must not count towards giving up.
         if self.is_trial(run) {
-            if !self.upstream.is_hedge(run) {
-                self.trial = TrialState::BackingOff(now + times::PAUSE_MAX);
-                self.has_won_trial = Some(false);
-            }
+            self.trial = TrialState::BackingOff(now + times::PAUSE_MAX);
+            self.has_won_trial = Some(false);
             self.upstream.sample.record_failure(error_class);
             self.upstream.abandon(run);
             return self.advance(now);

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use darter_tracker::{PieceIndex, PieceRange};
 
-use super::run::{ResponseExtent, ResponseState, Run};
+use super::run::{Purpose, ResponseExtent, ResponseState, Run};
 use crate::task::Downloader;
 use crate::task::action::Action;
 use crate::times;
@@ -21,6 +21,7 @@ impl Downloader {
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_due = |run: &Run| {
             run.extent == ResponseExtent::Exact
+                && run.purpose != Purpose::Tail
                 && run.scattered.is_none()
                 && run.response == ResponseState::Streaming
                 && now >= run.measured_since + times::TIMEOUT
@@ -41,7 +42,7 @@ impl Downloader {
                     .upstream
                     .runs
                     .values()
-                    .all(|run| run.hedges != Some(id));
+                    .all(|run| run.purpose != Purpose::Hedge(id));
             let Some(run) = self.upstream.runs.get_mut(&id) else {
                 continue;
             };
@@ -63,11 +64,9 @@ impl Downloader {
                 // The hedge is compared with this pace, so a slow upstream is not hedged again and
                 // again.
                 self.upstream.usual_pace = Some(pace);
-                let actions = self.upstream.start(None, PieceRange { first, count }, now);
+                let rest = PieceRange { first, count };
+                let actions = self.upstream.start_for(Purpose::Hedge(id), rest, now);
                 self.actions.extend(actions);
-                if let Some(mut newest) = self.upstream.runs.last_entry() {
-                    newest.get_mut().hedges = Some(id);
-                }
             }
         }
     }
@@ -75,13 +74,16 @@ impl Downloader {
     /// Stops a slow run whose hedge delivers, and a hedge whose slow run has ended.
     pub(super) fn settle_hedges(&mut self) {
         let runs = &mut self.upstream.runs;
-        let pairs = runs.iter().filter_map(|(id, run)| Some((*id, run.hedges?)));
+        let pairs = runs.iter().filter_map(|(id, run)| match run.purpose {
+            Purpose::Hedge(slow) => Some((*id, slow)),
+            Purpose::Regular | Purpose::Tail => None,
+        });
         for (new, old) in pairs.collect::<Vec<_>>() {
             let slow = runs.get(&old).filter(|slow| slow.next < slow.pieces.end());
             let loser = match (slow.map(|slow| slow.lease), runs.get_mut(&new)) {
                 (Some(lease), Some(run)) if run.response == ResponseState::Streaming => {
                     run.lease = lease;
-                    run.hedges = None;
+                    run.purpose = Purpose::Regular;
                     run.unreported = true;
                     old
                 }

@@ -20,8 +20,7 @@ pub(super) struct Run {
     pub(super) pieces: PieceRange,
     /// The outstanding pieces of a scattered run, which has credit for all of them.
     pub(super) scattered: Option<BTreeSet<PieceIndex>>,
-    /// The slow run that this one hedges. This run takes over its lease once its own bytes arrive.
-    pub(super) hedges: Option<RunId>,
+    pub(super) purpose: Purpose,
     /// The next piece to arrive.
     pub(super) next: u32,
     /// Pieces that may be read but have not arrived.
@@ -42,6 +41,17 @@ pub(super) struct Run {
     pub(super) last_active: Instant,
     pub(super) response: ResponseState,
     pub(super) extent: ResponseExtent,
+}
+
+/// The reason for a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// No other run of this node fetches its pieces.
+    Regular,
+    /// It hedges this slow run, and takes over that run's lease once its own bytes arrive.
+    Hedge(RunId),
+    /// It fetches the last pieces of a long run (`tail`).
+    Tail,
 }
 
 /// The progress of the registry's response to a run.
@@ -110,6 +120,11 @@ impl Run {
                 .scattered
                 .as_ref()
                 .is_none_or(|outstanding| outstanding.contains(&piece))
+    }
+
+    /// Whether another run covers this one's pieces, and has the lease for them.
+    pub(super) fn is_redundant(&self) -> bool {
+        self.purpose != Purpose::Regular
     }
 
     pub(super) fn is_whole(&self) -> bool {

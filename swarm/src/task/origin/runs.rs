@@ -91,6 +91,7 @@ impl Downloader {
         self.settle_hedges();
         self.hedge_slow_runs(now);
         self.prune_awaiting_upload(now);
+        self.start_tail_runs(now);
         let home_silent = self.link.is_silent(&self.timeouts, now);
         let ended = self.upstream.end_unwanted(self.pieces.unwanted());
         self.actions.extend(ended);
@@ -102,7 +103,7 @@ impl Downloader {
             {
                 // A run without a lease continues only while no home responds. This holds
                 // regardless of readers, since its pieces are not requested from any peer.
-                if run.lease.is_none() && run.hedges.is_none() && !home_silent {
+                if run.lease.is_none() && !run.is_redundant() && !home_silent {
                     run.last_active = now;
                     break;
                 }

@@ -318,22 +318,36 @@ impl PullClients {
     /// each response.
     pub(super) fn may_be_last(&self, now: SystemTime) -> bool {
         let is_last = |request: &UpstreamRequest| {
-            let is_replaceable = matches!(
-                request.version,
-                Some(FileVersion::Tag(_) | FileVersion::Modified(_))
-            );
             // A registry's token may end at any time, unless it says when or can be refreshed.
             let may_expire = claims::bearer_token(&request.headers).is_some()
                 && request.auth.token_refresh().is_none()
                 && RegistryPath::parse(request.url.path()).is_some();
             let expires_in = claims::expires_in(&request.headers, now);
-            is_replaceable && request.part.is_none()
+            is_replaceable(request)
                 || expires_in.map_or(may_expire, |remaining| remaining < EXPIRY_MARGIN)
         };
         self.has_refusal
             || self.slow_responses > 1
             || self.best().is_some_and(|best| is_last(&best.request))
     }
+
+    /// Returns whether further requests may speed up the one response for a replaceable file. A
+    /// request that is sent verbatim gets none, because its response may have a checksum, which is
+    /// verified only if it is read to the end.
+    pub(super) fn may_fetch_tails(&self) -> bool {
+        let allows_tails =
+            |request: &UpstreamRequest| is_replaceable(request) && request.verbatim.is_none();
+        self.slow_responses == 0 && self.best().is_some_and(|best| allows_tails(&best.request))
+    }
+}
+
+/// Returns whether the request is for a whole file that has no digest, and so may be replaced.
+fn is_replaceable(request: &UpstreamRequest) -> bool {
+    let has_no_digest = matches!(
+        request.version,
+        Some(FileVersion::Tag(_) | FileVersion::Modified(_))
+    );
+    has_no_digest && request.part.is_none()
 }
 
 #[cfg(test)]

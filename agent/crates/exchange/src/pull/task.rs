@@ -303,9 +303,11 @@ impl PullIo {
         self.publish_unavailable_pieces(node);
         self.sample_wait(node, clock::now());
         let may_be_last = self.clients.may_be_last(WallTime::now().into());
+        let may_fetch_tails = self.clients.may_fetch_tails();
         let download = &self.pull_handle().download;
         node.with_downloader(&self.id().task, clock::now(), |downloader| {
             downloader.set_next_request_may_be_last(may_be_last, clock::now());
+            downloader.set_may_fetch_tails(may_fetch_tails);
             downloader.set_may_replace_slow(!download.limit.is_set());
             download
                 .runs_ahead
