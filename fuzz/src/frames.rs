@@ -111,7 +111,7 @@ impl Listener {
                 Some(Open::Ask { holds, .. }) => Some(NodeMessage::Ask(holds)),
                 Some(Open::Piece { .. } | Open::Command(_) | Open::Introduce | Open::Images)
                 | Some(Open::Damage(_) | Open::Batch { .. } | Open::Search { .. } | Open::Report)
-                | Some(Open::Note(..) | Open::Hold(_) | Open::Why(_))
+                | Some(Open::Note(..) | Open::Hold(_) | Open::Why(_) | Open::CrossZoneBytes)
                 | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),

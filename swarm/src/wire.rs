@@ -87,6 +87,9 @@ pub enum Open {
     /// Asks what the receiver has recorded about an image, a file or a model, for `darter why`. The
     /// response is a `String` of JSON, so that a later release can add fields.
     Why(String),
+    /// Asks how many bytes the receiver has had from peers in other zones. The response is a `u64`.
+    /// It is no field of [`NodeReport`], because earlier releases would reject such a report.
+    CrossZoneBytes,
 }
 
 /// A note's text and its age. An empty text means that there is no note.

@@ -44,11 +44,19 @@ pub(crate) struct NodeView {
     /// affect `state`.
     #[serde(default)]
     pub(crate) sources_down: Vec<DownView>,
+    /// The bytes that the node has received from peers in other zones.
+    #[serde(default)]
+    pub(crate) cross_zone_bytes: u64,
 }
 
 impl NodeView {
     /// Returns the view of a node that has sent a report.
-    fn reported(gossip: Option<SocketAddr>, report: NodeReport, down: Vec<DownUpstream>) -> Self {
+    fn reported(
+        gossip: Option<SocketAddr>,
+        report: NodeReport,
+        down: Vec<DownUpstream>,
+        cross_zone_bytes: u64,
+    ) -> Self {
         let state = if report.problems.is_empty() {
             NodeCondition::Healthy
         } else {
@@ -59,6 +67,7 @@ impl NodeView {
             gossip,
             report,
             sources_down: down_views(down),
+            cross_zone_bytes,
         }
     }
 
@@ -73,6 +82,7 @@ impl NodeView {
             gossip: Some(gossip),
             report,
             sources_down: Vec::new(),
+            cross_zone_bytes: 0,
         }
     }
 }
@@ -97,6 +107,11 @@ impl AdminState {
             past_swarm: traffic.bypassed,
             problems: health.failures(),
         }
+    }
+
+    /// Returns the bytes that this node has received from peers in other zones.
+    pub fn cross_zone_bytes(&self) -> u64 {
+        self.traffic().from_other_zones
     }
 
     /// Returns the bytes that this node has received from peers beyond what its own clients needed.
@@ -167,7 +182,8 @@ impl AdminState {
     pub(super) async fn nodes(&self) -> Vec<NodeView> {
         self.refresh_runtime_problems().await;
         let own = |gossip| {
-            NodeView::reported(gossip, self.report(), self.metrics.outages.down_upstreams())
+            let down = self.metrics.outages.down_upstreams();
+            NodeView::reported(gossip, self.report(), down, self.cross_zone_bytes())
         };
         let Some((gossip, reports)) = self.gossip.as_ref().zip(self.reports.as_ref()) else {
             return vec![own(None)];
@@ -175,9 +191,10 @@ impl AdminState {
         // An agent that has just started does not know the members yet.
         self.readiness.wait().await;
         // The names are needed for members that send no report.
-        let (replies, mut down, ..) = tokio::join!(
+        let (replies, mut down, cross_zone, ..) = tokio::join!(
             reports.collect(),
             self.images.upstreams_down(),
+            reports.cross_zone_bytes(),
             self.fetch_member_names(),
             self.refresh_bootstrap_addresses()
         );
@@ -189,7 +206,8 @@ impl AdminState {
             let state = match reply {
                 MemberResponse::Replied(report) => {
                     let down = down.remove(&member.id).unwrap_or_default();
-                    return NodeView::reported(Some(member.gossip), report.clone(), down);
+                    let bytes = cross_zone.get(&member.id).copied().unwrap_or_default();
+                    return NodeView::reported(Some(member.gossip), report.clone(), down, bytes);
                 }
                 MemberResponse::Unsupported => NodeCondition::EarlierRelease,
                 MemberResponse::NoResponse => NodeCondition::Silent,

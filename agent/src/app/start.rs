@@ -19,7 +19,7 @@ use darter_exchange::pull::{PullContext, Pulls, RuntimeBlobSharer, repair};
 use darter_exchange::reports::MemberReports;
 use darter_exchange::traces::{self, TraceExporter, Traces};
 use darter_exchange::upload::requests::PeerRequests;
-use darter_exchange::upload::{AnswerWhy, ReportHold, ServeImages, Uploader};
+use darter_exchange::upload::{AnswerWhy, ReportHold, Responders, ServeImages, Uploader};
 use darter_images::Images;
 use darter_kubelet::CredentialProviders;
 use darter_proxy::{ListenerKind, Proxy, settings as proxy_settings};
@@ -471,15 +471,15 @@ impl Backend {
             let admin = why_state.clone();
             Box::pin(async move { admin.answer_member(&what).await })
         });
-        let uploader = Uploader::new(
-            self.pulls.clone(),
-            node,
-            member_names,
+        let traffic_state = admin.clone();
+        let responders = Responders {
             images,
-            Box::new(move || admin.report()),
+            cross_zone_bytes: Box::new(move || traffic_state.cross_zone_bytes()),
+            report: Box::new(move || admin.report()),
             hold,
             why,
-        );
+        };
+        let uploader = Uploader::new(self.pulls.clone(), node, member_names, responders);
         peer_tasks.spawn(uploader.run(transport.clone(), stop_peers.clone(), UPLOAD_DRAIN));
     }
 

@@ -128,6 +128,11 @@ fn savings(from_peers: u64, from_upstreams: u64, bypassed: u64) -> String {
     text
 }
 
+/// Says how much has come from other zones, unless nothing has.
+fn cross_zone_line(bytes: u64) -> Option<String> {
+    (bytes > 0).then(|| format!("{} came from peers in other zones.", ByteSize(bytes)))
+}
+
 /// Prints the cluster's members and the bytes received from each.
 ///
 /// # Errors

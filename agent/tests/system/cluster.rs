@@ -25,6 +25,25 @@ async fn is_failing(stage: &Stage, at: usize, check: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_bytes_between_zones_are_added_up() {
+    let mut stage = Stage::start(StagePlan {
+        agents: 4,
+        layers: vec![4 * MIB],
+        ..StagePlan::default()
+    })
+    .await;
+    for (at, zone) in ["a", "a", "b", "c"].into_iter().enumerate() {
+        let set_zone = |config: &mut Value| config["node"]["zone"] = json!(zone);
+        stage.restart(at, &[], set_zone).await;
+    }
+    stage.ready().await;
+    for at in 0..4 {
+        stage.pull([at]).await;
+    }
+    shows(&stage, "8.0 MiB came from peers in other zones.", true).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_node_is_shown_with_its_gain_and_its_problems() {
     let mut stage = Stage::start(StagePlan {
         agents: 3,

@@ -464,7 +464,7 @@ impl Liar {
             // Ignore these, as an older version does.
             None | Some(Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_)) => {}
             Some(Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_)) => {}
-            Some(Open::Why(_)) => {}
+            Some(Open::Why(_) | Open::CrossZoneBytes) => {}
             Some(Open::Call(call)) => {
                 stream
                     .send(&self.member.node.peers.call(peer, call).await)

@@ -576,7 +576,7 @@ impl Eavesdropper {
                         }
                         Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_) => {}
                         Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_) => {}
-                        Open::Why(_) => {}
+                        Open::Why(_) | Open::CrossZoneBytes => {}
                     }
                     Ok(())
                 }

@@ -10,7 +10,7 @@ use darter_common::sizes::Sizes;
 use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::introductions::MemberNames;
 use darter_exchange::pull::{BlobRequest, PullContext, Pulls};
-use darter_exchange::upload::Uploader;
+use darter_exchange::upload::{Responders, Uploader};
 use darter_swarm::identity::ClusterKeys;
 use darter_swarm::wire::{Call, Reply};
 use darter_testing::{ScriptedServer, SeenRequest, serve};
@@ -68,15 +68,15 @@ impl TrackerNode {
             "subject".to_owned(),
             Arc::default(),
         ));
-        let uploader = Uploader::new(
-            pulls.clone(),
-            member.node.peers.clone(),
-            introductions,
-            Box::new(|_, _| Box::pin(async { Ok(()) })),
-            Box::new(Default::default),
-            Box::new(|_| Box::pin(std::future::pending())),
-            Box::new(|_| Box::pin(std::future::pending())),
-        );
+        let responders = Responders {
+            images: Box::new(|_, _| Box::pin(async { Ok(()) })),
+            report: Box::new(Default::default),
+            cross_zone_bytes: Box::new(|| 0),
+            hold: Box::new(|_| Box::pin(std::future::pending())),
+            why: Box::new(|_| Box::pin(std::future::pending())),
+        };
+        let peers = member.node.peers.clone();
+        let uploader = Uploader::new(pulls.clone(), peers, introductions, responders);
         let uploads =
             tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));
         Self {

@@ -4,6 +4,7 @@
 
 mod departures;
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_swarm::isolation::Isolation;
 use darter_swarm::wire::{NodeReport, Open};
+use darter_tracker::NodeId;
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
@@ -92,6 +94,20 @@ impl MemberReports {
         };
         let requests = roster.members.values().copied().map(ask);
         members::ask_many(requests).collect().await
+    }
+
+    /// Asks all peers how many bytes they have received from other zones. Earlier releases do not
+    /// count them, and are missing from the result.
+    pub async fn cross_zone_bytes(&self) -> BTreeMap<NodeId, u64> {
+        let roster = self.roster.borrow().clone();
+        let ask = |member: Member| async move {
+            let request = Open::CrossZoneBytes;
+            let reply = members::ask(&self.transport, member, request, REPLY_TIMEOUT).await;
+            Some((member.id, reply.into_reply()?))
+        };
+        let requests = roster.members.values().copied().map(ask);
+        let replies: Vec<_> = members::ask_many(requests).collect().await;
+        replies.into_iter().flatten().collect()
     }
 
     /// Records each departure until gossip ends.

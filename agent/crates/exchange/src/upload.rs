@@ -9,4 +9,4 @@ pub mod requests;
 pub mod serve;
 mod turns;
 
-pub use self::serve::{AnswerWhy, BuildNodeReport, ReportHold, ServeImages, Uploader};
+pub use self::serve::{AnswerWhy, BuildNodeReport, ReportHold, Responders, ServeImages, Uploader};

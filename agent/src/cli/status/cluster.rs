@@ -12,7 +12,7 @@ use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
 use super::pods::{self, PodProblems};
-use super::{StatusArgs, StatusView, savings};
+use super::{StatusArgs, StatusView, cross_zone_line, savings};
 use crate::admin::pull_summary::percent;
 use crate::admin::{DownView, NodeCondition, NodeView};
 use crate::cli::images;
@@ -108,6 +108,7 @@ fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodPr
                     gossip: None,
                     report: NodeReport::default(),
                     sources_down: Vec::new(),
+                    cross_zone_bytes: 0,
                 });
                 nodes.len() - 1
             }
@@ -137,7 +138,12 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
         let _ = writeln!(text, "{down} (seen by {})", abbreviated_list(names));
     }
     let [from_peers, from_upstreams, bypassed] = traffic(nodes);
-    let _ = writeln!(text, "{}\n", savings(from_peers, from_upstreams, bypassed));
+    let _ = writeln!(text, "{}", savings(from_peers, from_upstreams, bypassed));
+    let cross_zone = nodes.iter().map(|node| node.cross_zone_bytes);
+    if let Some(line) = cross_zone_line(cross_zone.fold(0, u64::saturating_add)) {
+        let _ = writeln!(text, "{line}");
+    }
+    text.push('\n');
     let head = [
         "NODE",
         "STATE",
@@ -244,6 +250,7 @@ mod tests {
                 ..NodeReport::default()
             },
             sources_down: Vec::new(),
+            cross_zone_bytes: 0,
         };
         let address = SocketAddr::from(([10, 0, 0, 4], 8002));
         let silent = NodeView {
@@ -270,6 +277,7 @@ mod tests {
         let failing = |name: &str| NodeView {
             state: NodeCondition::Failing,
             gossip: None,
+            cross_zone_bytes: 0,
             sources_down: vec![DownView {
                 source: "r.example".to_owned(),
                 since: if name == "a" { "12:05" } else { "12:00" }.to_owned(),
@@ -292,6 +300,7 @@ mod tests {
             gossip: Some(([10, 0, 0, 9], 8002).into()),
             report: NodeReport::default(),
             sources_down: Vec::new(),
+            cross_zone_bytes: 0,
         };
         let text = overview(&[silent, failing("a"), failing("b")], false);
         let problems = format!(
@@ -308,6 +317,7 @@ mod tests {
             state: NodeCondition::Healthy,
             gossip: None,
             sources_down: Vec::new(),
+            cross_zone_bytes: 0,
             report: NodeReport {
                 name: format!("node-{number}"),
                 version: "1".to_owned(),

@@ -9,7 +9,7 @@ use darter_exchange::traffic::TrafficTotals;
 use serde_json::{Value, json};
 
 use super::pods::{self, PodProblems};
-use super::{StatusArgs, StatusView, savings};
+use super::{StatusArgs, StatusView, cross_zone_line, savings};
 use crate::admin::pull_summary::PullSummary;
 use crate::admin::{CLIENTS_NOTE, MissView, OutagesView, TUNNELS_NOTE};
 use crate::cli::query::{missed, outages, parse_or_default};
@@ -139,12 +139,7 @@ impl NodeState {
             traffic.passed_bytes,
         )];
         let cross_zone: u64 = parse_or_default(&self.traffic["cross_zone_bytes"]);
-        if cross_zone > 0 {
-            lines.push(format!(
-                "{} came from peers in other zones.",
-                ByteSize(cross_zone)
-            ));
-        }
+        lines.extend(cross_zone_line(cross_zone));
         if for_other_nodes > 0 {
             lines.push(format!(
                 "This node has also copied {} for other nodes, which does not count as saved.",

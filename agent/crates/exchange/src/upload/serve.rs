@@ -38,6 +38,20 @@ pub type ReportHold = Box<dyn Fn(Vec<HoldQuery>) -> BoxFuture<'static, HoldRepor
 /// Returns the response to [`Open::Why`].
 pub type AnswerWhy = Box<dyn Fn(String) -> BoxFuture<'static, String> + Send + Sync>;
 
+/// The functions that answer the requests which concern other parts of the agent.
+pub struct Responders {
+    /// Serves [`Open::Images`].
+    pub images: ServeImages,
+    /// Answers [`Open::Report`].
+    pub report: BuildNodeReport,
+    /// Answers [`Open::CrossZoneBytes`].
+    pub cross_zone_bytes: Box<dyn Fn() -> u64 + Send + Sync>,
+    /// Answers [`Open::Hold`].
+    pub hold: ReportHold,
+    /// Answers [`Open::Why`].
+    pub why: AnswerWhy,
+}
+
 /// Serves peers.
 pub struct Uploader {
     pub(super) pulls: Arc<Pulls>,
@@ -47,10 +61,7 @@ pub struct Uploader {
     /// them.
     pub(super) active: TaskTracker,
     introductions: Arc<MemberNames>,
-    images: ServeImages,
-    report: BuildNodeReport,
-    hold: ReportHold,
-    why: AnswerWhy,
+    responders: Responders,
 }
 
 impl Uploader {
@@ -60,20 +71,14 @@ impl Uploader {
         pulls: Arc<Pulls>,
         node: PeerRequests,
         introductions: Arc<MemberNames>,
-        images: ServeImages,
-        report: BuildNodeReport,
-        hold: ReportHold,
-        why: AnswerWhy,
+        responders: Responders,
     ) -> Arc<Self> {
         Arc::new(Self {
             pulls,
             node,
             active: TaskTracker::new(),
             introductions,
-            images,
-            report,
-            hold,
-            why,
+            responders,
         })
     }
 
@@ -147,11 +152,20 @@ impl Uploader {
                 search.serve(task, members, stream).await
             }
             Open::Introduce => stream.send_last(&self.introductions.own()).await,
-            Open::Report => stream.send_last(&(self.report)()).await,
+            Open::Report => stream.send_last(&(self.responders.report)()).await,
+            Open::CrossZoneBytes => {
+                stream
+                    .send_last(&(self.responders.cross_zone_bytes)())
+                    .await
+            }
             Open::Note(name, text) => stream.send_last(&self.pulls.notes.handle(name, text)).await,
-            Open::Hold(queries) => stream.send_last(&(self.hold)(queries).await).await,
-            Open::Why(what) => stream.send_last(&(self.why)(what).await).await,
-            Open::Images => (self.images)(peer, stream).await,
+            Open::Hold(queries) => {
+                stream
+                    .send_last(&(self.responders.hold)(queries).await)
+                    .await
+            }
+            Open::Why(what) => stream.send_last(&(self.responders.why)(what).await).await,
+            Open::Images => (self.responders.images)(peer, stream).await,
             Open::Damage(notice) => {
                 let reply = crate::pull::handle_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
