@@ -18,10 +18,11 @@ use chaos_support::command::{Invocation, wait_for};
 
 /// The routes of all releases, since a program cannot list its own. Add each new one before
 /// recording a release.
-const ROUTES: [&str; 34] = [
+const ROUTES: [&str; 36] = [
     "GET /",
     "GET /_ping",
     "GET /api/v1/cluster",
+    "GET /api/v1/folders",
     "GET /api/v1/hold",
     "GET /api/v1/hold?name=image&age_max_ms=600000",
     "GET /api/v1/holdings",
@@ -32,6 +33,7 @@ const ROUTES: [&str; 34] = [
     "GET /api/v1/missed",
     OUTAGES,
     "GET /api/v1/pulls",
+    "GET /api/v1/runtimes",
     "GET /api/v1/sources",
     "GET /api/v1/tasks",
     "GET /api/v1/tasks/{digest}",
