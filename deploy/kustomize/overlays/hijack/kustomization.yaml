@@ -13,4 +13,4 @@ patchesStrategicMerge:
 images:
   - name: darter
     newName: registry.example.org/darter
-    newTag: 0.4.1
+    newTag: 0.5.0

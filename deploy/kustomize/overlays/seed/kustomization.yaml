@@ -11,4 +11,4 @@ bases:
 images:
   - name: darter
     newName: registry.example.org/darter
-    newTag: 0.4.1
+    newTag: 0.5.0

@@ -12,4 +12,4 @@ patchesStrategicMerge:
 images:
   - name: darter
     newName: registry.example.org/darter
-    newTag: 0.4.1
+    newTag: 0.5.0
