@@ -1,9 +1,11 @@
 //! Finds the images that clients have pulled through agents, from the cluster's facts, and says
-//! which of them the nodes still have between them.
+//! which of them the nodes still have, on one node or spread over several.
 //!
-//! `inventory` knows only the images that are complete on one node, in the tasks of trusted
-//! registries. This module also covers the other registries, the blobs that are spread over seeds,
-//! and the images that have lost a layer. It does no IO.
+//! `inventory` knows only the images that are complete on one node and come from a trusted
+//! registry, which is one that the operator has listed. This module also covers the other
+//! registries, and the images that have lost a layer. It covers the images whose blobs are spread
+//! over several nodes too, such as the seeds (the agents that store blobs for the others). It does
+//! no IO.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,7 +35,7 @@ pub(crate) struct PulledImage {
     pub(crate) scope: Scope,
     /// Whether any node has its manifest or index. Otherwise a client may only have looked it up.
     pub(crate) has_root: bool,
-    /// The manifests below an index that a node has, with their platforms.
+    /// If the root is an index, those of its manifests that some node has, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
     /// The manifests of which every blob is on some node. An index counts if one of its platforms
     /// does.
@@ -75,7 +77,8 @@ pub(crate) fn repositories<'a>(
             .or_else(|| known_by_scope.get(&scope).cloned())
             .or_else(|| name_at_server(&scope));
         let Some(name) = name else { continue };
-        // If no pull of that name goes there any more, its facts are of no use to a new node.
+        // If the proxy no longer sends pulls of `name` to the server of `scope`, a new node would
+        // never look these facts up.
         let routes = proxy.routes(&name);
         if let Some(route) = routes.iter().find(|route| route.scope == scope) {
             found.push(PulledRepository {
@@ -102,7 +105,7 @@ fn name_at_server(scope: &Scope) -> Option<ImageName> {
     ImageName::new(&server.authority(), &scope.repository, "latest")
 }
 
-/// Returns the manifest that a fact has or had.
+/// Returns the manifest that a fact names, even if the registry has since withdrawn it.
 fn manifest_of(fact: &Fact) -> Option<ImageContent> {
     match fact.last_value {
         Some(FactValue::Manifest(resolved)) => Some(resolved.into()),

@@ -57,8 +57,9 @@ pub(crate) fn had_blob(fact_store: &FactStore, repository: &str, digest: Digest)
     })
 }
 
-/// Records an image of a shared repository that a client pulls from other nodes, so that this node
-/// can serve it in turn. The image keeps the time at which it got its name.
+/// Records an image that a client pulls from other nodes, so that this node can serve it in turn.
+/// The image is in a *shared repository*, whose images the nodes serve even if the registry lacks
+/// them. The image keeps the time at which it got its name.
 pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
     let scope = Scope {
         server: String::new(),
@@ -81,8 +82,9 @@ pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
     }
 }
 
-/// Sends the facts about an image to a member that gets the image's blobs. They come from the
-/// image's repository and from its server's own scope, except for those about passwords.
+/// Sends the facts about an image to a member that gets the image's blobs. These are the facts
+/// about the image's repository, and those about its registry as a whole. The facts on whether the
+/// registry accepts a password are left out.
 pub(crate) async fn copy_to(fact_store: &FactStore, member: Member, image: &Image) {
     let digests: BTreeSet<Digest> = image.parts.iter().map(|part| part.digest).collect();
     let belongs = |subject: &&Subject| match subject {

@@ -1,7 +1,8 @@
 //! Finds an image in the cluster.
 //!
-//! Nodes do not announce names, so removing an image needs no message. Each name has a home, which
-//! queries all members on demand and shares the result among concurrent requests.
+//! Nodes do not gossip the names of images, so removing an image needs no message. Each name has a
+//! home, as each blob does. That member queries all members on demand and shares the result among
+//! concurrent requests.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -72,7 +73,8 @@ impl ImageSearch {
         Some(image)
     }
 
-    /// Looks for a digest among the images that were recently found. A tag always needs a search.
+    /// Looks for the manifest or blob with the digest in `name` among the images that were recently
+    /// found. A tag always needs a search.
     pub(crate) fn find_recent(&self, name: &ImageName) -> Option<ImageContent> {
         name.digest()?;
         self.found.find_map(|image| image.part(name))
@@ -102,7 +104,8 @@ impl ImageSearch {
         latest
     }
 
-    /// Queries the name's home. Returns `None` if it does not reply or is this node.
+    /// Queries the name's home. Returns `None` if the home does not reply or is this node, and
+    /// `Some(None)` if the home has found no such image.
     async fn query_home(&self, name: &ImageName) -> Option<Option<Image>> {
         let home = (*self.members.homes(&name.to_string()).first()?)?;
         timeout(

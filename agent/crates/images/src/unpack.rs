@@ -39,17 +39,18 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long containerd has to respond to a query, or to remove snapshots.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often the agent checks for its ended leases and for a full disk.
+/// How often the agent checks for a full disk, and for those of its leases in containerd that have
+/// ended (see `leases`).
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Unpacks images on this node.
 pub(crate) struct Unpacker {
     config: UnpackConfig,
-    /// containerd's socket and blobs; `None` if unpacking is off.
+    /// containerd's socket and the directory of its blobs; `None` if unpacking is off.
     paths: Option<(PathBuf, PathBuf)>,
     pulls: Arc<Pulls>,
     /// One permit for each image that is being unpacked or is queued.
-    orders: Semaphore,
+    job_permits: Semaphore,
     /// Held by the running job. While nobody holds it, any work lease in containerd (see `leases`)
     /// is left over from an earlier job, and may be deleted.
     job_lock: Mutex<()>,
@@ -63,7 +64,7 @@ impl Unpacker {
             config: config.unpack,
             paths: if config.unpack.enabled { paths } else { None },
             pulls,
-            orders: Semaphore::new(ORDERS_MAX),
+            job_permits: Semaphore::new(ORDERS_MAX),
             job_lock: Mutex::default(),
         }
     }
@@ -108,7 +109,7 @@ impl Unpacker {
             Ok(steps) => steps,
             Err(error) => return UnpackState::Skipped(error.to_string()),
         };
-        let Ok(_order) = self.orders.try_acquire() else {
+        let Ok(_permit) = self.job_permits.try_acquire() else {
             return UnpackState::Skipped(format!("{ORDERS_MAX} images are waiting already"));
         };
         let _job_lock = self.job_lock.lock().await;
@@ -147,7 +148,8 @@ impl Unpacker {
         })
     }
 
-    /// Unpacks the images of rolling updates, and deletes ended leases. Never returns.
+    /// Unpacks the images of rolling updates, and deletes the agent's leases in containerd once
+    /// they have ended. Never returns.
     pub(crate) async fn run(&self, rollouts: &Rollouts) {
         let unpack_ahead = async {
             while let Some(plan) = rollouts.next().await {

@@ -1,9 +1,11 @@
-//! The names in containerd whose pull the agent has not seen, and when it last asked the registry
-//! to confirm each.
+//! The image names in containerd whose pull the agent has not seen, and when it last asked the
+//! registry to confirm each (see `confirm`). A name's *target* is the digest of the manifest or
+//! index that it points to.
 //!
-//! They are saved, so that a restart repeats no refused request. Each also has the time at which
-//! containerd named the image. If the time of the confirmation counted instead, an old image would
-//! look newly pulled, and would displace the latest ones that the `keep` setting retains.
+//! The names are saved on disk, so that a restart repeats no refused request. Each also has the
+//! time at which containerd named the image. If the time of the confirmation counted instead, an
+//! old image would look newly pulled, and would displace the latest ones that the `keep` setting
+//! retains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -72,7 +74,7 @@ impl UnseenNames {
             .fetch_or(*names != before, Ordering::Relaxed);
     }
 
-    /// Returns when containerd gave such a name this target.
+    /// Returns when containerd gave `name` this target, if the name is an unseen one.
     pub(crate) fn named_at(&self, name: &ImageName, target: Digest) -> Option<SystemTime> {
         let unseen = *lock(&self.names).get(name)?;
         (unseen.target == target).then_some(unseen.named_at)

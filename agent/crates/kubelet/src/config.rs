@@ -19,11 +19,12 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// The limit for the files of a directory, and for providers. More are an error.
 const PROVIDERS_MAX: usize = 64;
 
-/// The versions of both API groups. They have the same fields, except for `tokenAttributes`.
+/// The accepted versions of the configuration's API group, and of the group in which a provider
+/// gets its requests. All versions have the same fields, except for `tokenAttributes`.
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 
-/// Why the configuration is unusable. The operator must fix it. No message quotes an argument or a
-/// variable, which may be secret.
+/// Why the configuration is unusable. The operator must fix it. No message quotes a provider's
+/// argument or environment variable, which may be secret.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfigError {
     #[error("{} cannot be read: {error}", path.display())]
@@ -142,7 +143,8 @@ fn parse(text: &str) -> Result<Vec<ProviderEntry>, String> {
     let document = serde_json::from_str(text).or_else(|_| first_yaml_document(text))?;
     let file = ConfigFile::deserialize(document).map_err(|error| {
         let message = error.to_string();
-        // The first part of such a message quotes the value.
+        // In a message about a wrong type, the part before "expected" quotes the value, which may
+        // be secret.
         match message.rsplit_once(", expected ") {
             Some((_, expected)) => format!("a value has the wrong type, expected {expected}"),
             None => message,

@@ -1,4 +1,5 @@
-//! Passwords by the repositories that they cover, in the order in which the kubelet tries them.
+//! Passwords by the repositories that they cover, in the order in which the kubelet tries them. A
+//! password's *key* is the pattern for those repositories, such as `registry.example.org/team`.
 
 use std::cmp::Reverse;
 

@@ -2,9 +2,9 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! [`CredentialProviders`] runs the kubelet's image credential providers, whose passwords are the
-//! node identity. The caller decides which requests may use them. [`pull_secret_passwords`] reads
-//! an image pull Secret.
+//! [`CredentialProviders`] runs the kubelet's image credential providers, whose passwords belong to
+//! the *node identity*: the node's role at its cloud. The caller decides which requests may use
+//! these passwords. [`pull_secret_passwords`] reads an image pull Secret.
 //!
 //! | module | subject |
 //! |---|---|

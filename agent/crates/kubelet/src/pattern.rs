@@ -31,8 +31,8 @@ impl ImagePattern {
         })
     }
 
-    /// Parses the key of a password. Unlike a pattern in `matchImages`, it may be the URL of the
-    /// registry's API.
+    /// Parses the key under which a Secret or a provider's response lists a password. Unlike a
+    /// pattern in `matchImages`, it may be the URL of the registry's API.
     pub(crate) fn parse_key(key: &str) -> Option<Self> {
         let schemeless = key.strip_prefix("https://").or(key.strip_prefix("http://"));
         let mut pattern = Self::parse(schemeless.unwrap_or(key))?;

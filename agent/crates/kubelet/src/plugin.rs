@@ -21,7 +21,9 @@ use crate::pattern::ImagePattern;
 /// The kubelet's timeout for a provider. The provider is then killed.
 pub(crate) const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The size limit for each output. A longer response is an error, and further messages are dropped.
+/// The size limit for the standard output, which has the response, and for the standard error,
+/// which has the provider's *messages*. A longer response is an error, and further messages are
+/// dropped.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 
 /// How much of a provider's last message an error quotes.
@@ -30,12 +32,12 @@ const MESSAGE_CHARS_MAX: usize = 400;
 /// A word of this length in a message may be a token. An AWS secret key is this long.
 const TOKEN_CHARS_MIN: usize = 40;
 
-/// A provider does not get the agent's variables that begin with one of these. A cloud's would make
-/// it sign in with the role of the agent's pod, and not with the node's. The agent's own may hold
-/// the cluster's secret.
+/// A provider does not get the agent's environment variables that begin with one of these. A
+/// cloud's variables would make the provider sign in with the role of the agent's pod, and not with
+/// the node's. darter's own variables may hold the cluster's secret.
 const WITHHELD_VARIABLES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "DARTER_"];
 
-/// One entry of the kubelet's configuration.
+/// A provider's program, as one entry of the kubelet's configuration describes it.
 pub(crate) struct Plugin {
     pub(crate) program: PathBuf,
     /// The `apiVersion` of the request, which the response must repeat.

@@ -1,8 +1,8 @@
 //! One provider: caches its responses, and decides when its program runs.
 //!
-//! Runs take turns per registry, so concurrent callers share a response as far as its
-//! `cacheKeyType` allows. A failure delays only the runs for its own registry, because a provider
-//! may fail at one registry and work at another.
+//! A *run* here is one execution of that program. Each registry has one run at a time, so
+//! concurrent callers share a response as far as its `cacheKeyType` allows. A failure delays only
+//! the runs for its own registry, because a provider may fail at one registry and work at another.
 
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,15 +28,15 @@ pub(crate) const RECENT_AGE_MAX: Duration = Duration::from_secs(5);
 /// The size of each table. A full table evicts the least recently used, which costs another run.
 const ENTRIES_MAX: usize = 256;
 
-/// The run for a registry that no caller has seen finish. It is a task, so that a slow provider
-/// finishes, and a hung one is reported, even if every caller gives up first.
+/// The run for a registry that no caller has seen finish. It is a Tokio task, so that a slow
+/// provider finishes, and a hung one is logged, even if every caller gives up first.
 type PendingRun = Option<AbortOnDropHandle<()>>;
 
 #[derive(Debug)]
 pub(crate) struct Provider {
     state: Arc<ProviderState>,
     /// The lock of each registry. Its holder may start a run.
-    turns: LruTable<String, Arc<tokio::sync::Mutex<PendingRun>>, ENTRIES_MAX>,
+    run_locks: LruTable<String, Arc<tokio::sync::Mutex<PendingRun>>, ENTRIES_MAX>,
 }
 
 /// What the runs of a provider have returned.
@@ -54,7 +54,7 @@ struct ProviderState {
 #[derive(Debug)]
 pub(crate) struct CachedResponse {
     pub(crate) keyring: Keyring,
-    /// The number of earlier responses.
+    /// The number of responses that the provider has given before this one.
     serial: u64,
     issued_at: Instant,
     cache_duration: Duration,
@@ -80,7 +80,7 @@ impl Provider {
         }
         Self {
             state: Arc::new(state),
-            turns: LruTable::default(),
+            run_locks: LruTable::default(),
         }
     }
 
@@ -103,8 +103,9 @@ impl Provider {
         }
     }
 
-    /// Returns the response for `repository`, or `None` if the provider fails. A cached response
-    /// must be recent or have another password than `refused`.
+    /// Returns the response for `repository`, or `None` if the provider fails. `refused` is a
+    /// password that a registry has just refused, if any. A cached response then counts only if it
+    /// is recent or has another password.
     pub(crate) async fn response(
         &self,
         repository: &str,
@@ -121,8 +122,8 @@ impl Provider {
             return Some(response);
         }
         let registry = registry_of(repository).to_owned();
-        let turn = self.turns.get_or_insert(registry.clone(), Arc::default);
-        let mut pending = turn.lock().await;
+        let run_lock = self.run_locks.get_or_insert(registry.clone(), Arc::default);
+        let mut pending = run_lock.lock().await;
         finish(&mut pending).await;
         if usable().is_none() && !self.state.failures.contains(&registry) {
             let run = self.state.clone().run(repository.to_owned());
@@ -206,7 +207,8 @@ impl CachedResponse {
     }
 }
 
-/// Waits for the pending run, if any. If the caller gives up, the run stays for the next one.
+/// Waits for the pending run, if any. If the caller gives up, the run stays pending for the next
+/// caller.
 async fn finish(pending: &mut PendingRun) {
     if let Some(run) = pending {
         // The task stores its own result.

@@ -25,8 +25,8 @@ pub struct CredentialProviders {
 pub enum Renewal {
     /// The password may have expired, and the provider has this one now.
     Renewed(HeaderValue),
-    /// The password is only seconds old, or the provider returns it again. The refusal is about the
-    /// identity.
+    /// The password is only seconds old, or the provider returns it again. So the password has not
+    /// expired, and the registry has refused the cloud role behind it.
     Current,
     /// The provider fails or returns no password, so nothing is known.
     Unavailable,

@@ -43,8 +43,8 @@ pub enum PullSecretError {
 /// Returns the passwords for `repository`, each as a sensitive Basic `Authorization`. There is at
 /// least one, and they are in the order in which the kubelet tries them.
 ///
-/// Two of docker's rules add to the kubelet's. All of Docker Hub's names are equal. If no key
-/// matches, a key with a scheme covers its whole host, whatever its path.
+/// Two of docker's rules add to the kubelet's. All of Docker Hub's host names count as one
+/// registry. If no key matches, a key with a scheme covers its whole host, whatever its path.
 ///
 /// # Errors
 /// See [`PullSecretError`]. No error quotes the text.
@@ -90,7 +90,7 @@ fn user_and_password(entry: &Map<String, Value>) -> Result<Vec<u8>, PullSecretEr
     let text = |name| field(entry, name).and_then(Value::as_str).unwrap_or("");
     let joined = match text("auth") {
         "" => format!("{}:{}", text("username"), text("password")).into_bytes(),
-        // The program base64 wraps long lines.
+        // The `base64` command wraps long lines, so `auth` may contain line breaks.
         auth => BASE64
             .decode(auth.replace(['\r', '\n'], "").trim())
             .map_err(|_| PullSecretError::MalformedAuth)?,

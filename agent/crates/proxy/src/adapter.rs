@@ -23,7 +23,7 @@ use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
 
 /// The number of redirect targets that are remembered. The target of a forgotten one is shared only
-/// if a rule matches it.
+/// if one of the operator's rules (`identify::rules`) matches it.
 const REDIRECTS_MAX: usize = 1024;
 
 /// The protocol of one kind of upstream.
@@ -44,9 +44,11 @@ pub(crate) trait Adapter: Send + Sync {
         None
     }
 
-    /// Returns the stale response that this policy allows the client, if the cluster has one. The
-    /// verdict says whether the upstream is down, or may only be limiting this client. This method
-    /// may be called several times for one request, so it must neither serve nor record anything.
+    /// Returns the stale response that this value of `when_registry_down` allows the client, if the
+    /// cluster has one. A *stale response* is built from facts and cached content, in place of the
+    /// upstream's. The verdict says whether the upstream is down, or may only be limiting this
+    /// client. This method may be called several times for one request, so it must neither serve
+    /// nor record anything.
     fn stale_response(
         &self,
         _: WhenRegistryDown,
@@ -71,8 +73,8 @@ pub(crate) trait Adapter: Send + Sync {
         None
     }
 
-    /// Adjusts the final outcome to the client's own request, which may differ from the one that
-    /// has produced it.
+    /// Adjusts the final outcome to the client's own request. The outcome may stem from another
+    /// request, such as the one to a pull-through cache.
     fn finish<'a>(&'a self, _: &'a ClientRequest, _: &'a mut Outcome) -> BoxFuture<'a, ()> {
         Box::pin(async move {})
     }
@@ -135,17 +137,19 @@ pub(crate) enum ContentKind {
     Blob {
         /// The client, whose next layers may be prefetched.
         client: Option<ClientIdentity>,
-        /// Whether the registry has confirmed that this client gets the blob. Without that, wrong
+        /// Whether the registry has confirmed that this client gets the blob. If it has not, wrong
         /// bytes may be a sign-in page, which some registries send for any digest, and not a
         /// damaged blob.
         is_confirmed: bool,
     },
     File,
-    /// A hub's file. Its client has been given the headers already, and expects no redirect.
+    /// A hub's file. The agent describes it to clients as if it had no redirect. So if the upstream
+    /// must serve it, the agent follows the redirects itself, and adds the grant's headers.
     Announced,
 }
 
-/// An upstream's description of content that it grants.
+/// An upstream's confirmation that the client may read some content, with its description of that
+/// content.
 pub(crate) struct Grant {
     /// `None` if the upstream reports none.
     pub(crate) length: Option<u64>,

@@ -1,10 +1,12 @@
 //! Decides whether a client may read content. Each client is authorized by the upstream, with its
 //! own credentials: those of the client that filled the cache prove nothing about the next.
 //!
-//! A grant is cached briefly in `verdicts`, and `outage` stores it for use while the upstream is
-//! down. An image's manifest also authorizes its recipient for the blobs that it lists, within the
-//! same repository. Some registries serve manifests to credentials that may not read blobs, so some
-//! clients must first prove their access by getting one byte of a blob: see the module `readers`.
+//! A *grant* is the upstream's confirmation that given credentials may read given content. It is
+//! cached briefly in `verdicts`, and `outage` stores it for use while the upstream is down. An
+//! image's manifest also authorizes its recipient for the blobs that it lists, within the same
+//! repository. Some registries, however, serve manifests to credentials that may not read blobs, so
+//! some clients must first prove their access by getting one byte of a blob: see the module
+//! `readers`.
 
 mod check;
 pub(crate) mod destination;
@@ -53,16 +55,18 @@ use self::readers::BlobGrants;
 pub(crate) use self::verdicts::GRANT_TTL;
 use self::verdicts::VerdictCache;
 
-/// How long the check of content that the repository is known to have may take if
+/// How long an access check may take, if the repository is known to have the content and
 /// `when_registry_down` is `deny`. The client's own request is forwarded after that. Some
 /// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD.
 const KNOWN_CONTENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a client waits for the homes to say whether its manifest is blocked. A live home takes
-/// milliseconds. After that, this node's own facts decide.
+/// How long a client waits to learn whether its manifest is blocked (see `Authorizer::block`). The
+/// agent asks the homes of the repository's facts. A live home takes milliseconds. After that, this
+/// node's own facts decide.
 const HOMES_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The registry's grant for a GET of a manifest.
+/// The grant that follows from the registry's response to a GET of a manifest, as opposed to a
+/// HEAD.
 pub(crate) struct GetGrant {
     pub(crate) length: u64,
     pub(crate) headers: HeaderMap,
@@ -88,7 +92,8 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates an authorizer with an empty cache. Passwords are hashed under `secrets`.
+    /// Creates an authorizer with an empty cache. Passwords are hashed under `secrets`, which are
+    /// the cluster's.
     pub(crate) fn new(
         upstream: Arc<Upstream>,
         facts: Arc<FactStore>,
@@ -185,7 +190,7 @@ impl Authorizer {
         let repository = &query.repository;
         let has_timeout = !repository.allows_stale() && self.knows(repository, query.item);
         // Only a GET proves access to a blob. A manifest gets a HEAD, because a registry counts its
-        // GET as a pull.
+        // GET as a pull. So does a blob of a repository that has just proved to be public.
         let by_get =
             !query.item.is_manifest && !self.blob_grants.is_public(repository, query.identity);
         let item = query.item;
@@ -242,8 +247,8 @@ impl Authorizer {
         at: Instant,
     ) {
         let digest = item.digest;
-        // A registry checks the blobs that a manifest lists when that is pushed. Content of any
-        // other type could list any digest, so it is not recorded as a manifest.
+        // When a manifest of a known type is pushed, the registry checks the blobs that it lists.
+        // Content of any other type could list any digest, so it is not recorded as a manifest.
         let value = if !item.is_manifest {
             self.cache().record_length(repository, digest, length);
             FactValue::Blob(digest, length)
@@ -281,8 +286,9 @@ impl Authorizer {
         if !repository.allows_stale() {
             return;
         }
-        // A token that was fetched elsewhere may outlast a revocation by minutes, and the agent
-        // would not see that. So it gets no grant for the image itself.
+        // A token that was not fetched through the agent may outlast the revocation of its
+        // credentials by minutes, and the agent would not see the revocation. So such a client gets
+        // no lasting grant for the image itself.
         let image = image.filter(|_| !matches!(client.proof, IdentityProof::ForeignToken { .. }));
         // Until the client has proved that it may read blobs (see `readers`), its grant covers only
         // manifests.
@@ -377,7 +383,8 @@ impl Authorizer {
         self.cache().insert_response(query, verdict, at, at);
     }
 
-    /// Like [`Self::record_manifest_head`], for a GET. That also ends any block of the manifest.
+    /// Like [`Self::record_manifest_head`], for a GET. A successful GET also ends any block of the
+    /// manifest (see `Self::block`).
     pub(crate) fn record_manifest_get(
         &self,
         repository: &Repository,
@@ -421,8 +428,9 @@ impl Authorizer {
     }
 
     /// Records that the registry refuses the GET of a manifest to a client that may read its
-    /// repository. Until a GET succeeds, no node serves the manifest in the registry's place.
-    /// Cached grants exist under every policy, so this fact is always replicated.
+    /// repository. Such a *block* may come from a vulnerability scanner. Until a GET succeeds, no
+    /// node serves the manifest in the registry's place. Other members serve manifests on their
+    /// cached grants whatever `when_registry_down` says, so this fact is always replicated.
     pub(crate) fn block(&self, repository: &Repository, digest: Digest) {
         let facts = &self.outage_grants.facts;
         let subject = Subject::manifest_get(digest);
@@ -569,7 +577,8 @@ impl Authorizer {
         let scope = repository.scope();
         let value =
             |blob: Descriptor| FactValue::Blob(blob.digest, self.cache().length(repository, blob));
-        // These facts stay on this node, because other members can read them from the manifest too.
+        // These facts are not replicated, because other members can derive them from the manifest
+        // too.
         for &blob in manifest.checked_blobs() {
             let subject = Subject::Blob(blob.digest);
             outage_grants
@@ -620,8 +629,9 @@ impl Authorizer {
     }
 }
 
-/// Returns whether the registry may have refused the agent's anonymous token. Another client
-/// without credentials must get its own challenge.
+/// Returns whether the registry may have refused the agent's anonymous token. Such a refusal is
+/// neither cached nor shared, because another client without credentials must get its own
+/// challenge.
 fn refuses_anonymous_token(request: &UpstreamRequest, verdict: &AccessVerdict) -> bool {
     request.auth.credentials == Credentials::Anonymous
         && matches!(verdict, AccessVerdict::Refused(_))

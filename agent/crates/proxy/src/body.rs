@@ -165,8 +165,9 @@ pub(crate) fn from_task(
 /// Withholds the last chunk until all have matched `digest`, so that corrupt data never looks like
 /// a success. `length` is what the client was promised, and where it stops reading.
 pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> Chunks {
-    // Excess bytes must fail the stream here. They would otherwise release the chunk that completes
-    // the promised length, before any check.
+    // Excess bytes must fail the stream here. A chunk is withheld only until the next one arrives.
+    // So excess bytes would otherwise release the chunk that completes the promised length, before
+    // any check.
     let mut remaining = length.unwrap_or(u64::MAX);
     let limited = chunks.map(move |chunk| {
         let chunk = chunk?;

@@ -1,7 +1,7 @@
 //! Keeps web pages away from the agent's own origin.
 //!
 //! All mirrored hosts and all endpoints share that origin. A page that one of them serves could
-//! otherwise read all the others, with this node's address and the agent's credentials.
+//! otherwise read from all the others, with this node's address and the agent's credentials.
 
 use darter_upstream::retain_headers;
 use http::header::{CONTENT_SECURITY_POLICY, HeaderMap, HeaderName, HeaderValue};

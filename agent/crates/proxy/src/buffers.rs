@@ -1,4 +1,5 @@
-//! The memory for responses that are held whole: manifests, tokens and documents.
+//! The memory for responses that are held whole: manifests, tokens, and the responses that
+//! `documents` saves for outages.
 //!
 //! Each request may hold a small response, and the limit on connections bounds the sum of those.
 //! Larger responses share one budget. Once it is used up, they are streamed from the upstream, and

@@ -52,7 +52,8 @@ pub(crate) struct ClientRequest {
     pub(crate) requested: Uri,
     /// The server that the client has named.
     pub(crate) named: Server,
-    /// The server that the agent contacts. It differs from `named` if a `via` or a rule applies.
+    /// The server that the agent contacts. It differs from `named` if a pull-through cache (`via`)
+    /// or one of the operator's rules applies.
     pub(crate) contacted: Server,
     /// Whether the contacted server is in the configuration. Only then does its claim to have a
     /// digest give access to the cluster's copy of that blob.
@@ -80,16 +81,18 @@ pub(crate) struct ClientRequest {
     /// The scheme and host at which the client can reach the agent's own token service (`realm`),
     /// if it can.
     pub(crate) realm_origin: Option<String>,
-    /// The node identity, if the client is on the node and a provider matches its repository.
+    /// The node identity, if the client is on the node and one of the kubelet's credential
+    /// providers matches its repository.
     pub(crate) node_identity: Option<NodeIdentity>,
 }
 
 /// What the steps of one request tell each other.
 #[derive(Default)]
 pub(crate) struct RequestNotes {
-    /// Whether the outage policy has denied the client a stale response.
+    /// Whether `when_registry_down` has denied the client a stale response.
     pub(crate) is_stale_denied: AtomicBool,
-    /// Whether the client got no stale response because the registry has blocked the image.
+    /// Whether the client got no stale response because the registry has blocked the image: it
+    /// refuses that one manifest to clients that may read the repository.
     pub(crate) is_blocked: AtomicBool,
     /// The explanation of either case for `darter why`, once the request has failed.
     pub(crate) why_withheld: OnceLock<&'static str>,
@@ -129,7 +132,7 @@ pub(crate) enum Item {
 }
 
 /// What is needed to check that a package index links to a package's server. A client on another
-/// machine may reach that server only if it does.
+/// machine may reach that server only if the index links to it.
 #[derive(Clone)]
 pub(crate) struct LinkProof {
     /// The package's server, as links spell it.
@@ -235,12 +238,14 @@ impl ClientRequest {
         Some(path.display_repository(&self.named.authority()))
     }
 
-    /// Returns the item's human-readable name and its host, for reports.
+    /// Returns the item's human-readable name and its host, for the records of requests that
+    /// `darter status` and `darter why` show.
     pub(crate) fn requested_item(&self, names: &TaskNames) -> RequestedItem {
         let host = self.contacted.authority();
         let (name, is_image) = match &self.item {
             Item::Registry(path) => {
-                // The client does not know of the cache, so the name is that of its own registry.
+                // The client does not know of the pull-through cache, so the name is that of its
+                // own registry.
                 let own = self
                     .named_repository()
                     .filter(|_| self.is_at_pull_through_cache());

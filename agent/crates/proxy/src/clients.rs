@@ -66,8 +66,8 @@ where
             () = sleep_until(next_check.unwrap_or_else(Instant::now)), if next_check.is_some() => {}
         }
     }
-    // The queued clients have left the kernel's backlog, so a successor cannot accept them. They
-    // are served here, even beyond the limits.
+    // The queued clients have left the kernel's backlog, so the new agent that inherits the socket
+    // in a hot restart cannot accept them. They are served here, even beyond the limits.
     for (client, stream) in slots.into_waiting() {
         let stream = WatchedConnection::new(stream, limits.stall_timeout);
         connections.spawn(handler(stream, client));

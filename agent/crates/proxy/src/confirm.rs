@@ -2,8 +2,8 @@
 //! containerd already has. A confirmation is a HEAD of the image's manifest. Its facts let the
 //! cluster serve the image in an outage.
 //!
-//! They go through the same pipeline as containerd's own requests, so the facts are recorded where
-//! its next pull looks for them.
+//! These requests go through the same pipeline as containerd's own, so the facts are recorded where
+//! containerd's next pull looks for them.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ use crate::pipeline::Pipeline;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Registries for Proxy {
-    /// Any server can claim to have a digest, so only a trusted registry's confirmation lets the
-    /// agent serve containerd's blobs.
+    /// Any server can claim to have a digest, so the agent serves containerd's blobs only on the
+    /// confirmation of a trusted registry, which is one in the configuration.
     fn may_serve_offline(&self, name: &ImageName) -> bool {
         let identifier = &self.pipeline.identifier;
         let identify =
@@ -79,8 +79,9 @@ async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
     outcome
 }
 
-/// Builds the HEAD that containerd would send to its mirror. `no-cache` makes it reach the
-/// registry. Behind a pull-through cache, the operator may have excluded the registry itself.
+/// Builds the HEAD that containerd would send to its mirror. `no-cache` keeps the agent from
+/// answering it from its own caches. `NO_FALLBACK` says that this client never turns to the
+/// registry behind a pull-through cache, which the operator may have ruled out.
 fn manifest_request(name: &ImageName) -> Option<Parts> {
     let digest = name.digest().map(|digest| digest.to_string());
     let reference = name.tag().or(digest.as_deref())?;

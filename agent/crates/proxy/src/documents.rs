@@ -74,7 +74,7 @@ pub(crate) fn to_saved_response(
 /// Returns the headers of a saved response.
 pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
     let parse = |(name, value): &(String, String)| {
-        // The fact may come from a peer, so the list of headers applies here too.
+        // The fact may come from a peer, so `SAVED_HEADERS` filters the headers here too.
         let name = SAVED_HEADERS.into_iter().find(|allowed| allowed == name)?;
         Some((
             HeaderName::from_static(name),
@@ -86,7 +86,7 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
 
 /// Returns the same response, and saves its body once that has streamed completely. `record` then
 /// gets the stored form and the body. If the body is too long or cannot be decoded, `record` gets
-/// its start as an error.
+/// the body's first bytes as the error.
 pub(crate) fn save_while_streaming(
     services: &Services,
     repository: &Repository,

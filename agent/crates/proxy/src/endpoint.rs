@@ -18,9 +18,9 @@ use crate::outcome::Refusal;
 pub struct EndpointSettings {
     /// The upstream's URL, including any base path.
     pub url: Uri,
-    /// Whether the operator has set the URL. If not, the mirror takes precedence: a request below
-    /// the prefix goes to the mirror if the request, its port or the operator names a server to
-    /// mirror.
+    /// Whether the operator has set the URL. If not, the registry mirror (`identify::mirror`) takes
+    /// precedence: a request below the prefix goes to the mirror if the request, its port or the
+    /// operator names a server to mirror.
     pub is_explicit: bool,
 }
 

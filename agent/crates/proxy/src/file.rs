@@ -34,8 +34,8 @@ use crate::{open, range};
 /// usually data that many nodes need.
 const TEXT_BYTES_MAX: u64 = 64 << 20;
 
-/// Conditional headers left to the upstream. The others are evaluated against the version known
-/// here.
+/// Conditional headers left to the upstream. The agent itself evaluates `If-Match` and `If-Range`,
+/// against the version that the access check has found.
 const CONDITIONS: [HeaderName; 3] = [IF_NONE_MATCH, IF_MODIFIED_SINCE, IF_UNMODIFIED_SINCE];
 
 /// The adapter for a GET of a file.
@@ -76,16 +76,17 @@ impl Adapter for FileAdapter<'_> {
                 return pass(MissReason::Unusual).await;
             }
             if hints.digest.is_some() {
-                // The fetches of a file with a digest check no version. With a cached check, they
-                // could therefore mix two versions.
+                // The agent fetches the pieces of a file with a digest without comparing validators
+                // (see below). If an earlier access check were reused, a change of the file would
+                // go unnoticed, and two versions could mix.
                 services
                     .authorizer
                     .files
                     .forget(&client_request.upstream_request);
             }
             let checks = &services.authorizer.files;
-            // A client that shares a task with other credentials must prove its access with a GET.
-            // A HEAD only describes the file.
+            // A client that shares a task with clients that have other credentials must prove its
+            // access with a GET. A HEAD only describes the file.
             let needs_get = name::omits_credentials(&client_request.upstream_request, hints);
             let check = access::describe(services, &client_request.upstream_request, needs_get);
             let (length, mut headers) = match checks
@@ -196,9 +197,9 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
 /// Returns whether the upstream, which has refused the agent's check, would also refuse the
 /// client's own request.
 ///
-/// Credentials may sign the method and the headers, and upstreams differ in the status for a
-/// mismatch. A password or a token is not tried twice, because some servers lock an account after a
-/// few failures.
+/// Credentials may sign the method and the headers. The check changes those, so its refusal may be
+/// due to the signature alone, and upstreams differ in the status for that. A password or a token
+/// is not tried twice, because some servers lock an account after a few failures.
 fn refusal_applies_to_client(status: StatusCode, request: &UpstreamRequest) -> bool {
     let is_unsigned = |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
     matches!(status.as_u16(), 401 | 404 | 410)
@@ -207,7 +208,8 @@ fn refusal_applies_to_client(status: StatusCode, request: &UpstreamRequest) -> b
 }
 
 /// Returns whether the response is a web page. Its relative links need the client to follow the
-/// upstream's redirects itself. It is also smaller compressed than it would be in the swarm.
+/// upstream's redirects itself. The upstream can also send it compressed, whereas the swarm shares
+/// files uncompressed.
 fn is_html(headers: &HeaderMap) -> bool {
     list_elements(headers, &CONTENT_TYPE).any(|kind| kind.starts_with("text/html"))
 }
@@ -247,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compressed_text_comes_from_the_source() {
+    fn compressed_text_comes_from_the_upstream() {
         for (accepted, kind, varies, expected) in [
             (
                 "br, gzip",

@@ -34,7 +34,8 @@ pub(crate) struct UpstreamResponse<B = Incoming> {
 
 impl<B> UpstreamResponse<B> {
     pub(crate) fn new(mut response: Response<B>, url: Uri) -> Self {
-        // An HTTP/1.0 body may end with its connection, so a truncated one would look complete.
+        // The client's response is never HTTP/1.0 just because the upstream's is. An HTTP/1.0 body
+        // may end with its connection, so a truncated one would look complete.
         *response.version_mut() = Version::HTTP_11;
         strip_hop_by_hop(response.headers_mut());
         let error = error_class_of(&response).map(|error_class| (error_class, response.status()));
@@ -63,7 +64,7 @@ impl<B> UpstreamResponse<B> {
     }
 }
 
-/// A response that is no error, and a copy of its body unless that is too long to buffer.
+/// A response that is no error, and a copy of its body unless the body is too long to buffer.
 type BufferedResponse = (Response<ResponseBody>, Option<Bytes>);
 
 /// Sends requests to upstreams, except the swarm's requests for pieces.

@@ -2,10 +2,11 @@
 //! from the hub once.
 //!
 //! The agent checks each file with the hub for each client, using the client's token. The hub
-//! reports the SHA-256 and length, and the swarm serves the bytes. The agent removes redirects, and
-//! hints at Xet (the hub's chunk-based protocol), because clients would follow them and bypass the
-//! swarm. A client that would resume at the redirect's target is given the file's URL at its commit
-//! instead.
+//! reports the SHA-256 and length, and the swarm serves the bytes. The hub redirects the downloads
+//! of large files to another server, its *storage*. The agent removes those redirects from its
+//! responses, and also the hints that point to Xet (the hub's chunk-based protocol). Clients would
+//! follow both, and bypass the swarm. A client that would resume at the redirect's target is given
+//! the file's URL at its commit instead.
 
 mod description;
 mod grants;
@@ -224,9 +225,9 @@ impl Adapter for HubRequest<'_> {
             let Some(refusal) = refusal else { return };
             let status = refusal.status;
             let headers = refusal.headers;
-            // All anonymous clients share one grant. A 403 without the hub's error code may come
-            // from a firewall that rejects this one client's headers, and must not revoke the grant
-            // for all.
+            // All anonymous clients share one grant for outages. A 403 without the hub's error code
+            // may come from a firewall that rejects this one client's headers, and must not revoke
+            // the grant for all.
             let may_be_firewall =
                 status == StatusCode::FORBIDDEN && !headers.contains_key(ERROR_CODE);
             if may_be_firewall && hub_facts.identity.is_anonymous() && self.is_public().await {
@@ -424,7 +425,8 @@ impl<'a> HubRequest<'a> {
         }
     }
 
-    /// Saves the listing and the description of the file's commit for an outage, in the background.
+    /// Saves the list of files and the hub's description of the file's commit for an outage, in the
+    /// background.
     fn prepare(&self, file: &HubFile) {
         if let Some(hub_facts) = self
             .hub_facts
@@ -587,7 +589,8 @@ impl<'a> HubRequest<'a> {
     }
 
     /// Returns the task for a file with this digest. The task is scoped to the repository, because
-    /// a repository's writers can claim any digest. With dot segments, the repository is unknown.
+    /// a repository's writers can claim any digest. A path with dot segments (`.` or `..`) has no
+    /// task, because its repository is unknown.
     fn task(&self, file: &Uri, digest: Digest) -> Option<TaskId> {
         if has_dot_segments(file.path()) {
             return None;

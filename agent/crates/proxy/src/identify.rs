@@ -51,7 +51,8 @@ const INVALID_PATH: Refusal = Refusal::Malformed("the path is invalid");
 /// The settings that decide where a request goes.
 pub(crate) struct Identifier {
     pub(crate) mirror: Mirror,
-    /// Whether mirrored blobs stay out of the swarm.
+    /// Whether the blobs that clients request from the agent as a registry mirror stay out of the
+    /// swarm.
     is_mirror_direct: bool,
     /// The host names that loopback clients may use for this machine.
     names: HostNames,
@@ -59,12 +60,12 @@ pub(crate) struct Identifier {
     pub(crate) hub: Option<Arc<Endpoint>>,
     endpoints: Endpoints,
     s3: S3Stores,
-    /// The trusted registries: those that are listed, mirrored or intercepted, and the targets of
-    /// rules.
+    /// The trusted registries: those that are listed or mirrored, those whose TLS is intercepted,
+    /// and the hosts to which rules redirect.
     registries: Vec<HostPattern>,
     /// The upstreams that have a mirror port of their own.
     mirror_port_upstreams: Vec<HostPattern>,
-    /// Decrypts the sealed credentials that a client's URL carries.
+    /// Decrypts the credentials that the agent has encrypted (*sealed*) into a URL for a client.
     sealed_urls: SealedUrls,
     realm: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
@@ -114,7 +115,8 @@ impl Identifier {
     }
 
     /// Returns whether the configuration has a registry at this server and path prefix. Anywhere
-    /// else, a user may have uploaded a file under the path of a blob.
+    /// else, a user may have uploaded a file under the path of a blob, so a response proves nothing
+    /// about that digest.
     fn is_trusted_registry(&self, server: &Server, path: &RegistryPath) -> bool {
         match path.prefix.as_str() {
             "" => self
@@ -160,7 +162,8 @@ impl Identifier {
         hints: FileHints,
         inbound: &Inbound,
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
-        // These are meant for the agent alone, so they leave the request before anything reads it.
+        // Sealed credentials are meant for the agent alone, so they leave the request before
+        // anything reads it.
         let sealed_url = sealed_urls::take(&mut head.uri);
         let sealed_password = node_credentials::take_sealed(&mut head.headers);
         let url = match (&inbound.intercepted_host, head.uri.scheme_str()) {
@@ -215,9 +218,10 @@ impl Identifier {
             &mut client_request.upstream_request.headers,
             &client_request.contacted,
         );
-        // Through the proxy, a rule may send only some of a client's requests to another registry.
-        // Such a client fetches its tokens from the registry's realm and not from the agent's, as
-        // does one that the cluster never serves in an outage.
+        // Two kinds of client fetch their tokens from the registry's token service (its *realm*),
+        // and not from the agent's. One uses the agent as an HTTP proxy, and has a rule that may
+        // send only some of its requests to another registry. The other is never served in an
+        // outage.
         let is_rewritten =
             client_request.links.is_none() && client_request.named != client_request.contacted;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
@@ -241,8 +245,8 @@ impl Identifier {
     /// Decides whether the agent signs in for a request, and with whose credentials.
     ///
     /// Only the agent's own requests (those of a preheat and of `confirm`), and credentials that an
-    /// agent has sealed for this URL or server, can lead to a delegation. Every other request keeps
-    /// the client's headers.
+    /// agent has sealed for this URL or server, can lead to a *delegation*, in which the agent
+    /// signs in on somebody's behalf. Every other request keeps the client's headers.
     fn choose_credentials(
         &self,
         client_request: &mut ClientRequest,
@@ -305,8 +309,8 @@ impl Identifier {
                     .as_ref()
                     .is_some_and(|hub| hub.contains_path(uri.path()));
                 let mut client_request = self.identify_mirrored(request, inbound)?;
-                // Clients choose their credentials by the agent's host name. These may thus be
-                // meant for an endpoint, and must not reach the mirrored server.
+                // Clients choose their credentials by the agent's host name. The credentials may
+                // thus be meant for an endpoint, and must not reach the mirrored server.
                 let is_on_other_server = |endpoint: &Arc<Endpoint>| {
                     (endpoint.is_explicit || is_at_hub)
                         && endpoint.server != client_request.contacted
@@ -460,7 +464,8 @@ impl Identifier {
         let cache = self.mirror.via(&named, url);
         let mut decision = self.rules.decide_proxied(url);
         if inbound.is_preheat {
-            // A preheat is for the mirror's clients, so their rules decide what is shared.
+            // A preheat downloads content ahead of the mirror's clients, so the rules are applied
+            // as for those clients.
             let contacted = cache.as_ref().map_or(url, |(url, _)| url);
             let RuleDecision { blobs, direct, .. } = self.rules.decide_mirrored([url, contacted]);
             decision.blobs = blobs;
@@ -500,8 +505,9 @@ impl Identifier {
             namespace: namespace.clone(),
             ..UpstreamRequest::new(url.clone(), HeaderMap::new())
         });
-        // This client also pushes and signs in through the agent, and cannot fall back by itself.
-        // So the cache gets only its pulls, without its credentials, and the registry the rest.
+        // A client of the HTTP proxy also pushes and signs in through the agent, and cannot fall
+        // back to the registry by itself. So the pull-through cache gets only its pulls, without
+        // its credentials, and the registry the rest.
         let (url, links) = match cache {
             Some(cache) if path.is_some() && client_request.is_read() => cache,
             _ => return Ok((client_request, None)),
@@ -512,7 +518,8 @@ impl Identifier {
         via.upstream_request.auth.credentials = Credentials::Anonymous;
         via.upstream_request.auth.may_use_credentials_file = true;
         via.upstream_request.namespace = namespace;
-        // A cache's outdated tag could make a client that writes delete or retag the wrong image.
+        // A pull-through cache's outdated tag could make a client that writes delete or retag the
+        // wrong image.
         via.is_last_resort = is_tag
             && !inbound.is_preheat
             && may_write(&client_request.upstream_request, client_request.quirks);

@@ -155,8 +155,8 @@ impl<'a> IndexRequest<'a> {
         let forwarder = &self.services.forwarder;
         let upstream = &self.services.upstream;
         let upstream_response = forwarder.read(&Method::GET, &request, true).await?;
-        // Only the client has its credentials for another server, and that server may list other
-        // packages for them. So the client gets the redirect after all.
+        // The agent lacks any credentials that the client has for another server, and that server
+        // may list other packages for those credentials. So the client gets the redirect after all.
         let is_other_server = !upstream.is_same_server(&upstream_response.url, &request.url);
         if is_other_server && depends_on_credentials(upstream_response.response.headers()) {
             let redirect = forwarder.read(&Method::GET, &request, false).await?;

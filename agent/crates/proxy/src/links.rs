@@ -1,10 +1,10 @@
 //! Rewrites the URLs in an upstream's response, for a client that knows the upstream by a path of
 //! the agent.
 //!
-//! A client resolves relative URLs against the agent's URL, which loses the upstream. Its next
-//! request, with its credentials, could then go to a different server. This module therefore
-//! resolves every URL. URLs on the same server are mapped back to the client's form, others become
-//! absolute, and invalid ones are dropped.
+//! A client resolves relative URLs against the agent's URL, and the result no longer says which
+//! upstream is meant. Its next request, with its credentials, could then go to a different server.
+//! This module therefore resolves every URL. URLs on the same server are mapped back to the
+//! client's form, others become absolute, and invalid ones are dropped.
 
 use darter_upstream::{Upstream, resolve};
 use http::Uri;
@@ -67,8 +67,8 @@ impl LinkMap {
                 _ => url.to_string(),
             })
         };
-        // `Location` gets no host. The client then keeps the credentials in its URL, and any
-        // gateway in front of the agent.
+        // `Location` gets no host. The client then resolves it against its own URL, and so keeps
+        // any credentials in that URL, and any gateway in front of the agent.
         edit_header(headers, &LOCATION, |text| client_url(text, ""));
         edit_links(headers, |text| client_url(text, &self.agent_origin));
     }

@@ -1,7 +1,7 @@
 //! Client connections and tunnels.
 //!
-//! Each connection runs as one task, including any tunnel that a CONNECT turns it into. This module
-//! owns all of these tasks, so none outlives [`Proxy::serve`].
+//! Each connection runs as one Tokio task, including any tunnel that a CONNECT turns it into. This
+//! module owns all of these tasks, so none outlives [`Proxy::serve`].
 
 mod heartbeat;
 mod http1;
@@ -74,7 +74,8 @@ pub enum ListenerKind {
     Mirror(Server),
     /// Serves only the endpoints and S3, for programs that an environment variable points here.
     Endpoints,
-    /// Serves only local clients that name their server, for an agent in pass-through mode.
+    /// Serves only local clients that name their server, for an agent in pass-through mode, which
+    /// has no usable configuration and only forwards requests.
     PassThrough,
 }
 
@@ -171,8 +172,10 @@ impl Proxy {
         self
     }
 
-    /// Serves shared repositories from `images`, and downloads the missing blobs of the images that
-    /// it keeps. This also loads the outages that the previous agent has saved for a hot restart.
+    /// Serves shared repositories from `images`. The nodes serve the images of such a repository
+    /// even if the registry lacks them. The proxy also downloads the missing blobs of the images
+    /// that `images` keeps. This also loads the outages that the previous agent has saved for a
+    /// *hot restart*, in which a running agent is replaced by its *successor*.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
         let monitor = &self.pipeline.services().monitor;
@@ -201,9 +204,10 @@ impl Proxy {
         self.pipeline.services().monitor.save_outages();
     }
 
-    /// Handles a request of the agent's own preheat, which has the permissions of a local client.
-    /// `keeps_copy` says whether the preheat reads in order to fill the cache.
-    /// With `agent_signs_in`, the agent signs in with the `Authorization` among `headers`.
+    /// Handles a request of the agent's own *preheat*, which downloads content before any client
+    /// asks for it. A preheat has the permissions of a local client. `keeps_copy` says whether the
+    /// preheat reads in order to fill the cache. With `agent_signs_in`, the agent signs in with the
+    /// `Authorization` among `headers`.
     ///
     /// # Errors
     /// See [`Failure`].
@@ -229,8 +233,9 @@ impl Proxy {
         Ok(reply)
     }
 
-    /// Returns the documents of the repository that a preheat's request to the hub is for. Returns
-    /// `None` if the cluster does not save them.
+    /// Returns the task names for the documents (the small responses that are saved for outages) of
+    /// the repository that a preheat's request to the hub is for. Returns `None` if the cluster
+    /// does not save them.
     #[must_use]
     pub fn hub_documents(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
         let (head, inbound) = preheat_request(url, headers);
@@ -573,7 +578,7 @@ impl Proxy {
     }
 }
 
-/// Returns a preheat's GET, and its origin.
+/// Returns a preheat's GET, and the `Inbound` that marks it as a preheat's.
 fn preheat_request(url: Uri, headers: HeaderMap) -> (http::request::Parts, Inbound) {
     let (mut head, ()) = Request::new(()).into_parts();
     head.uri = url;

@@ -13,7 +13,8 @@ use http::header::AUTHORIZATION;
 use tokio::time::timeout;
 
 /// How long a request waits for a password. The provider runs on, and a later request gets its
-/// result. It may hang in the same outage as the registry, and a stale response needs no password.
+/// result. The wait is limited because the provider may hang in the same outage as the registry,
+/// and a response from the cluster's facts needs no password.
 const PROVIDER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The same if the last run of a provider has failed.
@@ -50,7 +51,7 @@ impl NodeIdentity {
     }
 
     /// Makes the agent sign in with the identity. Returns `false`, and leaves the request as it is,
-    /// if that has credentials of its own or the provider has no password.
+    /// if the request has credentials of its own or the provider has no password.
     pub(crate) async fn sign_in(&self, request: &mut UpstreamRequest) -> bool {
         let mut own_credentials = request.headers.clone();
         keep_credentials(&mut own_credentials);

@@ -116,8 +116,8 @@ async fn from_swarm(
     {
         requested = RangeRequest::Whole;
     }
-    // This comes before the reasons for a bypass, because the upstream would resume the download
-    // too.
+    // This check comes before the reasons to bypass the swarm, because the upstream would let the
+    // client resume an unsafe download too.
     if let RangeRequest::One(spec) = requested
         && let Some(range) = spec.within(length)
     {
@@ -253,7 +253,8 @@ async fn open_file_of_unknown_length(
     let sent = services.metrics.client_bytes.clone();
     let mut response = Response::new(body::from_swarm(bytes, None, name, sent));
     *response.headers_mut() = headers.clone();
-    // Segments can only be read from the start of their file.
+    // Such a file is shared in slices (*segments*), which can only be read in order from the file's
+    // start. So the response offers no ranges.
     response.headers_mut().remove(ACCEPT_RANGES);
     Ok(Reply::new(response, ServedFrom::Swarm(None)))
 }
@@ -333,9 +334,10 @@ async fn from_upstream(
     }
 }
 
-/// Checks the upstream's whole response against `digest`. A mismatch is recorded as damage of the
+/// Checks the upstream's whole response against `digest`. A mismatch makes the cluster discard the
 /// task only if `is_the_blob`, which means that the upstream has confirmed that it serves this
-/// digest. Anybody can get a sign-in page for any digest, which must not block other clients.
+/// digest. Otherwise the response may be a sign-in page, which anybody can get for any digest, and
+/// which must not harm other clients.
 async fn verify_response(
     services: &Services,
     content: &Content,
@@ -372,7 +374,8 @@ fn is_wrong(error: &BoxError) -> bool {
     error.downcast_ref() == Some(&AbortError::DigestMismatch)
 }
 
-/// Refuses a range that resumes a download with wrong bytes, or of another version.
+/// Refuses a range that would resume a download whose earlier bytes were wrong, or were of another
+/// version of the file.
 async fn check_resumption(
     services: &Services,
     content: &Content,

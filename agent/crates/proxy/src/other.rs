@@ -18,7 +18,8 @@ impl Adapter for Passthrough<'_> {
         client_request: &'a ClientRequest,
     ) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
-            // Only a download counts as a bypass. The swarm could never serve a write or a token.
+            // Only a download is recorded as a bypass of the swarm. The swarm could never serve a
+            // write or a token.
             let is_content = client_request.is_get() && !matches!(client_request.item, Item::Token);
             let miss = is_content.then_some(MissReason::Unusual);
             let outcome = self.services.forwarder.forward(client_request, miss).await;

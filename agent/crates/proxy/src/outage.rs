@@ -1,10 +1,12 @@
-//! Decides when an upstream is down, so that the cluster may serve stale responses. The rules are
-//! the same for registries, their token services and caches, and model hubs.
+//! Decides when an upstream is down, so that the cluster may serve *stale responses*, which it
+//! builds from facts and cached content. The rules are the same for registries, their token
+//! services and pull-through caches, and model hubs. A *route* is one path to an upstream:
+//! directly, or through a pull-through cache.
 //!
 //! - `failover` is the state machine of one request, and `route` has its rules for one route. Both
 //!   are pure, as is `darter_swarm::verdict`, on which they build.
 //! - `monitor` monitors upstreams across requests. It keeps a `status` for each, from the requests
-//!   that `probe` sends. `hot_restart` passes outages on to the agent's successor.
+//!   that `probe` sends. `hot_restart` passes outages on to the agent that replaces this one.
 //! - `gateway` recognises responses that come from a gateway in front of a dead upstream.
 //!
 //! `darter_facts::access` decides who may be served, and adapters build the responses.
@@ -51,8 +53,8 @@ pub(crate) struct RouteInfo {
     pub(crate) fallback: Option<ProbeTarget>,
     /// The requested tag at the `fallback` registry, where it may point to a newer image.
     pub(crate) fallback_tag: Option<ProbeTarget>,
-    /// Whether the operator has listed the upstream. The name of any other may be a typing
-    /// mistake, so its outage is shown only if the cluster has a stale response for it.
+    /// Whether the operator has listed the upstream. The name of any other may be a typing mistake,
+    /// so its outage is shown to the operator only if the cluster has a stale response for it.
     pub(crate) is_trusted: bool,
     pub(crate) repository: Repository,
     /// The client, as the grants for outages know it.

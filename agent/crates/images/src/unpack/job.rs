@@ -1,6 +1,7 @@
-//! Unpacks one image, and removes the leases that have ended. Only one job exists at a time.
+//! Unpacks one image, and removes the leases that have ended. Only one job runs at a time.
 //!
-//! A *lease* here is containerd's: it protects blobs and snapshots from the garbage collector.
+//! A *lease* here is containerd's: it protects blobs and snapshots from the garbage collector. A
+//! *pull* is containerd's pull of an image.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,8 +34,8 @@ const EXPIRY_DELAY: Duration = Duration::from_secs(10 * 60);
 /// The longest wait for pulls to end. Some nodes never stop pulling.
 const WAIT_MAX: Duration = Duration::from_secs(3 * 60);
 
-/// The number of times that pulls may interrupt one layer. After that, the job no longer yields to
-/// them.
+/// The number of times that pulls may interrupt the work on one layer. After that, the job goes on
+/// during pulls.
 const RESTARTS_MAX: usize = 3;
 
 /// The number of attempts to copy one layer from peers.
@@ -136,7 +137,8 @@ impl UnpackJob {
                 pulling = pull_begins, if restarts < RESTARTS_MAX => pulling?,
             }
             state.send_replace(UnpackState::Waiting);
-            // The garbage collector slows pulls down, so it runs after them.
+            // Deleting the attempt's lease gives the garbage collector work, which slows pulls
+            // down. So the lease is deleted only after the pulls.
             self.wait_for_pulls().await?;
             self.runtime.delete_lease(id).await?;
             let left = self.missing(steps).await?;
@@ -153,8 +155,9 @@ impl UnpackJob {
         Ok(())
     }
 
-    /// Checks that the disk whose free space is measured is containerd's. A blob that containerd
-    /// stores must appear there.
+    /// Checks that the disk whose free space is measured is containerd's. If the directory of the
+    /// snapshots cannot be measured, this has containerd store a small blob, which must then appear
+    /// in the configured directory of blobs.
     async fn check_disk(&self, leased_client: &RuntimeClient) -> Result<(), JobError> {
         if self.disks.can_measure_snapshots().await {
             return Ok(());
@@ -282,7 +285,8 @@ impl UnpackJob {
     }
 }
 
-/// Extracts a layer under a `key` that is used only once, and commits it if it is the right one.
+/// Extracts a layer into a new snapshot, whose name `key` is used only once. Commits the snapshot
+/// if the extracted archive matches the layer's diff ID.
 async fn extract(
     leased_client: &RuntimeClient,
     key: &str,

@@ -1,8 +1,9 @@
 //! Tells from containerd's leases whether it is pulling, and which of the agent's own have ended.
 //!
-//! An *image lease* holds a whole image's snapshots and layers until its pull, for `unpack.ttl` at
-//! most. *Work leases* hold those of the running job, and the unfinished writes of each attempt.
-//! All state is in their names, so it survives the agent.
+//! An *image lease* holds a whole image's snapshots and layers until containerd pulls that image,
+//! for `unpack.ttl` at most. *Work leases* hold those of the running job, and the unfinished writes
+//! of each attempt. The agent keeps no state beyond the leases and their names, so a restart of the
+//! agent loses nothing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -38,8 +39,8 @@ impl LeaseView {
     }
 
     /// Returns the lease to delete next: first work leases, then those of images whose top snapshot
-    /// is in `pulled`, then the oldest that has outlived `ttl` or must make room. No job may be
-    /// running.
+    /// is in `pulled`, then the oldest image lease. That last one must have outlived `ttl`, unless
+    /// the disk is full or there are more than `IMAGES_MAX` image leases. No job may be running.
     ///
     /// With containerd 1.6, deleting a lease can make a running pull fail. So while a pull may be
     /// running, a lease is returned only if the disk is full.

@@ -1,8 +1,9 @@
 //! Unpacks the new image of a rolling update on nodes that have not pulled it yet.
 //!
-//! When containerd on one node pulls a new image of a repository that has `unpack` set, that node
-//! tells the repository's home, which tells all members once. Those that run another image of the
-//! repository unpack the new one.
+//! When containerd on one node pulls a new image of a repository for which the configuration sets
+//! `unpack`, that node tells the repository's home, a member that is chosen from the repository's
+//! name. The home tells all members once. The members that run another image of the repository
+//! unpack the new one.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -109,9 +110,11 @@ impl Rollouts {
     }
 
     /// Returns the plan for a manifest that a registry has served as an image, once containerd has
-    /// stored it. That registry has checked that the layers are in the repository.
+    /// stored it. A registry checks that the layers of an image's manifest are in its repository,
+    /// so the plan names no layer of another repository.
     async fn plan(&self, scope: Scope, manifest: ImageContent) -> Option<UnpackPlan> {
-        // The proxy records the repository's name just after its first manifest.
+        // The proxy records the repository's name just after its first manifest, so the name may
+        // not be there yet.
         sleep(POLL_INTERVAL).await;
         let repository = self.inventory.facts.repository(&scope)?;
         if !self.repositories.policy(&repository).unpack {

@@ -60,7 +60,8 @@ pub(super) async fn item(
     by_get: bool,
     listed_length: Option<u64>,
 ) -> AccessVerdict {
-    // The challenge that begins a pull needs no body, so no GET repeats its HEAD.
+    // A pull begins with a request without `Authorization`, which usually gets a 401 with a
+    // challenge. The client needs no body for that, so this HEAD is not repeated as a GET.
     let begins_pull = item.is_manifest && !request.has_authorization();
     let final_status = begins_pull.then_some(StatusCode::UNAUTHORIZED);
     let followed = match send_check(upstream, request, by_get, final_status).await {
@@ -87,7 +88,8 @@ pub(super) async fn item(
         };
     }
     let mut headers = forwarded_headers(followed.response.headers());
-    // A registry's storage does not send the digest.
+    // The response may come from the storage server to which the registry redirects, and that does
+    // not send the digest.
     if let Ok(digest) = HeaderValue::try_from(item.digest.to_string()) {
         headers.insert(DIGEST, digest);
     }
@@ -106,7 +108,8 @@ pub(super) async fn item(
 
 /// Checks access to a file with its upstream. If the upstream redirects to a path without a query
 /// on the same server, the verdict has that path in `Content-Location`. After any redirect, it also
-/// has the header of [`destination`].
+/// has the header in which [`destination`] records where the redirects have led, unless they have
+/// changed only the scheme or a signature.
 pub(crate) async fn file(
     upstream: &Upstream,
     request: &UpstreamRequest,
@@ -231,8 +234,9 @@ async fn is_content(
 
 /// Returns the verdict for a response that is no success.
 async fn refusal_verdict(followed: FollowedResponse) -> AccessVerdict {
-    // The client must follow the redirect itself to sign in at another host. Another registry may
-    // refuse only the agent's anonymous token.
+    // If the host behind a redirect refuses, the client gets the redirect, so that it can sign in
+    // there itself. That host may be another registry, which has refused only the agent's anonymous
+    // token.
     let status = followed.response.status();
     if let Some(mut redirect) = followed.redirect_for_client()
         && status.is_client_error()

@@ -1,10 +1,12 @@
 //! The *destinations* of a file's redirects: the last URL on the requested server, and the last URL
-//! of all. They are part of the file's name, because a link such as `latest` can move to another
-//! file that has the same validator.
+//! of all. They are part of the file's task name (see `file::name`), because a link such as
+//! `latest` can move to another file that has the same validator.
 //!
-//! A signature changes with each request, so it is left out. A parameter that is left out in error
-//! matters only if the validators are equal too. One that is kept in error ends the sharing of the
-//! file, until a rule's `filter` names it.
+//! The signature of a signed URL changes with each request, so its query parameters are left out.
+//! They are recognised by their names, which can go wrong in two ways. If another parameter is left
+//! out, two files share a task only if their validators are equal too. If a signature's parameter
+//! is kept, each request gets a task of its own, until the operator names that parameter in a
+//! rule's `filter`.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 

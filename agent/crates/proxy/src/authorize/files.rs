@@ -1,4 +1,5 @@
-//! Lets one check of a file cover the short ranges that the same client reads right after it.
+//! Lets one access check of a file at its upstream cover the short ranges that the same client
+//! reads right after it.
 //!
 //! Requests count as one client's if they have the same URL and headers, apart from the range. A
 //! request is always checked if it has no range, an open-ended or long one, or `no-cache`. It then
@@ -34,8 +35,9 @@ pub(crate) struct FileChecks {
     /// The last check for each [`UpstreamRequest::key`].
     checks: Mutex<GrantCache<blake3::Hash, Arc<FileCheck>>>,
     /// Has two kinds of entry. The hash of a server and credentials maps to `true` if the server
-    /// has accepted those. An [`UpstreamRequest::key`] maps to `false` if that request was just
-    /// refused. This only chooses between HEAD and GET for a check.
+    /// has accepted those credentials. An [`UpstreamRequest::key`] maps to `false` if that request
+    /// was just refused. The table grants nothing: it only chooses between HEAD and GET for a
+    /// check.
     pub(crate) accepted: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
 }
 
@@ -167,7 +169,7 @@ mod tests {
 
     /// Returns whether the upstream, which grants with the headers `response`, is asked.
     async fn asks(checks: &FileChecks, request: Fields<'_>, response: Fields<'_>) -> bool {
-        let origin = UpstreamRequest::new("http://files/a".parse().unwrap(), headers(request));
+        let sent = UpstreamRequest::new("http://files/a".parse().unwrap(), headers(request));
         let mut is_asked = false;
         let ask = async {
             is_asked = true;
@@ -176,7 +178,7 @@ mod tests {
                 headers: headers(&[response, &[("etag", "\"1\"")]].concat()),
             }
         };
-        checks.check(&origin, false, ask).await;
+        checks.check(&sent, false, ask).await;
         is_asked
     }
 

@@ -3,8 +3,9 @@
 //! from any token that it has got for them.
 //!
 //! A password is hashed with Argon2id, salted with its registry's address. That hash and the
-//! repository are then hashed under the cluster's secret. Without that secret the result is of no
-//! use, and with it each guess costs the slow hash.
+//! repository are then hashed under the cluster's secret. Somebody who lacks that secret cannot
+//! test guesses of the password against the result. For somebody who has it, each guess costs one
+//! Argon2id hash, the *slow hash*.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -63,7 +64,8 @@ pub(super) struct PasswordHasher {
     /// Held during a slow hash, so that a flood of passwords takes one core and 19 MiB at most.
     hash_permit: Arc<tokio::sync::Mutex<()>>,
     /// Held by deferred work before it waits for `hash_permit`. All such work together thus takes
-    /// one place in that queue, and waiting clients overtake it.
+    /// one place in the queue for `hash_permit`, so a waiting client is never behind more than one
+    /// deferred hash.
     background_permit: tokio::sync::Mutex<()>,
     /// The deferred work, by password. It is done as soon as anybody has the hash.
     deferred: Mutex<HashMap<(Server, CredentialHash), Vec<DeferredWork>>>,
@@ -99,7 +101,8 @@ impl PasswordHasher {
             OutageIdentity::Token(token, _) => {
                 self.keyed_names(Grantee::Token, token.as_bytes(), repository)
             }
-            // The identity has no secret of its own, and the same name on all nodes.
+            // The node identity must have the same name on all nodes, whose passwords differ. So
+            // its name is derived from the registry alone.
             OutageIdentity::Node => {
                 let registry = repository.registry.to_string();
                 let hash = blake3::derive_key("darter node identity v1", registry.as_bytes());
@@ -261,7 +264,7 @@ mod tests {
             name: "app".into(),
             policy: WhenRegistryDown::Seen,
         };
-        let login = |number: u32| {
+        let user = |number: u32| {
             let bare = CredentialHash::anonymous();
             OutageIdentity::Credentials(bare.with_query(Some(&number.to_string())))
         };
@@ -269,12 +272,12 @@ mod tests {
         let flood = join_all((0..20).map(|number| {
             let done = done.clone();
             let then = move |_| lock(&done).push(number);
-            hasher.defer(repository.clone(), login(number), then)
+            hasher.defer(repository.clone(), user(number), then)
         }));
         tokio::select! {
             biased;
             _ = flood => {}
-            names = hasher.names(&repository, login(19)) => assert_eq!(names.len(), 1),
+            names = hasher.names(&repository, user(19)) => assert_eq!(names.len(), 1),
         }
         assert_eq!(*lock(&done), [0, 19]);
     }

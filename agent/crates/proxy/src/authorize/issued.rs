@@ -1,5 +1,5 @@
-//! The tokens that clients have fetched through the agent, and the identity behind each. It holds
-//! only hashes.
+//! The tokens that clients have fetched through the agent, and the identity behind each. This
+//! module keeps only the hashes of tokens, and never a token itself.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
 
 /// The number of entries. A token usually has two. The least recently used is evicted, and its
-/// token then counts as one that was fetched elsewhere.
+/// token then counts as one that was not fetched through the agent.
 const TOKENS_MAX: usize = 16384;
 
 /// How long a token identifies its client after it has expired. Clients refresh a token only when
@@ -75,8 +75,8 @@ impl IssuedTokens {
             return principal;
         };
         Principal {
-            // In any other repository the token identifies nobody but itself, even if it claims to
-            // be anonymous.
+            // In a repository for which the token was not requested, the token is an identity of
+            // its own, even if it claims to be anonymous.
             identity: match for_this_repository {
                 Some(_) => token.identity,
                 None => OutageIdentity::Token(principal.credential, 0),

@@ -48,7 +48,8 @@ const PARENTS_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 /// The most entries of one manifest that are remembered.
 const CHILDREN_MAX: usize = 1024;
 
-/// The levels of an image: a blob, the manifest that lists it, and the index that lists that.
+/// The levels of an image: a blob, the manifest that lists the blob, and the index that lists the
+/// manifest.
 const IMAGE_LEVELS: usize = 3;
 
 /// The rules by which one request is judged in an outage.
@@ -74,8 +75,8 @@ pub(crate) struct OutageGrants {
     pub(crate) facts: Arc<FactStore>,
     hasher: Arc<PasswordHasher>,
     credentials_ttl: Option<Duration>,
-    /// For each blob or manifest, the manifest that lists it, if the same client has got that in an
-    /// outage. This lets a grant for an image extend to the image's blobs.
+    /// For each blob or manifest, the manifest that lists it, if the same client has got that
+    /// manifest in an outage. This lets a grant for an image extend to the image's blobs.
     parents: Expiring<(Repository, OutageIdentity, Digest), Digest>,
     /// The grants that wait for a hash.
     grants: BackgroundTasks,
@@ -167,8 +168,9 @@ impl OutageGrants {
             return;
         }
         let value = match identity {
-            // The agent cannot tell which user a token belongs to. When that user is refused, it
-            // will be with another token, so this grant must end by itself.
+            // The agent cannot tell which user a token belongs to. A later refusal of that user
+            // would come with another token, and could not be traced to this grant. So the grant
+            // must end by itself.
             OutageIdentity::Token(_, expires) => FactValue::Until(
                 unix_time(expires).clamp(
                     at.plus(GRANT_TTL),
@@ -198,8 +200,9 @@ impl OutageGrants {
                         at,
                     );
                 }
-                // The image's grant names the credentials at the registry, so it ends when the
-                // registry rejects those.
+                // The value of the image's grant is the name that the credentials have for the
+                // registry as a whole. So the grant ends when the registry rejects those
+                // credentials.
                 if let Some((image, owner)) = image.zip(name.at_registry.as_grant_owner()) {
                     facts.record(&scope, Subject::image_access(grantee, image), owner, at);
                     let password = Subject::Access(name.at_registry);

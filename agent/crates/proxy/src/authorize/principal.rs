@@ -46,7 +46,8 @@ pub(crate) enum OutageIdentity {
     /// The clients with this password or other lasting secret, whatever token they have got for it.
     Credentials(CredentialHash),
     /// Like [`Self::Credentials`], for a password whose user name marks it as a cloud's short-lived
-    /// token. Only the forecast treats it differently, so a client gains nothing by that name.
+    /// token. Only the outage forecast of `darter images` treats it differently, so a client gains
+    /// nothing by choosing such a user name.
     ShortLived(CredentialHash),
     /// The node identity, with any password that a node's credential provider has issued.
     Node,
@@ -88,9 +89,10 @@ impl OutageIdentity {
         } else if request.has_authorization() {
             Self::for_password(credential, &request.headers)
         } else {
-            // The credentials are in other headers, such as a cookie. Each pull begins with a 401
-            // to just those headers, which must not end the token's grants. The empty query gives
-            // the token another identity.
+            // The credentials are in other headers, such as a cookie. Each pull begins with a
+            // request that has only those headers, and gets a 401. That 401 must not end the
+            // token's grants. So an empty query is hashed in, which makes the token's identity
+            // differ from that request's.
             Self::Credentials(credential.with_query(Some("")))
         }
     }
@@ -205,9 +207,9 @@ impl Principal {
     /// Returns the confirmation times for the facts about a response's content. Its request was
     /// sent `at`.
     ///
-    /// An anonymous grant covers only content that was known by the grant's time, and that is when
-    /// its token was issued. For an anonymous client the content is therefore dated back to that
-    /// time too.
+    /// In an outage, an anonymous grant covers only content that was known by the grant's time.
+    /// That time is when the client's token was issued, which precedes the request. For an
+    /// anonymous client the content is therefore dated back to that time too.
     pub(crate) fn confirmation_times(&self, at: Instant) -> impl Iterator<Item = Instant> + use<> {
         let earlier = self
             .identity
@@ -250,7 +252,7 @@ impl Principal {
             // The registry asks for a token, so it has not judged the password.
             IdentityProof::Password if wants_token => Vec::new(),
             _ if !self.speaks_for_identity() => Vec::new(),
-            // The client cannot replace such a token through the agent, so the token is its
+            // The client does not fetch its tokens through the agent, so the token itself is its
             // identity.
             IdentityProof::ForeignToken { .. } if !self.identity.is_anonymous() => {
                 vec![self.identity]

@@ -66,8 +66,8 @@ impl Repository {
     }
 
     /// Returns this repository once for each scheme and host under which its registry is known.
-    /// Docker Hub has several hosts, and a mirror's clients name a registry with `https` even if it
-    /// has `insecure_http`.
+    /// Docker Hub has several hosts, and a mirror's clients name a registry with `https` even if
+    /// the setting `insecure_http` makes the agent reach it without TLS.
     pub(crate) fn aliases(&self, upstream: &Upstream) -> Vec<Self> {
         let reached = |server: &Server| upstream.server_of(&server.url("/")?).ok();
         let server = |scheme: &str, host: &str| format!("{scheme}://{host}").parse().ok();
@@ -183,8 +183,8 @@ pub(super) struct AccessQuery {
     pub(super) identity: OutageIdentity,
     /// The item includes its kind, because a registry need not serve its manifests as blobs.
     pub(super) item: RepositoryItem,
-    /// Whether only the registry's response to a GET of a manifest answers it. A scanner may refuse
-    /// that, and still answer a HEAD.
+    /// Whether only the registry's response to a GET of a manifest answers it. A registry whose
+    /// vulnerability scanner blocks an image may refuse that GET, and still answer a HEAD.
     pub(super) needs_get: bool,
 }
 

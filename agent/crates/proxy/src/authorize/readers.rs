@@ -1,10 +1,11 @@
-//! Tracks which clients may read a repository's blobs. Only for those does a grant for a manifest
-//! also cover the blobs that it lists.
+//! Tracks which clients may read a repository's blobs. These clients are the *readers*. Only a
+//! reader's grant for a manifest also covers the blobs that the manifest lists.
 //!
-//! A token with the scope `pull` covers both, and so does a public repository. A registry judges
-//! any other credentials for each request: ECR serves manifests to credentials that may only push.
-//! Such a client must first be served one byte of a blob. Until then the grants for its manifests
-//! are *deferred*: they cover no blob, neither now nor in an outage.
+//! A token with the scope `pull` covers both manifests and blobs, and so does anonymous access to a
+//! public repository. A registry judges any other credentials for each request: ECR serves
+//! manifests to credentials that may only push. A client with such other credentials must first be
+//! served one byte of a blob. Until then the grants for its manifests are *deferred*: they cover no
+//! blob, neither now nor in an outage.
 
 use darter_common::table::LruTable;
 use darter_tracker::Digest;

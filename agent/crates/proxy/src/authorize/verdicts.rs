@@ -75,8 +75,8 @@ impl VerdictCache {
         let expires_at = match &verdict {
             AccessVerdict::Granted { .. } => requested_at + GRANT_TTL,
             _ if verdict.is_about_request() => return,
-            // This includes a missing blob. If it is pushed right afterwards, its manifest grants
-            // it.
+            // This includes a missing blob. If the blob is pushed right afterwards, the grant from
+            // a manifest that lists it replaces this refusal.
             AccessVerdict::Refused(_) => now + REFUSAL_TTL,
             AccessVerdict::PassThrough
             | AccessVerdict::UnknownLength { .. }

@@ -1,7 +1,7 @@
 //! Connection slots of a port: admits, queues and evicts clients.
 //!
-//! This module does no I/O. The port's loop accepts clients, spawns their tasks and reports when
-//! they end.
+//! This module does no I/O. The port's loop accepts clients, spawns their Tokio tasks, and tells
+//! this module when those end.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -138,7 +138,7 @@ impl<C> ConnectionSlots<C> {
         if self.waiting.is_empty() || self.occupied.values().any(|slot| slot.evicted) {
             return None;
         }
-        // A client at its per-address limit gains nothing from another address's slot.
+        // A waiting client whose address is at its limit gains nothing from another address's slot.
         let any_eligible = self
             .waiting
             .iter()
@@ -220,7 +220,7 @@ mod tests {
 
     /// A port with scripted clients.
     struct TestPort {
-        places: ConnectionSlots<u32>,
+        slots: ConnectionSlots<u32>,
         tasks: JoinSet<()>,
         /// The clients being served, in order of admission.
         served: Vec<(u32, Id, Activity)>,
@@ -229,7 +229,7 @@ mod tests {
     impl TestPort {
         fn new(limits: ConnectionLimits) -> Self {
             Self {
-                places: ConnectionSlots::new(limits),
+                slots: ConnectionSlots::new(limits),
                 tasks: JoinSet::new(),
                 served: Vec::new(),
             }
@@ -238,24 +238,24 @@ mod tests {
         /// Connects the numbered clients and admits as many as possible.
         fn enqueue(&mut self, address: &str, clients: std::ops::Range<u32>) {
             for client in clients {
-                self.places
+                self.slots
                     .enqueue(SocketAddr::new(address.parse().unwrap(), 9), client);
                 self.admit();
             }
         }
 
         fn admit(&mut self) {
-            while let Some((address, client)) = self.places.next() {
+            while let Some((address, client)) = self.slots.next() {
                 let activity = WatchedConnection::new((), LIMITS.stall_timeout).activity();
                 let task = self.tasks.spawn(pending());
                 self.served.push((client, task.id(), activity.clone()));
-                self.places.occupy(address.ip(), activity, task);
+                self.slots.occupy(address.ip(), activity, task);
             }
         }
 
         /// Waits for an eviction and admits the next client. Returns the evicted one.
         async fn next_eviction(&mut self) -> u32 {
-            while let Some(later) = self.places.evict_idle(Instant::now()) {
+            while let Some(later) = self.slots.evict_idle(Instant::now()) {
                 sleep_until(later).await;
             }
             let id = self
@@ -265,7 +265,7 @@ mod tests {
                 .unwrap()
                 .unwrap_err()
                 .id();
-            self.places.release(id);
+            self.slots.release(id);
             let at = self
                 .served
                 .iter()
@@ -292,7 +292,7 @@ mod tests {
         }
         // No client needs their slots for an hour.
         advance(Duration::from_secs(3600)).await;
-        assert_eq!(port.places.evict_idle(Instant::now()), None);
+        assert_eq!(port.slots.evict_idle(Instant::now()), None);
         port.enqueue("127.0.0.1", 8..10);
         assert_eq!(
             (port.next_eviction().await, port.next_eviction().await),

@@ -35,8 +35,8 @@ pub(crate) struct EndpointRequest<'a> {
     /// Whether the client is on this machine, and may therefore reach any host.
     pub(crate) is_trusted_client: bool,
     /// The headers that go to the upstream. A client chooses its credentials by the agent's host
-    /// name, which all endpoints share. A parser therefore removes those that are meant for another
-    /// endpoint.
+    /// name, which all endpoints share. A parser therefore removes the credentials that are meant
+    /// for another endpoint.
     pub(crate) headers: &'a mut HeaderMap,
     /// The description of the file, to which a parser adds the digest if the path has one.
     pub(crate) hints: &'a mut FileHints,

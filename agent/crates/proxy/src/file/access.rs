@@ -80,7 +80,8 @@ pub(super) async fn is_granted(services: &Services, file: &Content, started_at: 
             return Some(at);
         }
         // The home may be dead, so the upstream is asked too. The wait for the note continues,
-        // because the upstream refuses a link that has been used.
+        // because the URL may work only once. If another member has used it, the upstream refuses
+        // it now, and only the note can prove access.
         tokio::select! {
             Some(at) = note => Some(at),
             Some(at) = read_first_byte(services, file) => Some(at),
@@ -108,8 +109,9 @@ pub(super) async fn is_granted(services: &Services, file: &Content, started_at: 
     true
 }
 
-/// Returns when a member recently got bytes for `request`. The note holds their age at the time
-/// that it was written, and the home adds the age of the note.
+/// Returns when a member recently got bytes for `request`. The note says how long before its
+/// writing the bytes arrived, and the home says how old the note is. The sum of both is the age of
+/// the bytes.
 async fn read_note(services: &Services, request: &UpstreamRequest) -> Option<Instant> {
     let blobs = services.blobs.clone();
     let asked_at = Instant::now();

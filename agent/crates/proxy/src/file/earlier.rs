@@ -3,7 +3,8 @@
 //!
 //! That name covers the whole URL with its signature, and more of the headers. It is therefore at
 //! least as specific as the one from `name`, and gives no client access to anything more. A digest
-//! or a filter that the client has chosen proves nothing, so such a request has no earlier name.
+//! or a filter of query parameters that the client has chosen proves nothing, so a request with
+//! either has no earlier name.
 
 use darter_common::cache_control::CacheControl;
 use darter_tracker::TaskId;

@@ -1,7 +1,8 @@
 //! Decides which file requests share a task, by HTTP's rules for shared caches (RFC 9111, 3).
 //!
-//! A client's description of a file grants no access. Its digest, identifier and filter are all
-//! part of the task name, so different values or a different URL lead to a different task.
+//! A *name* here is the hash that identifies a task. A client's description of a file (`FileHints`)
+//! grants no access. Its digest, identifier and filter are all part of the task name, so different
+//! values or a different URL lead to a different task.
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;
@@ -20,8 +21,8 @@ use crate::signed::is_signature;
 const CONTEXT: &str = "darter: one version of a file";
 
 /// Returns the task for a file with the response headers `response`, or `None` if the file must not
-/// be shared or could change undetected. A file of unknown length is split into segments, so its
-/// digest is ignored.
+/// be shared or could change undetected. A file of unknown length is shared in *segments*, which
+/// are slices with a task each. The digest of the whole file fits none of them, so it is ignored.
 pub(crate) fn for_version(
     request: &UpstreamRequest,
     hints: &FileHints,
@@ -34,7 +35,8 @@ pub(crate) fn for_version(
     }
     let digest = length.and(hints.digest);
     let version = request.version.as_ref().map(FileVersion::value);
-    // The digest detects changes that a weak validator misses.
+    // Without a strong validator, the file is shared only if it has a digest, which detects the
+    // changes that a weak validator misses.
     let version = match (version, digest) {
         (None, None) => return None,
         (None, Some(_)) => response
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_scoped_to_its_source() {
+    fn a_digest_is_scoped_to_its_url_version_and_credentials() {
         let digest = Digest::Sha256([7; 32]);
         let hints = |digest| FileHints {
             digest: Some(digest),
@@ -382,10 +384,10 @@ mod tests {
         ] {
             assert_eq!(same, Some(usual));
         }
-        let public = |login| {
+        let public = |token| {
             task_with_rule(
                 URL,
-                &[("authorization", login)],
+                &[("authorization", token)],
                 &[("cache-control", "Public, max-age=60")],
             )
         };

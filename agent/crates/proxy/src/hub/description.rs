@@ -1,7 +1,10 @@
-//! Composes the description of a commit from its listing, for an outage.
+//! Composes the description of a commit from its listing, for an outage. The *description* is the
+//! hub's response to `/api/KIND/NAME/revision/COMMIT`, and the *listing* that to
+//! `/api/KIND/NAME/tree/COMMIT`.
 //!
 //! The hub's own description has counters of downloads and likes, so each call replaces the saved
-//! one with a body that nothing pins. A commit's listing never changes, so `hold` can pin that.
+//! description with a new body, which the cache may evict. A commit's listing never changes, so a
+//! node that must always have the model (the setting `hold`) can pin the listing against eviction.
 
 use serde_json::{Value, json};
 

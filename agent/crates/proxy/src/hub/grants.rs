@@ -20,8 +20,8 @@ use crate::authorize::GRANT_TTL;
 use crate::authorize::grant_cache::{CachedGrant, GrantCache};
 use crate::background::BackgroundTasks;
 
-/// The number of commits that are prepared for an outage (see `prepare`) at once. A further one
-/// waits for its next download.
+/// The number of commits that are prepared for an outage (see `prepare`) at once. A further commit
+/// is prepared only when one of its files is downloaded again.
 const PREPARATIONS_MAX: usize = 8;
 
 /// How often a commit is prepared while a client keeps downloading from it.
@@ -99,7 +99,8 @@ impl HubGrants {
         );
         if !self.prepared.contains(&key) {
             let prepared = self.prepared.clone();
-            // The key is recorded inside the task, because a full set of tasks drops this one.
+            // The key is recorded inside the background task. If `preparations` is full, it drops
+            // the task, and the commit must not count as prepared.
             self.preparations.spawn(async move {
                 if prepared.insert_new(key) {
                     work.run().await;

@@ -1,8 +1,8 @@
 //! Rewrites the responses of the hub's API that would lead a client away from the agent.
 //!
-//! Each entry of a listing has a hint at Xet, the hub's chunk-based protocol, which bypasses the
-//! agent. The response to a write names its result by a URL, which clients accept only below their
-//! endpoint.
+//! Each entry of a repository's listing of files has a hint that points to Xet, the hub's
+//! chunk-based protocol, which bypasses the agent. The response to a write names its result by a
+//! URL, which clients accept only if it lies below their `HF_ENDPOINT`.
 
 use http::{HeaderMap, Uri};
 use serde_json::Value;
@@ -16,8 +16,9 @@ use crate::rewrite;
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/hf_api.py>
 const XET_HINT: &str = "xetHash";
 
-/// Points the `Link` headers for further pages of `url` at `url`'s own server. If that server is a
-/// mirror, its links may name the hub behind it, which would then get the client's token.
+/// Points the `Link` headers for further pages of `url` at `url`'s own server. If that server is
+/// itself a mirror of a hub, its links may name the hub behind it, which would then get the
+/// client's token.
 pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut HeaderMap) {
     let Some(path) = hub.relative_path(url) else {
         return;

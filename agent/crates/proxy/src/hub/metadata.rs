@@ -9,7 +9,8 @@ use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use super::pin::at_commit;
 
-/// The file's SHA-256 and length, sent when the hub redirects to its storage.
+/// The file's SHA-256 and length, sent when the hub redirects to the server that stores the file's
+/// bytes.
 const LINKED_TAG: HeaderName = HeaderName::from_static("x-linked-etag");
 const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
 

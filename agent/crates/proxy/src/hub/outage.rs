@@ -40,7 +40,8 @@ pub(super) struct HubFacts {
     pub(super) at: WallTime,
 }
 
-/// Returns whether a document lacks the hashes that other clients need.
+/// Returns whether a response of the API has masked hashes. It is then not saved, because other
+/// clients need the real ones.
 pub(super) fn is_masked(body: &[u8]) -> bool {
     str::from_utf8(body).is_ok_and(|text| text.contains(MASKED_HASH))
 }
@@ -149,10 +150,10 @@ impl HubFacts {
     }
 
     /// Records a file that the hub has described to the client. The description proves access to
-    /// the file only if it redirects to the hub's storage.
+    /// the file only if it redirects to the server that stores the file's bytes.
     pub(super) fn record_file(&self, file: &HubFile) {
         // A gateway may respond with its sign-in page, of any content type. Only a hub names a
-        // commit.
+        // commit, so a response without one is not recorded.
         let Some(commit) = file.headers.get(COMMIT) else {
             return;
         };

@@ -47,8 +47,8 @@ pub(super) fn is_public(hub: &Endpoint) -> bool {
     hub.server.host() == PUBLIC_HOST
 }
 
-/// Returns whether `url` is a file of a repository on the hub. With dot segments, the repository
-/// would be unknown.
+/// Returns whether `url` is a file of a repository on the hub. A path with dot segments (`.` or
+/// `..`) does not count, because its repository would be unknown.
 pub(crate) fn is_file(hub: &Endpoint, url: &Uri) -> bool {
     let is_other = |path: &str| {
         ["/api/", "/buckets/"]

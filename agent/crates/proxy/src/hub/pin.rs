@@ -1,8 +1,11 @@
-//! Pins a file's URL to a commit, so that a download which resumes cannot mix two versions.
+//! Pins a file's URL to a commit, so that a download which resumes cannot mix two versions. To
+//! *pin* here is to put the commit in place of a branch or tag, and has nothing to do with
+//! eviction.
 //!
 //! Without the agent, a client such as huggingface_hub or wget follows the hub's redirect, and
-//! resumes at the storage's URL, which names one version. It sends no validator. The agent hides
-//! that redirect, so it must offer another URL whose content cannot change.
+//! resumes at the redirect's target, a URL on the hub's storage server that names one version. The
+//! client sends no validator. The agent hides that redirect, so it must offer another URL whose
+//! content cannot change.
 
 use darter_common::quirks::{Quirk, Quirks};
 use http::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderName, RANGE};

@@ -1,9 +1,9 @@
-//! Prepares a commit for an outage, by fetching its listing and its description once a client
-//! downloads one of its files. Many clients request neither, but stale responses are derived from
-//! both.
+//! Prepares a commit for an outage, by fetching the listing of its files and the hub's description
+//! of it once a client downloads one of its files. Many clients request neither, but stale
+//! responses are derived from both.
 //!
-//! They come from the cluster, or else from the hub with the client's credentials. These requests
-//! record no grant, no refusal and no new commit of a branch.
+//! The listing and the description come from the cluster, or else from the hub with the client's
+//! credentials. These requests record no grant, no refusal and no new commit of a branch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,8 @@ use crate::endpoint::Endpoint;
 use crate::rewrite::{self, EntryScanner};
 
 /// The most pages of a listing that are fetched. Each counts against the client's rate limit, so a
-/// longer listing is left to a preheat.
+/// longer listing is saved only by a preheat, which downloads a model before any client asks for
+/// it.
 const PAGES_MAX: usize = 10;
 
 /// The timeout for preparing one commit. After it, a later download continues the work.

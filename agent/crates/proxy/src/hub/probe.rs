@@ -56,8 +56,9 @@ impl HubRequest<'_> {
                 && let Some(mut file) = parse_file(&probe.url, headers)
             {
                 file.is_in_storage = location.is_some_and(|url| !is_on_hub(&url));
-                // A link to the storage gives the client the bytes, so it is a grant. A short file
-                // needs none, because it comes from the hub and not from the swarm.
+                // A redirect to the server that stores the file would give the client the bytes, so
+                // it counts as a grant. A short file needs no grant, because it comes from the hub
+                // and not from the swarm.
                 file.is_granted = file.is_in_storage || file.length < FILE_BYTES_MIN;
                 if file.digest.is_none() && file.tag_as_digest().is_some() {
                     file.digest = self.digest_from_api(upstream_request, &file).await;
@@ -102,8 +103,8 @@ impl HubRequest<'_> {
         ))
     }
 
-    /// Asks the hub's API for a file's SHA-256. A mirror that sends the bytes itself may send any
-    /// entity tag, even one that looks like a SHA-256.
+    /// Asks the hub's API for a file's SHA-256. A mirror of the hub that sends the bytes itself may
+    /// send any entity tag. So a tag that looks like a SHA-256 need not be the file's.
     async fn digest_from_api(
         &self,
         upstream_request: &UpstreamRequest,
@@ -150,8 +151,8 @@ impl HubRequest<'_> {
         let client_request = self.client_request;
         let forwarder = &self.services.forwarder;
         let refusal = self.refusal(&probed);
-        // A 401 or a 429 is not repeated as a GET, because the hub counts both bad tokens and
-        // requests.
+        // A 401 or a 429 is not repeated as a GET, because the hub counts the attempts with a bad
+        // token, and each request counts against its rate limit.
         if client_request.is_get() && !matches!(probed.response.status().as_u16(), 401 | 429) {
             if refusal.is_none() {
                 return forwarder

@@ -9,8 +9,8 @@ use crate::endpoint::Endpoint;
 use crate::forward::UpstreamResponse;
 use crate::outcome::Failure;
 
-/// Maximum number of redirects within the hub. A renamed repository needs one, as does a file
-/// without separate storage.
+/// Maximum number of redirects within the hub. A renamed repository needs one. So does a file whose
+/// bytes the hub serves itself, and not from another server.
 pub(super) const REDIRECTS_MAX: usize = 5;
 
 /// Follows the redirects of a GET to a renamed repository's new name. `request` is updated to the

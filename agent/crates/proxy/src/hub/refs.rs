@@ -1,4 +1,5 @@
-//! The documents that name commits: a repository's branches and tags, and a revision's description.
+//! The responses of the hub's API that name commits: a repository's branches and tags, and a
+//! revision's description.
 
 use std::fmt;
 

@@ -132,8 +132,9 @@ impl HubResource {
     }
 
     /// Returns how long the hub may be silent before the agent turns to a stale response.
-    /// huggingface_hub waits 10 s for a file, but longer for the commit of a branch. The agent then
-    /// waits longer too, because the branch may have moved.
+    /// huggingface_hub waits 10 s for a file, but longer for a call that resolves a branch to its
+    /// commit. For such a call the agent waits longer too, because the branch may have moved since
+    /// the stale response was saved.
     pub(super) fn silence_timeout(&self) -> Duration {
         let names_commit = matches!(self.item, HubItem::Revision | HubItem::Refs);
         if names_commit && !pin::is_commit(&self.revision) {
@@ -231,7 +232,7 @@ mod tests {
     use super::*;
     use crate::endpoint::EndpointSettings;
 
-    fn place(path: &str) -> Option<HubResource> {
+    fn parse(path: &str) -> Option<HubResource> {
         let settings = EndpointSettings {
             url: "https://hub.example/base".parse().unwrap(),
             is_explicit: true,
@@ -257,7 +258,7 @@ mod tests {
                 "/datasets/org/name/resolve/refs/pr/1/a",
             ),
         ] {
-            let [call, file] = [call, file].map(|path| place(path).unwrap());
+            let [call, file] = [call, file].map(|path| parse(path).unwrap());
             assert_eq!(
                 (call.repository, call.revision),
                 (file.repository, file.revision)
@@ -268,14 +269,14 @@ mod tests {
             "/api/models/a/b/tree/main/../..",
             "/api/whoami",
         ] {
-            assert_eq!(place(other), None, "{other}");
+            assert_eq!(parse(other), None, "{other}");
         }
     }
 
     #[test]
     fn a_query_is_known_in_any_spelling_or_not_at_all() {
         let query = |query| {
-            place(&format!("/api/models/a/b/tree/main?{query}"))
+            parse(&format!("/api/models/a/b/tree/main?{query}"))
                 .unwrap()
                 .query
         };

@@ -1,4 +1,5 @@
-//! Finds the stale response to a request for a hub. It sends nothing to the hub and records
+//! Finds the stale response to a request for a hub: the response that the agent builds from facts
+//! and cached content while the hub is down. This module sends nothing to the hub and records
 //! nothing.
 //!
 //! A branch is resolved to its newest known commit, and the response comes from that commit. It is
@@ -29,8 +30,8 @@ use crate::documents;
 use crate::endpoint::Endpoint;
 use crate::open::FILE_BYTES_MIN;
 
-/// The most pages of a listing that are searched, which is as many as a preheat saves. A longer
-/// listing is not used.
+/// The most pages of a listing that are searched, which is as many as the agent saves when it
+/// downloads a model ahead of its clients (a preheat). A longer listing is not used.
 const PAGES_MAX: usize = 100;
 
 /// A stale response that the client is allowed to have.
@@ -44,8 +45,8 @@ pub(crate) struct StaleHubResponse {
 pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
-    /// A file's description, and where its bytes are. That is `None` if the request needs no bytes,
-    /// or if the file's digest names its task.
+    /// A file's description, and where its bytes are. The second field is `None` if the request
+    /// needs no bytes, or if the file's digest names its task.
     File(Box<HubFile>, Option<FileBody>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
@@ -106,8 +107,9 @@ impl StaleSearch<'_> {
         // A response that was saved under a branch's name is valid until the branch moves.
         let is_newer_by_name = saved_by_name.confirmed_at > at_commit.confirmed_at
             && saved_by_name.confirmed_at >= revision.first_confirmed_at;
-        // A commit never changes, so each of its files counts as known since the commit is. An
-        // anonymous grant from that time then covers them all.
+        // A commit never changes, so each of its files counts as known from the time at which the
+        // commit became known. An anonymous grant covers only content that was known by the grant's
+        // time, and so covers all these files alike.
         let dated_by_commit = |fact| match commit_fact.value() {
             Some(_) => &commit_fact,
             None => fact,
@@ -253,7 +255,8 @@ impl StaleSearch<'_> {
     }
 
     /// Returns a saved response of the API. A description or a listing counts only if the cluster
-    /// still has its body, because another one may be derived.
+    /// still has its body. If the body is gone, the caller may still derive a response from other
+    /// facts.
     async fn api_response(&self, saved: SavedResponse) -> Option<StaleContent> {
         if matches!(
             self.hub_facts.resource.item,

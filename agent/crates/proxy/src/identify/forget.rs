@@ -16,7 +16,8 @@ use crate::authorize::Repository;
 
 /// Returns the repositories and the tag of an image such as `registry.example.org/team/app:1.2`.
 ///
-/// This covers HTTP and HTTPS, the registry's other names, and any registry in front of it.
+/// This covers HTTP and HTTPS, the registry's other names, and any pull-through cache (`via`) in
+/// front of it.
 pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Repository, String)>> {
     let written = ImageReference::parse_qualified(image).ok();
     let name = written

@@ -48,7 +48,8 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
     /// Whether the client is known to be on this machine, so that it may reach any host. That is so
-    /// if client and listener are both on loopback, and for the agent's own preheat.
+    /// if client and listener are both on loopback, for any loopback client if `passes_through` is
+    /// set, and for the agent's own preheat.
     pub(crate) is_trusted_client: bool,
     /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(crate) is_local: bool,
@@ -59,9 +60,11 @@ pub(crate) struct Inbound {
     pub(crate) is_tls: bool,
     /// The address that the client has connected to.
     pub(crate) address: Option<SocketAddr>,
-    /// Whether the client is this agent's preheat.
+    /// Whether the client is this agent's *preheat*, which downloads content before any other
+    /// client asks for it.
     pub(crate) is_preheat: bool,
-    /// Whether the preheat reads in order to fill the cache, and not to fill a held folder.
+    /// Whether the preheat reads in order to fill the cache, and not to fill a *held folder*: the
+    /// directory with a model's files that pods mount.
     pub(crate) keeps_copy: bool,
     /// Whether the agent signs in for the client. Only its own requests set this: those of a
     /// preheat and of `confirm`.
@@ -95,7 +98,8 @@ impl Inbound {
     /// absolute URL that a client of the proxy has asked for.
     ///
     /// Returns `None` if the client's password would cross a network in the clear, if a gateway
-    /// hides the agent's address, or if the client's quirks tie it to the registry's own realm.
+    /// hides the agent's address, or if the client's quirks tie it to the registry's own token
+    /// service (its *realm*).
     pub(super) fn realm_origin(
         &self,
         request: &Parts,

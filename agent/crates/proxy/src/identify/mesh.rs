@@ -83,13 +83,13 @@ mod tests {
     use super::*;
 
     /// Returns the headers that remain, in alphabetical order.
-    fn kept(url: &str, names: &str, login: Option<&str>, is_pods_port: bool) -> String {
+    fn kept(url: &str, names: &str, auth: Option<&str>, is_pods_port: bool) -> String {
         let mut request = http::Request::get(url);
         for name in names.split(' ') {
             request = request.header(name, "1");
         }
-        if let Some(login) = login {
-            request = request.header("authorization", login);
+        if let Some(auth) = auth {
+            request = request.header("authorization", auth);
         }
         let (mut head, ()) = request.body(()).unwrap().into_parts();
         let inbound = Inbound {
@@ -133,9 +133,9 @@ mod tests {
         ] {
             assert_eq!(kept(url, names, None, true), "baggage x-envoy-own");
         }
-        let login = "AWS4-HMAC-SHA256 Credential=k/s,SignedHeaders=host;baggage, Signature=ab";
+        let auth = "AWS4-HMAC-SHA256 Credential=k/s,SignedHeaders=host;baggage, Signature=ab";
         assert_eq!(
-            kept("/a", names, Some(login), true),
+            kept("/a", names, Some(auth), true),
             "authorization baggage"
         );
     }

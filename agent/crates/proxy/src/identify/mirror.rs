@@ -1,6 +1,6 @@
 //! Registry mirror mode, in which a request has only a path. The registry comes from containerd's
-//! `ns` parameter, the listener's port or the configuration. Another registry may be in front of it
-//! (`via`).
+//! `ns` parameter, the listener's port or the configuration. The agent may ask a pull-through cache
+//! (`via`) in that registry's place.
 
 use darter_common::host::{DOCKER_HUB, HostPort};
 use darter_common::quirks::{Quirk, Quirks};
@@ -100,7 +100,7 @@ impl Mirror {
         servers.map(|server| server.address().into())
     }
 
-    /// Returns whether a `via` names a registry whose API is below `prefix` on `server`.
+    /// Returns whether there is a pull-through cache whose API is below `prefix` on `server`.
     pub(super) fn has_via_under(&self, server: &Server, prefix: &str) -> bool {
         let root = format!("{prefix}{API}/");
         self.via.iter().any(|via| {

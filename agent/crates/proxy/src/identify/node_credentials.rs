@@ -2,7 +2,8 @@
 //! that containerd has as a header in a `hosts.toml`.
 //!
 //! containerd sends that header to whoever listens on the agent's port, and to token services too.
-//! So the password is sealed for the one server that it belongs to, and only an agent can open it.
+//! So the password is *sealed*: it is encrypted so that only an agent can read it, and is valid
+//! only for the one server that it belongs to.
 
 use std::sync::Arc;
 
@@ -106,7 +107,8 @@ pub(super) fn redeem(keys: &RealmKeys, sealed: &str, client_request: &mut Client
     }
 }
 
-/// Returns the node identity for a read of an image, if a provider matches its name.
+/// Returns the node identity for a read of an image, if one of the kubelet's credential providers
+/// matches its name.
 pub(super) fn identity(
     providers: &Arc<CredentialProviders>,
     upstream: &Upstream,
@@ -116,7 +118,8 @@ pub(super) fn identity(
         return None;
     };
     // The password goes only to the registry in the image's name, and never to a pull-through
-    // cache. A client cannot have it sent without TLS; only `insecure_http` can.
+    // cache. A client cannot have it sent without TLS; only the operator's setting `insecure_http`
+    // can.
     let registry = &client_request.contacted;
     let with_tls = Server::https(&registry.authority()).ok()?.url("/")?;
     let is_safe = *registry == client_request.named

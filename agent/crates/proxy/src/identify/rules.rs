@@ -19,8 +19,9 @@ const ANY_BLOB: Digest = Digest::Sha256([0; 32]);
 /// proxy's clients, and says nothing about any particular image.
 const ANY_URL: &str = "https://host.invalid/";
 
-/// Suffixes of packages, which a mirror shares without a rule. Indexes and checksums pass through,
-/// because they are small or compressed in transit.
+/// Suffixes of packages, which the swarm serves to the mirror's clients without a rule. A package
+/// repository's indexes and checksum files bypass the swarm, because they are small or compressed
+/// in transit.
 const PACKAGE_SUFFIXES: [&str; 14] = [
     ".aar", ".apk", ".conda", ".crate", ".deb", ".gem", ".jar", ".nupkg", ".rpm", ".tar.bz2",
     ".tar.gz", ".tgz", ".whl", ".zip",
@@ -224,7 +225,7 @@ mod tests {
 
     /// Dragonfly v1's TestMatch, plus behaviour of its code that the test does not cover.
     #[test]
-    fn the_truth_table_is_that_of_v1() {
+    fn rules_match_as_in_dragonfly_v1() {
         const SWARM: bool = true;
         const DIRECT: bool = false;
         let blobs = [rule("/blobs/sha256/", false, false)];

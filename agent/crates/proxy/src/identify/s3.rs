@@ -26,8 +26,8 @@ impl Identifier {
         url: Option<&Uri>,
         inbound: &Inbound,
     ) -> Result<Option<Server>, Refusal> {
-        // A preheat and `darter get` download a plain file by its URL and digest, so that clients
-        // which do not speak S3 can share it.
+        // The agent's own downloads (preheats) and `darter get` fetch a plain file by its URL and
+        // digest, so that clients which do not speak S3 can share it.
         let is_file =
             inbound.is_preheat || request.hints.is_from_darter_get && !inbound.endpoints_only;
         if !inbound.may_use_endpoints() || is_file {
@@ -43,7 +43,7 @@ impl Identifier {
             let store = self.s3.store_at(url, is_signed)?;
             return Ok(if is_image { None } else { store });
         }
-        // The links of an index, and those of a mirrored server, may be presigned too. So a
+        // The links of a package index, and those of a mirrored server, may be presigned too. So a
         // signature in the query does not override another meaning of the path.
         let has_other_meaning = is_image
             || has_registries && (inbound.remote.is_some() || has_namespace(uri))
@@ -69,8 +69,8 @@ impl Identifier {
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
         let Parts { uri, headers, .. } = &mut request.head;
-        // The store never sees hop-by-hop headers. They go first, so that the agent reads the same
-        // signature as the store.
+        // The store never sees hop-by-hop headers. They are removed first, so that the agent reads
+        // the same signature as the store.
         strip_hop_by_hop(headers);
         match url {
             Some(url) => check_host(url, headers)?,

@@ -6,8 +6,8 @@
 //! <https://github.com/ollama/ollama/blob/v0.5.7/server/download.go>
 //!
 //! A sealed URL gives those requests the credentials of the first one, for that URL only. The
-//! registry authorizes them like any other request. Only this agent and its successors have the
-//! key.
+//! registry authorizes them like any other request. Only this agent, and the agents that replace
+//! it, have the key.
 
 use std::time::Duration;
 
@@ -83,10 +83,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_ticket_holds_for_one_url_and_key_and_day() {
-        let login = [("authorization", "Basic a"), ("x-a", "1"), ("x-a", "")];
+    async fn sealed_credentials_are_valid_for_one_url_and_key_and_day() {
+        let headers = [("authorization", "Basic a"), ("x-a", "1"), ("x-a", "")];
         let [own, other] =
-            ["https://r/a", "https://r/b"].map(|it| darter_testing::origin(it, &login));
+            ["https://r/a", "https://r/b"].map(|it| darter_testing::origin(it, &headers));
         let urls = SealedUrls::new([1; 32]);
         let sealed = urls
             .key

@@ -17,7 +17,8 @@ pub struct S3Stores {
     pub default: Option<Server>,
     /// The stores for clients that use the agent as a proxy. The agent reaches them with TLS.
     pub hosts: Vec<HostPattern>,
-    /// The host names of the agent that a client may sign, apart from `localhost` and IP addresses.
+    /// The host names of the agent that a client may send in a signed `Host` header, apart from
+    /// `localhost` and IP addresses.
     pub own_names: Vec<HostPattern>,
 }
 

@@ -23,7 +23,7 @@ const HOSTS_MAX: usize = 64;
 const ARCHIVES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".tar.xz"];
 
 /// The HTML elements that indicate a page with prose, which an uploader may have written. A list of
-/// files (PEP 503) needs neither.
+/// files (PEP 503) needs neither element.
 const TEXT_ELEMENTS: [&str; 2] = ["p", "div"];
 
 /// The servers to which the index's lists of files link. Remote clients may download packages only

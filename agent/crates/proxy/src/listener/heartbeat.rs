@@ -2,9 +2,10 @@
 //! throughput stays too low:
 //! <https://github.com/awslabs/aws-c-http/blob/07a34d027952d8d4f462acff626f15f7c9552706/source/connection_monitor.c>
 //!
-//! Under Run:ai's model streamer it does so after 3 s. That program requests 200 ranges at once,
-//! and most of them must wait in the swarm. Before the response's head, a heartbeat is an interim
-//! response. Within the body, it is a few bytes that were held back for this purpose.
+//! In Run:ai's model streamer, the client closes such a connection after 3 s. That program requests
+//! 200 ranges at once, and most of them must wait in the swarm. Before the response's head, a
+//! heartbeat is an interim response. Within the body, it is a few bytes that were held back for
+//! this purpose.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -26,8 +27,8 @@ use crate::identify::inbound::needs_heartbeats;
 /// The time between two heartbeats. The client measures its throughput once a second.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of heartbeats in one wait: enough for the queue of ranges, and for a range's first
-/// bytes. After them, the client's own timeout applies.
+/// The number of heartbeats in one wait: enough for a range to wait behind the others in the swarm,
+/// and then for its first bytes. After them, the client's own timeout applies.
 const BEATS_MAX: usize = 180;
 
 /// The bytes of one heartbeat within a body. The client truncates its throughput to whole bytes per
@@ -188,7 +189,7 @@ mod tests {
     use crate::listener::http1;
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_c_client_hears_of_a_slow_response() {
+    async fn only_a_crt_client_without_a_gateway_gets_heartbeats() {
         for (agent, needs_beats) in [
             ("CRTS3NativeClient/1.3.1", true),
             ("CRTS3NativeClient/1.3.1\r\nvia: 1.1 gateway", false),

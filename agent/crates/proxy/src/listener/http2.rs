@@ -58,7 +58,8 @@ pub(super) async fn serve<F>(
 ) where
     F: Future<Output = Response<ResponseBody>> + Send + 'static,
 {
-    // Every request notifies both. A notification wakes only one waiter, and there are two.
+    // Every request notifies both. One `Notify` would not do, because it wakes only one waiter, and
+    // both the shutdown and `wait_for_idle` wait.
     let first_request = Notify::new();
     let any_request = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {

@@ -73,7 +73,7 @@ pub struct Transfers {
 struct TransferState {
     /// The number of transfers by job.
     running: HashMap<u64, usize>,
-    /// The jobs for which the agent waits, once it is stopping.
+    /// The jobs for which the agent waits (which it *drains*), once it is stopping.
     draining: Option<DrainingJobs>,
     /// The number of running transfers for which a stop waits. Before a stop, that is all of them.
     awaited: usize,
@@ -230,7 +230,7 @@ impl Transfers {
         }
     }
 
-    /// Ends a pause.
+    /// Lets the listeners accept clients again after `Self::pause_until_idle`.
     pub fn resume(&self) {
         self.is_paused.send_replace(false);
     }
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn clients_wait_only_after_the_present_transfers_and_never_for_a_long_one() {
+    async fn listeners_pause_after_the_running_transfers_and_resume_during_a_long_one() {
         let transfers = Transfers::default();
         let start = Instant::now();
         let is_paused_at = async |millis| {

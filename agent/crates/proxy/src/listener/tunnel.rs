@@ -23,8 +23,9 @@ use crate::outcome::Refusal;
 /// much longer, one end has vanished and would hold its slot for ever.
 const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Idle timeout while the agent is stopping. A silent tunnel may be unused, or wait for a registry
-/// that is storing a layer.
+/// Idle timeout while the agent is stopping. A silent tunnel may be unused, and must then not delay
+/// the stop for long. But its client may also be waiting for a registry that is storing a pushed
+/// layer.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Ports that local clients may tunnel to only on hosts that the configuration names: remote
