@@ -5,9 +5,9 @@ use http::header::{CACHE_CONTROL, PRAGMA};
 
 use crate::headers::list_elements;
 
-/// darter's own directive for requests. It says that the client never turns to the registry behind
-/// a pull-through cache. Caches and earlier releases ignore an unknown directive, whereas an
-/// unknown header would count as a credential.
+/// darter's own directive for requests. It says that if a pull-through cache fails, the client does
+/// not ask the registry behind that cache itself. It is a directive because caches and earlier
+/// releases ignore an unknown one. An agent treats an unknown header as a possible credential.
 pub const NO_FALLBACK: &str = "darter-no-fallback";
 
 /// What a request or a response allows a shared cache.

@@ -3,8 +3,9 @@
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// Asks the agent to serve a request from the swarm, whatever the `rules` say. `darter get` sends
-/// it, with the file's digest, its identifier and the filter for its URL's query as the value. The
-/// agent does not forward this header.
+/// it, with the file's digest and the options `--identifier` and `--filter` as the value. The first
+/// option distinguishes files with the same URL, and the second lists query parameters to ignore.
+/// The agent does not forward this header.
 pub const FILE_MARK: HeaderName = HeaderName::from_static("darter-file");
 
 /// The URL at which a client that has sent [`FILE_MARK`] can poll the progress of its download.
@@ -25,9 +26,9 @@ pub fn list_elements<'a>(
     name: &HeaderName,
 ) -> impl Iterator<Item = String> + use<'a> {
     let values = headers.get_all(name).iter();
-    let members = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
-    let members = members.map(|member| String::from_utf8_lossy(member).trim().to_lowercase());
-    members.filter(|member| !member.is_empty())
+    let elements = values.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let elements = elements.map(|element| String::from_utf8_lossy(element).trim().to_lowercase());
+    elements.filter(|element| !element.is_empty())
 }
 
 /// Replaces the values of received headers with copies, so that they can be cached. A received

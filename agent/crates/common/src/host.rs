@@ -136,9 +136,10 @@ impl HostPattern {
         is_host_match && self.host.port.is_none_or(|wanted| wanted == port)
     }
 
-    /// Returns whether an entry of `hijack.hosts` covers a host and port. Without a port, it covers
-    /// only 443: runtimes trust a CA for each port separately, so intercepting a host's other ports
-    /// would fail their pulls.
+    /// Returns whether this pattern covers a host and port as an entry of `hijack.hosts`, the list
+    /// of hosts whose TLS the agent intercepts. A pattern without a port covers only 443: runtimes
+    /// trust a CA for each port separately, so intercepting a host's other ports would fail their
+    /// pulls.
     #[must_use]
     pub fn intercepts(&self, host: &str, port: u16) -> bool {
         self.matches(host, port) && self.host.port.unwrap_or(443) == port
@@ -229,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_hosts_of_an_api_speak_for_each_other() {
+    fn only_hosts_that_serve_the_same_api_are_grouped() {
         let [name, first, second] = DOCKER_HUB;
         assert!(api_hosts(second).eq([second, first]));
         assert!(api_hosts(name).eq([name]));

@@ -19,8 +19,8 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// Sends a request on `stream`, and returns the response as soon as its head arrives. The
-/// response's extensions own the connection, so the caller must keep the head while it reads the
-/// body.
+/// response's extensions own the connection, so the caller must keep the head, which has the
+/// extensions, while it reads the body.
 ///
 /// # Errors
 /// If the server does not speak HTTP, or the connection breaks before the response begins.

@@ -409,7 +409,7 @@ fn register_bytes<M: Metric + Clone + Default>(
 }
 
 impl Metrics {
-    /// Counts one fallback.
+    /// Counts one fallback from the swarm to the upstream.
     pub fn record_fallback(&self, reason: FallbackReason) {
         self.fallbacks
             .get_or_create(&FallbackLabel { reason })
@@ -489,8 +489,9 @@ impl Metrics {
         self.certificate_expiry.get_or_create(&label).set(end);
     }
 
-    /// Replaces the gauges of the `hold` entries that select this node. Each item is an entry's
-    /// name, whether it is ready, and its missing bytes.
+    /// Replaces the gauges of the entries of `hold`, the configured list of images, models and
+    /// files that nodes must always have. Only the entries that select this node have gauges. Each
+    /// item is an entry's name, whether it is ready, and its missing bytes.
     pub fn set_hold<'a>(&self, entries: impl IntoIterator<Item = (&'a str, bool, u64)>) {
         self.hold_ready.clear();
         self.hold_missing_bytes.clear();
@@ -575,7 +576,8 @@ mod tests {
         }
     }
 
-    /// These series appear with their first event, so the records of the releases lack them.
+    /// Most of these series appear only with their first event. A comparison with the metrics that
+    /// earlier releases have exported would therefore miss a changed name.
     #[test]
     fn rare_series_keep_their_released_names() {
         use {DatagramDropReason as D, TcpFallback as T};

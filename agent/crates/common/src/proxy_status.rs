@@ -22,8 +22,8 @@ pub fn for_own_error(status: StatusCode) -> HeaderValue {
 pub fn is_own_error(headers: &HeaderMap) -> bool {
     let values = headers.get_all(PROXY_STATUS).into_iter();
     let lists = values.filter_map(|value| value.to_str().ok());
-    lists.flat_map(|list| list.split(',')).any(|member| {
-        let mut parts = member.split(';').map(str::trim);
+    lists.flat_map(|list| list.split(',')).any(|element| {
+        let mut parts = element.split(';').map(str::trim);
         parts.next() == Some("darter") && parts.any(|part| part.starts_with("error="))
     })
 }

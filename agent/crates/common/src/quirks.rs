@@ -1,7 +1,7 @@
 //! The quirks of client programs, by their `User-Agent`. No other file interprets that header.
 //!
-//! Any client can send any name. So a quirk may tune speed or select a variant of a protocol, but
-//! never grants access.
+//! Any client can send any `User-Agent`. So a quirk may tune speed or select a variant of a
+//! protocol, but never grants access.
 //!
 //! A link to a tag or a commit shows the behaviour in that version. Unless a comment gives a range
 //! of versions, the quirk is assumed for all of them.
@@ -21,19 +21,21 @@ pub enum Quirk {
     /// The client resumes with a closed range (`bytes=A-B`). From other clients, such a range reads
     /// only a part of a file, such as a table of contents.
     ResumesWithClosedRange,
-    /// The client follows a redirect by default, and resumes at the redirect's target.
+    /// The client follows a redirect by default, and resumes an interrupted download at the
+    /// redirect's target.
     ResumesAtRedirectTarget,
     /// The user may run the client again to resume a download. It then requests the original URL,
     /// whose content may have changed.
     ResumesInLaterRun,
-    /// The client sends `no-cache` with ordinary downloads, and verifies checksums of its own.
+    /// The client sends `no-cache` with ordinary downloads, so the directive is no sign of a
+    /// damaged copy. It verifies checksums of its own.
     AlwaysNoCache,
     /// The client is a runtime, which stores the layers that it pulls.
     StoresLayers,
     /// The client does not request layers in the order of their manifest.
     ShufflesLayers,
     /// The client begins a pull with a HEAD for the manifest. That HEAD accepts more media types
-    /// than the one before a push.
+    /// than the HEAD that the client sends before a push, so the two can be told apart.
     ResolvesByHead,
     /// The client never changes a registry based on what it has read there, so an outdated digest
     /// for a tag destroys nothing.
@@ -45,12 +47,15 @@ pub enum Quirk {
     WithholdsCredentials,
     /// The client uses a mirror only for Docker Hub, so a request without `?ns=` is for Docker Hub.
     ImpliesDockerHub,
-    /// The client treats its mirror as a replacement for Docker Hub.
+    /// The client treats its mirror as a replacement for Docker Hub. So even a request that names
+    /// Docker Hub in `?ns=` goes to an explicitly configured `registry_mirror.remote`, unless
+    /// Docker Hub has a `via`.
     ReplacesDockerHub,
     /// The client needs a `Location` header for each blob, and sends no credentials to that URL.
     NeedsLocation,
-    /// The client must fetch its tokens at the registry's realm. It cannot use the token service
-    /// that the agent offers in its place.
+    /// The client must fetch its tokens at the registry's realm, the URL of the token service that
+    /// the registry's challenge names. It cannot use the token service that the agent offers in the
+    /// realm's place.
     NeedsRegistryRealm,
     /// The client needs the registry's realm only if it uses the agent as its HTTP proxy.
     NeedsRegistryRealmByProxy,
@@ -58,8 +63,8 @@ pub enum Quirk {
     IgnoresCertsD,
     /// The client speaks S3, whether or not it signs its requests.
     SpeaksS3,
-    /// The client closes a connection that stays silent. It skips interim (1xx) responses, so those
-    /// can keep the connection open.
+    /// The client closes a connection on which no bytes arrive for a while. It skips interim (1xx)
+    /// responses, so those can keep the connection open.
     NeedsHeartbeats,
     /// The client gives up on a request after 3 s.
     ShortTimeout,
@@ -159,8 +164,8 @@ const REGISTRY_REALM_CLIENTS: [&str; 6] = [
     // regclient 0.8 expects one realm for all repositories of a registry.
     // <https://github.com/regclient/regclient/blob/v0.8.2/internal/auth/auth.go>
     "regclient/",
-    // The last three may refuse a realm on loopback. go-containerregistry requests the challenge
-    // under the default name of Go's HTTP client.
+    // The last three may refuse a realm on loopback, such as the agent's. go-containerregistry
+    // requests the challenge under the default name of Go's HTTP client.
     "go-containerregistry",
     "Go-http-client/",
     "model-runner",
@@ -265,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_habit_follows_from_the_program_and_its_version() {
+    fn a_quirk_follows_from_the_program_and_its_version() {
         for (name, quirk, has) in [
             ("containerd/v2.2.1", ShufflesLayers, true),
             ("containerd/2.2.1+unknown", ShufflesLayers, true),

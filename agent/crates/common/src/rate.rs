@@ -114,6 +114,7 @@ pub struct RateLimits {
     download: RateLimit,
     /// Limits uploads to members.
     pub upload: RateLimit,
+    /// The bytes per second that each [`TaskLimit`] allows its task.
     per_task: Arc<AtomicU64>,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A path counts as a blob or a manifest only if it has the exact form of the OCI distribution
 //! specification. The agent and the registry could disagree about escapes, empty segments and dot
-//! segments. So the agent forwards paths with these unchanged, and the registry interprets them
-//! (S28).
+//! segments. So the agent forwards a path that has any of these unchanged, and the registry
+//! interprets it (S28).
 
 use darter_tracker::{Digest, TaskId};
 use http::Uri;
@@ -210,8 +210,8 @@ fn parse_manifest(reference: &str) -> Resource {
     }
 }
 
-/// Returns whether a digest names content. The IDs of other tasks have the same form as digests,
-/// and clients must not be able to request those as blobs.
+/// Returns whether a digest names content. The IDs of other tasks, such as those of files, have the
+/// same form as digests. Clients must not be able to request those tasks as blobs.
 #[must_use]
 pub fn is_content_digest(digest: &Digest) -> bool {
     TaskId::blob(*digest).content() == Some(*digest)
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_alone_shows_no_registry() {
+    fn v2_below_a_prefix_alone_proves_no_registry() {
         for (path, expected) in [
             ("/v2", Some(Resource::Other)),
             ("/v2/", Some(Resource::Root)),

@@ -45,8 +45,8 @@ async fn lookup_ipv4(host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
 /// Returns the result of `all`, the lookup for both address families, unless that fails or is late.
 /// Then `ipv4` starts, and the first success wins. If both fail, the error is that of `all`.
 ///
-/// A result of `ipv4` that is not reachable still waits for `all`, since this host may only have
-/// IPv6.
+/// If this host has no route to the addresses from `ipv4`, the function still waits for `all`,
+/// since this host may only have IPv6.
 async fn with_ipv4_fallback<T>(
     all: impl Future<Output = io::Result<T>>,
     ipv4: impl Future<Output = io::Result<T>>,

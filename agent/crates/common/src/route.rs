@@ -29,9 +29,9 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
 
 /// Returns this host's address on the network of `target`, if other hosts can reply to it.
 ///
-/// If `target` is a local address, it may be a floating or service address. The routes to its
-/// adjacent addresses are then used instead, because they have the host's own address as their
-/// source.
+/// If `target` is a local address, it may be a floating or service address. The routes to the
+/// addresses adjacent to `target` are then used instead, because those routes have the host's own
+/// address as their source.
 #[must_use]
 pub fn routable_source_address(target: IpAddr) -> Option<IpAddr> {
     let own = source_address(target)?;

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 /// The repository of the test image. The agent answers for it without asking the registry.
 pub const TEST_REPOSITORY: &str = "darter/connection-test";
 
-/// The digest of the test image. Nobody can make content with this digest, so no registry can make
-/// the test download or store anything.
+/// The digest of the test image. Nobody can make content with this digest, so the runtime downloads
+/// and stores nothing, even if its request goes to a registry instead of the agent.
 pub const TEST_DIGEST: &str =
     "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 

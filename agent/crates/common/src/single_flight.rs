@@ -12,7 +12,8 @@ use tokio::time::{Instant, timeout};
 
 use crate::lock::lock;
 
-/// How long a client waits for another's request; longer than a healthy upstream takes.
+/// How long a caller waits for another caller's request by default. This is longer than a healthy
+/// upstream takes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pending request accepts new waiters until its age reaches `wait_max` divided by this. An older
@@ -23,7 +24,7 @@ const JOIN_WINDOW_DIVISOR: u32 = 5;
 pub enum JoinOutcome<T, R> {
     /// Shared with all waiters.
     Shared(T),
-    /// Private to the sender. The waiters send their own requests.
+    /// Only for the caller that has sent the request. The waiters send their own requests.
     Private(R),
 }
 

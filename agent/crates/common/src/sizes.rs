@@ -12,26 +12,32 @@ pub const LOG_TARGET: &str = "darter_sizes";
 /// The thresholds and limits of one agent. All members of a cluster must have the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Files up to this length are one task. Longer ones are shared in parts.
+    /// Files up to this length are one task. Longer ones are shared in *parts*, each of which is a
+    /// task of its own.
     pub whole_bytes_max: u64,
     /// The length of every part but the last. All releases must split a file alike, so a new
-    /// default needs a new context string in the hash that derives the IDs of parts.
+    /// default needs new IDs for the parts. Change the constant context string that is hashed into
+    /// those IDs.
     pub part_bytes: u64,
-    /// The length of the first segments of a file of unknown length. Later ones are multiples of
-    /// it. A new default needs a new context string in the hash that derives the IDs of segments.
+    /// The length of a file's first segments. A *segment* is a slice of a file of unknown length,
+    /// shared as a task of its own. The lengths of later segments are multiples of this. A new
+    /// default needs a new context string for the IDs of segments, as with `part_bytes`.
     pub segment_bytes: u64,
     /// A range that extends to the end of a blob and is longer than this counts as a resumed
-    /// download. A shorter one may be a read of a table of contents, which is also at the end.
+    /// download. A shorter one may be a read of an archive's table of contents, which is also at
+    /// the end.
     pub tail_bytes_max: u64,
     /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
     /// pieces, which fetches several ranges with one request.
     pub excerpt_bytes_max: u64,
     /// The number of bytes at the end of a download that are withheld until the whole is verified.
-    /// They cover the footers of zip and Parquet files, so a reader of those is not mistaken for a
-    /// client that resumes a corrupt download.
+    /// They cover the footers of zip and Parquet files, so a client with a corrupt download resumes
+    /// before the footer. A client that only reads the footer is therefore not mistaken for one
+    /// that resumes.
     pub withheld_bytes: u64,
-    /// The smallest blob that goes through the write buffer. Smaller ones cost the disk little, so
-    /// they are written at once, and every node keeps them.
+    /// The smallest blob that goes through the write buffer, the memory in which new blobs wait for
+    /// the disk. Smaller ones cost the disk little, so they are written at once, and every node
+    /// that pulls them stores them.
     pub buffered_bytes_min: u64,
     /// The number of registries' access decisions (grants and refusals) that are cached. Beyond it,
     /// the least recently used is evicted, and its registry is asked again.

@@ -1,9 +1,9 @@
 //! The CAs that a container runtime trusts for its registries. The agent imports them: it trusts
-//! each for the same registry. Messages call an imported CA *adopted*.
+//! each CA for the same registry as the runtime does. Messages call an imported CA *adopted*.
 //!
 //! The agent may be unable to read the runtime's files. So `darter node configure` writes a list of
-//! them, with their contents, next to the configuration file. When it runs in a pod, it writes that
-//! list into the cache directory.
+//! them, with their contents, next to the configuration file. When that command runs in a pod, it
+//! writes the list into the cache directory.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};

@@ -71,7 +71,8 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         Some(file) => read_secrets(reader, file),
         None => Vec::new(),
     };
-    // This tests for the key and not its value, so that an invalid file causes no further problems.
+    // This tests for the key and not its value, so that an invalid value causes no further problems
+    // in the checks that depend on `has_peers`.
     let has_peers = reader.given("secret_file");
     if !has_peers {
         warnings.push(
@@ -121,8 +122,8 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     // A registry that `repositories` names is trusted like one in `registries`, so it gets an
     // entry.
     for host in repositories.registries() {
-        // An entry for `host:port` takes precedence over one for `host`. The new entry therefore
-        // copies the settings of that one, if it exists.
+        // An entry for `host:port` takes precedence over one for `host`. The new entry would hide
+        // an existing entry for `host`, so it copies that entry's settings.
         let without_port = HostPort {
             port: None,
             ..host.clone()
@@ -298,13 +299,15 @@ fn read_identity(
     path: &str,
 ) -> Option<Arc<TlsIdentity>> {
     const MISSING: &str = "a certificate and its key belong together";
-    // Report the missing one at the position of the other.
+    // If only `cert` or only `key` is set, the missing one is reported at the position of the
+    // other.
     let location = &map.given("cert").or(map.given("key"))?.location;
     let cert = reader.required(map, location, path, "cert", MISSING, scalar::file);
     let key = reader.required(map, location, path, "key", MISSING, scalar::file);
     let cert = cert?;
     let key = key?;
-    // Both calls run in offline mode, so that both files are listed as unchecked.
+    // When the check is for another machine (offline), both calls run, so that both files are
+    // listed as unchecked.
     if reader.skip_if_offline(cert.display()) && reader.skip_if_offline(key.display()) {
         return None;
     }

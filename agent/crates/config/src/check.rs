@@ -63,7 +63,7 @@ impl ListenAddresses {
 }
 
 /// Reads the listen address for pieces or gossip. Its default changes to the IPv6 wildcard if this
-/// host advertises an IPv6 address, or has no other.
+/// host advertises an IPv6 address, or reaches other networks only over IPv6.
 pub(super) fn member_listen_address(
     reader: &mut TreeReader<'_>,
     key: &'static str,
@@ -114,8 +114,9 @@ pub(super) fn listeners(reader: &mut TreeReader<'_>, listeners: &ListenAddresses
     }
 }
 
-/// Returns whether an address belongs to this host. In offline mode every address is accepted, and
-/// all but loopback addresses are listed as unchecked.
+/// Returns whether an address belongs to this host. In offline mode, which checks a file for
+/// another machine, every address is accepted, and all but loopback addresses are listed as
+/// unchecked.
 fn is_local_address(reader: &mut TreeReader<'_>, ip: IpAddr) -> bool {
     (reader.offline && ip.is_loopback()) || reader.skip_if_offline(ip) || host::has_address(ip)
 }

@@ -74,13 +74,15 @@ impl Config {
                 periods.extend(Validity::of_bundle(&setting, &ca.file, &ca.certificates));
             }
         }
-        // A server may have several imported files. The one that expires last is kept.
+        // A server may have several CA files that were imported from the runtime. The one that
+        // expires last is kept.
         periods.sort_by_key(|period| (period.setting.clone(), Reverse(period.expires_at())));
         periods.dedup_by_key(|period| period.setting.clone());
         periods
     }
 
-    /// Returns each certificate that the agent presents, with the key that configures it.
+    /// Returns each certificate that the agent presents, with the name of the setting that
+    /// configures it.
     fn identities(&self) -> impl Iterator<Item = (String, &TlsIdentity)> {
         let own = [
             ("proxy.tls.cert".to_owned(), &self.proxy.tls),

@@ -1,5 +1,6 @@
 //! Converts Dragonfly v1's `dfdaemon.yml` to a darter configuration and reports unsupported
-//! settings.
+//! settings. Dragonfly v1 is another peer-to-peer distributor of images. `dfdaemon` is its proxy,
+//! which runs the program `dfget` for each download.
 //!
 //! A violation of v1's format or an invalid result is a problem, reported at its position in the
 //! original file. An unsupported setting is only a note, and the rest is still imported. The result

@@ -1,6 +1,8 @@
-//! The configuration of Dragonfly v1's `dfget`: `dfget.yml` and the older INI file.
+//! The configuration of `dfget`, the downloader of Dragonfly v1: `dfget.yml` and the older INI
+//! file.
 //!
-//! As in v1, an unreadable file is not fatal. Its problems are reported as notes.
+//! As in v1, an unreadable file is not fatal. Its problems are returned as *notes*: messages for
+//! the user that stop nothing.
 //!
 //! <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/dfget/config/config.go>
 
@@ -17,7 +19,7 @@ const YAML_PATH: &str = "/etc/dragonfly/dfget.yml";
 /// The file of Dragonfly before 0.3, which only lists supernodes, Dragonfly's central schedulers.
 const INI_PATH: &str = "/etc/dragonfly.conf";
 
-/// The known keys. The unsupported ones concern supernodes and v1's own log.
+/// The keys of v1's file. Those without a field in [`DfgetConfig`] are accepted and ignored.
 const KEYS: [&str; 7] = [
     "nodes",
     "localLimit",

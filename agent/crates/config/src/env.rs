@@ -12,8 +12,8 @@ use super::tree::{YamlEntry, YamlNode, YamlValue};
 /// The prefix of darter's variables.
 const PREFIX: &str = "DARTER_";
 
-/// The variables that configure commands, and are not keys. A shell or a container may export them
-/// to the agent too, so they are not reported as unknown.
+/// The variables that configure darter's other commands, and stand for no configuration key. A
+/// shell or a container may export them to the agent too, so they are not reported as unknown.
 const CLI_VARIABLES: &[&str] = &["DARTER_ADMIN", "DARTER_AGENT", "DARTER_CONFIG"];
 
 /// The variables by which the Helm chart gives keys a default. They lack [`PREFIX`], because the
@@ -87,7 +87,8 @@ pub(super) fn overlay(
 }
 
 /// Returns whether Kubernetes injected this variable for a service named darter or
-/// darter-something. Such variables must not prevent a start, and no key looks like them.
+/// darter-something. Such variables must not prevent a start, and no variable for a configuration
+/// key looks like them.
 fn is_service_link(variable: &str, value: &str) -> bool {
     const LINK: &str =
         "_(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?)$";

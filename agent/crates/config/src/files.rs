@@ -92,8 +92,8 @@ pub(super) fn token(path: &Path) -> Result<Redacted<String>, String> {
     Ok(Redacted::new(token.to_owned()))
 }
 
-/// Checks that a file has credentials for the pull-through cache at `via`, and that others cannot
-/// read it.
+/// Checks that a file has credentials for the pull-through cache at `via`, and that the file is not
+/// world-readable or world-writable.
 pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), String> {
     let (bytes, mode) = read(path, darter_upstream::CREDENTIALS_BYTES_MAX)?;
     if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE) {

@@ -14,7 +14,8 @@ use http::Uri;
 use super::read::{TreeReader, join};
 use super::{quantity, scalar};
 
-/// The maximum number of entries, chosen so that their states fit into one message between members.
+/// The maximum number of entries, chosen so that a node's states of all entries fit into one
+/// message between members.
 pub const ENTRIES_MAX: usize = 64;
 
 /// The maximum length of an entry's name. With a prefix, the name must fit into a Kubernetes label.
@@ -23,10 +24,11 @@ const NAME_BYTES_MAX: usize = 56;
 /// The longest name of a namespace in Kubernetes.
 const NAMESPACE_BYTES_MAX: usize = 63;
 
-/// The longest source, enough for a signed URL.
+/// The longest value of `source` or `nodes`, enough for a signed URL.
 const SOURCE_BYTES_MAX: usize = 8192;
 
-/// The default interval at which a node looks for a new revision.
+/// The default interval at which a node looks for a new *revision*: another version of an entry's
+/// content, such as a model's commit or an image's digest.
 const REFRESH_DEFAULT: Duration = Duration::from_secs(600);
 /// The shortest interval that an entry may set.
 const REFRESH_MIN: Duration = Duration::from_secs(10);
@@ -52,7 +54,7 @@ pub struct HoldEntry {
     pub name: String,
     /// The source as written. It may contain a secret.
     pub source: String,
-    /// The files of a model that are held.
+    /// Selects the files of a model that the nodes must have.
     pub patterns: FilePatterns,
     /// The label selector for the nodes, as written.
     pub nodes: String,
@@ -67,8 +69,9 @@ pub struct HoldEntry {
     pub unpack: bool,
     /// How often the upstream is asked for a new revision.
     pub refresh: Duration,
-    /// How long an old revision of the folder stays if no pod is known to have it mounted. The
-    /// default depends on what the agent can know.
+    /// How long an old revision of the folder stays if no pod is known to have it mounted. With
+    /// `None`, that is 2 minutes if `cache.mount_table` shows the agent the mounts, and otherwise
+    /// until the node reboots.
     pub keep_old: Option<Duration>,
 }
 

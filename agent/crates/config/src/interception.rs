@@ -19,8 +19,9 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::types::TlsIdentity;
 
-/// Returns the reasons for which clients would reject `identity` for `hosts`, and the single hosts
-/// for which a CA may not sign.
+/// Returns the reasons for which clients would reject `identity` for `hosts`, and the hosts that
+/// the CA's name constraints exclude. The agent tunnels those hosts without interception. A pattern
+/// `*.suffix` is never among them.
 pub(super) fn check(
     identity: &TlsIdentity,
     hosts: &[HostPattern],
@@ -51,8 +52,9 @@ pub(super) fn check(
         let Err(error) = verified else { continue };
         // Any other error means that the test could not be made.
         let is_excluded = has_constraints && error.is::<rustls::Error>();
-        // A pattern may be covered in part. And a plain certificate with other names still serves
-        // clients that do not verify it.
+        // Interception stays on in two cases. The CA may cover other names of a pattern than the
+        // sample. And a certificate that is no CA, and has other names, still serves clients that
+        // do not verify it.
         let outcome = if is_excluded && !host.matches_subdomains {
             uncovered.push(host.clone());
             "the agent tunnels it"

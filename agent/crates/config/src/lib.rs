@@ -9,13 +9,14 @@
 //! - `inputs` has the default file and the environment.
 //! - `tree` parses YAML with positions, and `env` applies overrides.
 //! - `read` walks the tree and collects [`problems`].
-//! - `scalar` and `quantity` parse values, and `names` lists this machine's names.
+//! - `scalar` and `quantity` parse values, and `names` lists the host names that local clients may
+//!   use for this machine.
 //! - [`host`] finds this machine's host name and addresses.
 //! - `sources`, `repositories` and [`hold`] parse the sections `discovery`, `repositories` and
 //!   `hold`, and [`log_filter`] parses the key `log`.
 //! - `files` and `text` read referenced files, and [`adopted`] the CAs of the container runtime.
 //! - `credentials` lists those files, and [`validity`] checks the validity periods of certificates.
-//! - `check` and `interception` validate values against each other, and `mistakes` warns of those
+//! - `check` and `interception` validate values against each other, and `mistakes` warns of values
 //!   that cannot work.
 //! - `build` assembles the result, and `show` prints it.
 //! - [`dfdaemon`] imports a Dragonfly v1 configuration, and `dfget` reads that of v1's `dfget`.
@@ -76,10 +77,11 @@ pub use types::{
 
 use check::{ListenAddresses, Protocol};
 
-/// The minimum `drain`. The agent leaves the cluster when this much of the drain remains.
+/// The minimum `drain`, which is the time that a stopping agent gives its clients' transfers. The
+/// agent leaves the cluster when this much of the drain remains.
 pub const DRAIN_MIN: Duration = Duration::from_secs(4);
 
-/// The size limit for the configuration file, a hundred times the longest list of registries.
+/// The size limit for the configuration file, a hundred times what a long list of registries needs.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// A complete, validated configuration.
@@ -96,15 +98,15 @@ pub struct Config {
     pub proxy: ProxyConfig,
     /// The port on which members exchange pieces and call a blob's home.
     pub peer: PeerConfig,
-    /// The port for membership and events.
+    /// The port for gossip: membership, and announcements of who has which blob.
     pub gossip: GossipConfig,
     /// The port for health checks, metrics and status.
     pub admin: AdminConfig,
-    /// The sources of bootstrap addresses.
+    /// The sources of bootstrap addresses, which the agent contacts to join the cluster.
     pub discovery: Vec<SeedSource>,
     /// The disk cache.
     pub cache: CacheConfig,
-    /// Unpacking images ahead of their pulls.
+    /// The extraction of images into containerd's snapshots ahead of their pulls.
     pub unpack: UnpackConfig,
     /// The rate limits.
     pub limits: LimitsConfig,
@@ -124,7 +126,7 @@ pub struct Config {
     /// The settings of individual repositories: whether their images are served without a registry,
     /// kept on several nodes, or unpacked in advance.
     pub repositories: Repositories,
-    /// The images, models and files that nodes hold.
+    /// The images, models and files that selected nodes must always have.
     pub hold: Vec<hold::HoldEntry>,
     /// The kubelet's credential providers, from which the agent gets registry passwords of its own.
     pub credential_provider: Option<CredentialProviderPaths>,
@@ -243,7 +245,8 @@ impl Config {
         })
     }
 
-    /// Returns the cluster's keys, or `None` without secrets.
+    /// Returns the cryptographic keys that are derived from the cluster's secrets, or `None`
+    /// without secrets.
     ///
     /// # Errors
     /// Fails if a secret is invalid, which loading has already ruled out.
@@ -315,10 +318,11 @@ impl Config {
     }
 
     /// Checks that all sockets can be bound now, by opening them together and closing them again.
-    /// `inherited` lists the addresses that are open already, or that a hot restart will pass on.
+    /// `inherited` lists the addresses that are open already, or whose sockets this agent will
+    /// inherit from the agent that it replaces.
     ///
     /// Use this at startup to report all taken addresses at once. It is unsuitable for checking a
-    /// file, because a running agent holds them all.
+    /// file, because the agent that is already running has bound all the addresses.
     ///
     /// # Errors
     /// Returns a problem for each address that cannot be bound.
@@ -362,9 +366,10 @@ impl Config {
         }
     }
 
-    /// Returns `hijack.hosts`, followed by each entry of `registries` that one of them matches
-    /// without naming it. So a registry on another port than 443 is intercepted only if the
-    /// configuration names that port, and `darter node configure` can install the CA for it.
+    /// Returns `hijack.hosts`, followed by each entry of `registries` that a pattern of
+    /// `hijack.hosts` matches, but does not name with its exact host and port. So a registry on
+    /// another port than 443 is intercepted only if the configuration names that port, and
+    /// `darter node configure` can install the CA for it.
     #[must_use]
     pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
         let covered = self.hijack.covered();

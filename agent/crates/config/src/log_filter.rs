@@ -1,16 +1,16 @@
 //! The syntax of `log` and `DARTER_LOG`: comma-separated levels, global or per module.
 //!
-//! Any filter that env_logger and `EnvFilter` accept is valid. They treat a word that is not a
-//! level as a module to log in full. That may be a typo, so [`modules`] finds such words for a
-//! warning.
+//! Any filter that env_logger and `EnvFilter` accept is valid. Both treat a word that is not a
+//! level as a module to log in full. Such a word may be a typo, so [`modules`] finds such words for
+//! a warning.
 
 mod moved;
 
 use tracing_subscriber::EnvFilter;
 
 /// The default filter. It limits libraries to warnings, because their other messages only help
-/// their authors. kube's client logs every API server failure as an error, and discovery already
-/// reports those.
+/// their authors. kube's client is silenced: it logs every API server failure as an error, and
+/// discovery already logs those failures.
 const DEFAULT: &str =
     "info,quinn=warn,quinn_proto=warn,foca=warn,rustls=warn,hyper=warn,kube_client=off";
 

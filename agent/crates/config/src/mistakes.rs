@@ -14,7 +14,7 @@ use super::Config;
 /// Docker Hub's web pages.
 const DOCKER_HUB_WEBSITE: &str = "hub.docker.com";
 
-/// Returns a warning for each such value.
+/// Returns a warning for each value that is well-formed but cannot work.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut warnings = config.repositories.warnings();
     let mut warn = |key: &str, mistake: Option<String>| {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn similar_values_that_work_are_not() {
+    fn similar_values_that_work_cause_no_warning() {
         for text in [
             "",
             "endpoints: {pypi: 'https://i.example/simple/team'}",

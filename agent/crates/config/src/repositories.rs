@@ -1,5 +1,6 @@
-//! Section `repositories`: which images are shared without a registry, kept on several nodes, or
-//! unpacked in advance.
+//! Section `repositories`: which images the cluster serves even if their registry does not
+//! (`shared`), which it always stores on several nodes (`keep`), and which are extracted into
+//! containerd's snapshots before their pull (`unpack`).
 
 use std::str::FromStr;
 
@@ -24,7 +25,8 @@ pub struct RepositoryPolicy {
     pub shared: bool,
     /// The number of nodes that keep its latest images.
     pub keep: u8,
-    /// Whether its new images are unpacked before their pull, in rolling updates and in preheats.
+    /// Whether its new images are unpacked before their pull, in rolling updates and by
+    /// `darter preheat`.
     pub unpack: bool,
 }
 

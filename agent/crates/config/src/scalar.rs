@@ -75,7 +75,8 @@ fn time_to_live(text: &str) -> ParseResult<Duration> {
 
 /// The time for which other nodes may use a registry's grant for a manifest.
 pub(super) fn manifest_ttl(text: &str) -> ParseResult<Duration> {
-    /// A grant lasts a minute, and at least half of that must remain for the image's blobs.
+    /// The agent caches a grant for a minute. After a node has reused another's grant, at least
+    /// half of that minute must remain for the image's blobs.
     const MANIFEST_TTL_MAX: Duration = Duration::from_secs(30);
     match time_to_live(text)? {
         ttl if ttl <= MANIFEST_TTL_MAX => Ok(ttl),
@@ -94,7 +95,7 @@ pub(super) fn login_ttl(text: &str) -> ParseResult<Duration> {
     }
 }
 
-/// The time to live of a tag.
+/// The time for which the cluster may reuse a registry's response for a tag.
 pub(super) fn tag_ttl(text: &str) -> ParseResult<Duration> {
     let ttl = time_to_live(text)?;
     if ttl <= TTL_MAX {

@@ -1,4 +1,5 @@
-//! Parses section `discovery`: the sources of bootstrap addresses.
+//! Parses section `discovery`: the sources of bootstrap addresses, which an agent contacts to join
+//! the cluster. The `discovery` crate calls those addresses seeds.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +12,7 @@ use super::read::{TreeReader, join, parsed};
 use super::scalar::{self, ParseResult};
 use super::tree::{YamlEntry, YamlNode, YamlValue};
 
-/// The most discovery sources. Each runs its own polling task.
+/// The most discovery sources. Each runs in a tokio task of its own.
 const SOURCES_MAX: usize = 16;
 
 /// The most resolvers per source, more than resolv.conf allows.

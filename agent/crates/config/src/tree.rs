@@ -30,7 +30,8 @@ pub(super) enum YamlValue {
     Map(Vec<YamlEntry>),
 }
 
-/// One `key: value` of a mapping, in file order. Duplicates are kept for the reader to report.
+/// One `key: value` of a mapping, in file order. Duplicates are kept, so that `read::TreeReader`
+/// can report them.
 #[derive(Clone, Debug)]
 pub(super) struct YamlEntry {
     pub(super) key: String,

@@ -45,17 +45,18 @@ pub struct NodeConfig {
     pub name: String,
     /// Additional names that local clients may use for this host.
     pub host_names: Vec<HostPattern>,
-    /// The cluster's name. All encryption keys are derived with it, so other clusters cannot read
-    /// this node's datagrams.
+    /// The cluster's name. All encryption keys are derived from it and the secret, so other
+    /// clusters cannot read this node's datagrams.
     pub cluster: String,
     /// The address that peers use for gossip and pieces.
     pub advertise: IpAddr,
     /// Whether `advertise` was detected rather than configured. If so, the agent prefers the
-    /// address that routes to the bootstrap addresses.
+    /// address that routes to the bootstrap addresses, which it contacts to join the cluster.
     pub is_advertise_detected: bool,
     /// The zone, for preferring nearby peers.
     pub zone: Option<String>,
-    /// The labels that selectors see, in addition to those of the Kubernetes node.
+    /// The labels by which `hold` and `darter preheat --nodes` select this node, in addition to
+    /// those of the Kubernetes node.
     pub labels: Labels,
     /// The Kubernetes node that the agent runs on, which supplies the default zone.
     pub kubernetes_node: Option<String>,
@@ -63,9 +64,10 @@ pub struct NodeConfig {
     pub startup_taint: Option<String>,
     /// The name of the agent's own image, as its pod has it.
     pub image: Option<String>,
-    /// The resolv.conf that names the cluster's DNS. The file may be missing.
+    /// The resolv.conf that names the Kubernetes cluster's DNS server. The file may be missing.
     pub cluster_resolv_conf: Option<PathBuf>,
-    /// Whether the agent is a seed or an ordinary node.
+    /// Whether the agent is a seed or an ordinary node. A seed is a stable member that is preferred
+    /// as a home.
     pub role: Role,
 }
 
@@ -134,9 +136,11 @@ pub struct AdminConfig {
 pub struct CacheConfig {
     /// The absolute path of the directory, which need not exist.
     pub dir: PathBuf,
-    /// The directory for the folders of `hold`, or `None` for one within `dir`.
+    /// The directory for held folders, or `None` for a directory within `dir`. A held folder has
+    /// the files of an entry of the section `hold`, for pods to mount.
     pub folders: Option<PathBuf>,
-    /// The file with the host's mounts, which shows the revisions of folders that pods use.
+    /// The file with the host's mounts, which shows which versions of held folders are still in use
+    /// by pods.
     pub mount_table: Option<PathBuf>,
     /// The size limit.
     pub max_size: DiskSpace,
@@ -192,8 +196,8 @@ pub struct LimitsConfig {
 /// requests have only a path, and no absolute URL.
 #[derive(Clone, Debug)]
 pub struct RegistryMirror {
-    /// The registry, as scheme and authority, for requests that do not name one in the query
-    /// parameter `ns`, as containerd does. `None` refuses them.
+    /// The registry, as scheme and authority, for requests that do not name one. containerd names
+    /// it in the query parameter `ns`. `None` refuses such requests.
     pub remote: Option<http::Uri>,
     /// Whether mirror requests bypass the swarm.
     pub direct: bool,
@@ -244,11 +248,13 @@ pub struct RuleConfig {
 /// Section `hijack`: the hosts whose TLS the proxy intercepts.
 #[derive(Clone, Debug)]
 pub struct HijackConfig {
-    /// The CA that signs leaves, or a static certificate. Always set if `hosts` is not empty.
+    /// The CA that signs a certificate for each host, or one static certificate for all hosts.
+    /// Always set if `hosts` is not empty.
     pub identity: Option<Arc<TlsIdentity>>,
     /// The hosts whose TLS is to be intercepted.
     pub hosts: Vec<HostPattern>,
-    /// Those of `hosts` for which the CA may not sign. They are tunnelled, so that pulls work.
+    /// Those of `hosts` that the CA's name constraints exclude. They are tunnelled, so that pulls
+    /// work.
     pub uncovered: Vec<HostPattern>,
 }
 
@@ -285,7 +291,8 @@ pub struct RegistryConfig {
     pub ca_file: Option<PathBuf>,
     /// The certificates from that file.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// The client certificate, for the requests of this node's own clients.
+    /// The TLS client certificate that the agent presents to the registry, for the requests of
+    /// clients on this node's loopback.
     pub client: Option<Arc<TlsIdentity>>,
     /// How long its responses for tags may be reused. `None` uses the global setting.
     pub tag_ttl: Option<Duration>,

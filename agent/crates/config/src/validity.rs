@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_comes_before_the_alarm_and_both_before_the_end() {
+    fn a_certificate_gets_a_warning_then_becomes_urgent_before_it_expires() {
         for (lives, day, says, is_urgent) in [
             (&[365][..], -1, Some("not valid before"), true),
             (&[365], 300, None, false),

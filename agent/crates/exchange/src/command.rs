@@ -4,7 +4,8 @@
 //! A command names only a task. A member therefore fetches the task from its peers, never from an
 //! address in a message.
 //!
-//! `preheat` chooses the tasks to distribute, and `admin` authorizes the operator.
+//! In the `agent` crate, `preheat` chooses the tasks to distribute, and `admin` authorizes the
+//! operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -136,6 +137,8 @@ impl Commander {
     pub async fn select_peers(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
         let mut selected = select_ranked(&self.roster.borrow().members, nodes, task);
         if let NodeSelector::Labels(selector) = nodes {
+            // Gossip carries no labels. So this asks each member about a nameless entry of the
+            // `hold` list, and the member replies whether the entry's selector matches its labels.
             let query = HoldQuery {
                 entry: Default::default(),
                 nodes: selector.to_string(),
@@ -158,7 +161,8 @@ impl Commander {
         selected
     }
 
-    /// Asks all peers for the state of the given entries of the `hold` list.
+    /// Asks all peers for the state of the given entries of `hold`, the configured list of images,
+    /// models and files that nodes must always have.
     pub async fn query_hold(
         &self,
         queries: &[HoldQuery],
@@ -173,7 +177,7 @@ impl Commander {
     /// `on_done` once for each member that succeeds.
     ///
     /// The members fetch a large file in the form in which this node has it: as one task, or in
-    /// parts.
+    /// parts, which are slices with a task each.
     pub async fn fetch(
         &self,
         members: Vec<Member>,
@@ -387,7 +391,8 @@ mod tests {
         }
     }
 
-    /// The first frame of a stream, as a member built from 7d49ef7 decodes it.
+    /// The first frame of a stream, as a member built from commit 7d49ef7 decodes it. That member
+    /// knows no commands.
     #[derive(Debug, serde::Deserialize)]
     enum LegacyOpen {
         _Call,

@@ -1,9 +1,9 @@
 //! Cluster membership, and which members hold which tasks: the socket, clock and randomness around
 //! [`darter_swarm::membership`] and [`darter_swarm::holdings`].
 //!
-//! One tokio task owns all state. In `drive`, that task feeds datagrams, deadlines and requests to
-//! the membership state machine, and executes its outputs. The [`Gossip`] handle only reads the
-//! state that the task publishes, or sends it a request.
+//! One tokio task owns all state. In `drive`, that *gossip task* feeds datagrams, deadlines and
+//! requests to the membership state machine, and executes its outputs. The [`Gossip`] handle only
+//! reads the state that the gossip task publishes, or sends that task a request.
 //!
 //! - `socket` has the UDP socket, and the TCP tunnels for networks that drop UDP.
 //! - `join_status` tells the operator when this node finds no other member.
@@ -11,8 +11,9 @@
 //! - [`tracker`] lets other tokio tasks call homes.
 //! - `view` gives the node's loop read access to the members and the cache.
 //!
-//! A task's home decides which nodes may announce the task, and discovery supplies the bootstrap
-//! addresses. Pulls detect dead members with their own timeouts, and do not wait for gossip.
+//! To *announce* a task is to gossip that this node has or pulls it. A task's home decides which
+//! nodes may do so. Discovery supplies the *bootstrap addresses*, which this node contacts to join
+//! the cluster. Pulls detect dead members with their own timeouts, and do not wait for gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -94,7 +95,7 @@ pub enum GossipError {
     Membership(#[from] MembershipError),
 }
 
-/// A handle to the gossip task. Dropping it stops the task without notifying other members;
+/// A handle to the gossip task. Dropping it stops that tokio task without notifying other members;
 /// [`Self::leave`] shuts down gracefully.
 pub struct Gossip {
     local: SocketAddr,
@@ -207,7 +208,7 @@ impl Gossip {
     }
 
     /// Returns the peer addresses of the home of `task` and of the members that would replace it,
-    /// in rank order. Unlike the tracker's list, this one includes members that do not respond.
+    /// in rank order. Unlike `GossipTracker::homes`, this includes members that do not respond.
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<SocketAddr> {
         let roster = self.roster.borrow();

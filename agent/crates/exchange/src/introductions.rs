@@ -39,7 +39,7 @@ pub struct MemberNames {
     roster: watch::Receiver<Arc<Roster>>,
     /// For each member, when it was last asked and what it responded.
     responses: Mutex<BTreeMap<NodeId, (Instant, Option<Introduction>)>>,
-    /// The last name at each gossip address. It outlasts the membership.
+    /// The last name at each gossip address. It stays after the member has left.
     by_address: Mutex<BTreeMap<SocketAddr, String>>,
     /// Held while requests are in progress, so that a concurrent caller waits for their responses.
     request_lock: tokio::sync::Mutex<()>,
@@ -106,8 +106,8 @@ impl MemberNames {
         members::ask_many(requests).collect::<()>().await;
     }
 
-    /// Drops the entries of departed members and of expired failures. Returns the members that then
-    /// have no entry.
+    /// Drops the entries of departed members and of failed requests that are older than
+    /// [`RETRY_DELAY`]. Returns the members that then have no entry.
     fn members_to_ask(&self) -> Vec<Member> {
         let roster = self.roster.borrow().clone();
         let mut responses = lock(&self.responses);

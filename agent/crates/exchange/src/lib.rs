@@ -1,6 +1,6 @@
 //! Moves pieces between nodes. [`pull`] downloads blobs and files for this node's clients,
 //! [`upload`] serves pieces to other members, and [`gossip`] tracks membership. [`node`] is the
-//! loop that owns their decisions.
+//! loop that owns the state machine which decides about pulls and uploads.
 //!
 //! This crate is internal: its items may change in any release.
 //!

@@ -1,4 +1,5 @@
-//! Sends a request to one member or to many, and responds to requests that take long.
+//! Sends a request to one member or to many, and keeps a member waiting while this node works on a
+//! slow request of that member.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -3,7 +3,8 @@
 //!
 //! Other tokio tasks transfer pieces, use the disk and talk to upstreams, but they decide nothing.
 //! Their events arrive through three queues: from pulls, from peers' streams, and from the tracker.
-//! The loop itself watches each pull's readers and blob.
+//! The loop itself watches each pull's blob and its readers, the responses that stream the blob to
+//! clients.
 //!
 //! - `calls` sends the node's calls to homes through a [`Tracker`].
 //! - `wire` is the [`Tracker`] that an agent uses.
@@ -64,8 +65,8 @@ pub struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// Starts the loop of the node `id`. It runs until it is aborted. An agent without a secret has
-    /// no `peers`.
+    /// Starts the loop of the node `id`. It runs until it is aborted. An agent without the
+    /// cluster's secret has no `peers`.
     #[must_use]
     pub fn start(
         id: NodeId,
@@ -77,7 +78,7 @@ impl NodeHandle {
     }
 
     /// Like [`Self::start`], but the five calls of [`Tracker`] go to `homes` instead of to other
-    /// members. Pieces and tags still travel between members.
+    /// members. Pieces, and the calls about image tags, still travel between members.
     #[must_use]
     pub fn start_with(
         id: NodeId,
@@ -171,7 +172,7 @@ struct NodeLoop<'a, T> {
     node: Node,
     view: Arc<AgentView>,
     tracker: Arc<GossipTracker>,
-    /// The home's searches for holders.
+    /// The searches for holders that this node runs as a home.
     searches: SelectAll<BoxStream<'static, (TaskId, SearchProgress)>>,
     pulls: BTreeMap<TaskId, PullIo>,
     /// The changes of each pull's readers and blob.
@@ -362,7 +363,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         .push(search.map(move |progress| (task, progress)).boxed());
                 }
                 NodeOutput::Completed(task, geometry) => {
-                    // Only a seed subscribes, so having no receiver is not an error.
+                    // Only an agent with the role `seed` subscribes, in order to store the blobs
+                    // whose home it is. So having no receiver is not an error.
                     let _ = self.tracker.completed.send((task, geometry));
                 }
                 NodeOutput::Registry(task, action) => {
@@ -391,8 +393,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 continue;
             };
             pull.report(&outcome, step);
-            // The report's outputs may refer to the pull, so they are executed before it is
-            // removed.
+            // `report` ends the pull in the node. The node's resulting outputs may refer to the
+            // pull, so they are executed before the pull is removed.
             self.execute_outputs();
             if let Some(pull) = self.pulls.remove(&task) {
                 pull.close(outcome);
@@ -401,7 +403,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     }
 
     /// Publishes a change of the node's reachability to other tokio tasks, and logs when an
-    /// isolation begins or ends.
+    /// isolation begins or ends. An isolated node reaches no member, and uses only the upstream.
     fn publish_reachability(&self) {
         let current = self.node.reachability();
         if *self.reachability.borrow() == *current {
@@ -436,7 +438,8 @@ fn send_to_waiter<K: Ord, T>(waiting: &mut BTreeMap<K, oneshot::Sender<T>>, key:
 }
 
 /// Returns the next membership event, or `None` without gossip. Events lost to a queue overflow are
-/// harmless: leases expire, and callers report dead members.
+/// harmless: the leases of a dead member expire, and the members that fail to reach it report it to
+/// the home.
 async fn next_event(
     events: &mut Option<broadcast::Receiver<MembershipEvent>>,
 ) -> Option<MembershipEvent> {

@@ -1,5 +1,6 @@
-//! Short texts that a member stores under a name at that name's home, where other members can read
-//! them. They are a best-effort cache in memory, so any note may be lost.
+//! Short texts, called *notes*, that one member stores for other members to read. A note's name has
+//! the form of a task ID, and the note is stored at the home of that ID. Notes are a best-effort
+//! cache in memory, so any note may be lost.
 
 use std::num::NonZeroUsize;
 

@@ -1,4 +1,6 @@
-//! The client side of calls, sessions and piece requests with another member.
+//! The requesting side of three exchanges with another member. A *call* is a request to a home. A
+//! *session* is a stream on which two nodes tell each other their pieces. A request for pieces
+//! needs a *turn*, which is the other member's offer to upload now.
 
 use std::sync::Arc;
 
@@ -24,7 +26,7 @@ const SMALL_BLOB_BYTES_MAX: u64 = 16 * 1024;
 /// The reason a peer did not deliver a piece.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// The peer is serving too many other members. It is not blamed.
+    /// The peer is serving too many other members. That is not reported to the home as a failure.
     #[error("the peer is busy")]
     Busy,
     /// The peer declined the session: it has enough sessions, or is opening one itself.
@@ -66,8 +68,8 @@ impl TurnStream {
     }
 }
 
-/// A turn that a peer has offered. Dropping its stream releases it, so the stream is kept until the
-/// piece has been requested.
+/// A turn that a peer has offered. Dropping `turn_stream` releases the turn, so the stream is kept
+/// until the piece has been requested.
 #[derive(Debug)]
 pub struct OfferedTurn {
     /// Identifies the turn in the piece request.
@@ -168,8 +170,10 @@ pub(crate) async fn fetch_pieces(
     let pieces = request.pieces;
     let TurnTicket(ticket) = request.ticket;
     let is_hashed = request.needs_sha256 && darter_sha256::is_fast();
-    // The ticket shows whether the peer's release can send midstates and vouchers. `None` asks for
-    // neither.
+    // The ticket shows whether the peer's release can send midstates and vouchers. Midstates are
+    // states of SHA-256 within a piece, with which its eighths can be hashed in parallel. A voucher
+    // is one signature for a batch of pieces. `None` asks for neither, `Some(false)` for vouchers,
+    // and `Some(true)` for both.
     let wants_midstates = request.ticket.allows_shortcuts().then_some(is_hashed);
     let midstates = Added(wants_midstates);
     let open = match pieces.count {
@@ -217,8 +221,9 @@ pub(crate) async fn fetch_pieces(
     Ok((checked.map_err(PeerError::Wrong)?, kind))
 }
 
-/// Receives a piece that fills `into`. Returns its proof and its [`Shortcuts`] (midstates and
-/// vouchers), or `None` at the end of the stream.
+/// Receives a piece that fills `into`. Returns its proof (the signed hash from the member that
+/// fetched it from the upstream) and its [`Shortcuts`] (midstates and vouchers), or `None` at the
+/// end of the stream.
 async fn receive_piece(
     stream: &mut PeerStream,
     into: &mut [u8],

@@ -1,7 +1,12 @@
 //! Turns a client's request for a blob into verified bytes. A node runs one pull per task, however
 //! many clients request it.
 //!
-//! [`Pulls`] holds three kinds of state: `reads`, `running` pulls, and `integrity`.
+//! A blob can be shared in three *forms*: whole, in *parts*, which are large slices with a task
+//! each, or through its *excerpt*, a second task with the same bytes in small pieces for short
+//! ranges.
+//!
+//! [`Pulls`] holds three kinds of state: the clients' recent `reads`, the `running` pulls, and what
+//! is known of wrong bytes (`integrity`).
 //!
 //! **A read** takes three steps:
 //!
@@ -22,19 +27,22 @@
 //! - [`task`] holds its streams and jobs for the node's loop, which makes the decisions.
 //! - `peer_jobs` fetches from peers, and `run` from the upstream. `scattered` fetches many ranges
 //!   with one request, and `arriving` streams the upstream's bytes as they arrive.
-//! - `origins` chooses the URL and headers to fetch with, and `piece_ranges` the pieces.
-//! - `account` counts its bytes, `ended` reports them, and `error` lists the reasons for a failure.
-//! - `waits` lists what it can spend its time waiting for.
-//! - `live` is its view for the status pages, `history` records finished pulls, and `names` maps
-//!   blobs to images.
+//! - `origins` chooses the URL and headers to fetch with, and `piece_ranges` converts between byte
+//!   ranges and pieces.
+//! - `account` counts a pull's bytes, `ended` logs and traces the totals, and `error` lists the
+//!   reasons for a failure.
+//! - `waits` lists what a pull can spend its time waiting for.
+//! - `live` is a pull's view for the status pages, `history` records finished pulls, and `names`
+//!   maps blobs to images.
 //! - `prefetch` starts layers before a client requests them, as [`darter_swarm::prefetch`] decides.
 //!   `repair` fetches from peers without a client.
 //!
 //! **The cache:**
 //!
-//! - `by_digest` finds and removes tasks by their digest, with the list in `split_tasks`.
-//! - `keep` caches blobs whose download bypassed the swarm, and `held_files` serves them from a
-//!   folder.
+//! - `by_digest` finds and removes tasks by their digest, with the help of `split_tasks`, the list
+//!   of the blobs that were read in parts or through an excerpt.
+//! - `keep` caches blobs whose download bypassed the swarm, and `held_files` serves blobs to peers
+//!   from files outside the cache.
 //! - `redundant` decides which layers this node need not store.
 //! - `runtime_blobs` shares the blobs of the container runtime with peers.
 //! - `register` registers stored blobs with their homes outside a pull.

@@ -1,9 +1,10 @@
 //! Parses manifests of every kind.
 //!
 //! Most registries are written in Go, whose JSON parser ignores case and so reads the key `URLs` as
-//! `urls`. Somebody who pushes an image could use that to show the registry and the agent different
-//! blobs, and gain access to a private one. So a manifest is refused if it has a key twice, or
-//! spells one in a different case from the specification.
+//! `urls`. Somebody who pushes an image could use that to make the agent see a blob in a manifest
+//! where the registry sees none. The agent lets a manifest's readers have its blobs, so the pusher
+//! would gain access to a private blob. So a manifest is refused if it has a key twice, or spells
+//! one in a different case from the specification.
 
 use std::fmt;
 use std::marker::PhantomData;

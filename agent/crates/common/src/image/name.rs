@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_name_has_one_spelling_and_gains_nothing() {
+    fn a_full_name_has_one_spelling_and_gets_no_defaults() {
         for (text, name) in [
             ("registry-1.docker.io/library/a:1", "docker.io/library/a:1"),
             ("docker.io/a:1", "docker.io/a:1"),

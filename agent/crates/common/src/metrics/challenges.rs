@@ -1,7 +1,8 @@
 //! Records the requests for which a registry has demanded credentials, for `darter why`.
 //!
-//! A challenge is a normal step of a pull, so it is no miss. But a client without credentials
-//! simply gives up, and the challenge is then the only trace of its pull.
+//! Such a demand, a *challenge*, is a normal step of a pull. So it does not count as a miss, which
+//! is a request that has failed or bypassed the swarm. But a client without credentials simply
+//! gives up, and the challenge is then the only trace of its pull.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,11 +10,13 @@ use std::time::{Duration, SystemTime};
 
 use crate::lock::lock;
 
-/// The most challenges to keep. Clients choose the names, so beyond this the oldest is dropped.
+/// The most challenges to keep. Clients choose the names of the images, so beyond this the oldest
+/// is dropped.
 const CHALLENGES_MAX: usize = 128;
 
-/// How long a challenge without a name counts. It may have been for any image, or for a login that
-/// has succeeded. A kubelet repeats a failed pull every five minutes.
+/// How long a challenge that names no image is listed as unanswered. It must expire, because it may
+/// have been for any image, or for a `docker login` that has succeeded. A kubelet repeats a failed
+/// pull every five minutes, which renews the challenge in time.
 const NAMELESS_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// The latest challenge for one image.
@@ -82,7 +85,7 @@ impl ChallengeLog {
         unanswered.rev().cloned().collect()
     }
 
-    /// Returns the host of the latest challenge, unless it has accepted a client since.
+    /// Returns the host of the latest challenge, unless that host has accepted a client since.
     pub(super) fn last_host(&self) -> Option<String> {
         let challenges = lock(&self.0);
         let last = challenges

@@ -1,4 +1,4 @@
-//! Metrics for the files that `darter get` and `dfget` request.
+//! Metrics for the files that `darter get` and `dfget`, the downloader of Dragonfly v1, request.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 use prometheus_client::metrics::counter::Counter;
@@ -28,7 +28,7 @@ pub struct FileMetrics {
 /// The variants' names are the values of a metric's label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FileFailure {
-    /// The agent refused it, or could not reach the upstream.
+    /// The agent refused the request, or could not reach the upstream.
     Refused,
     /// The upstream answered with an error.
     Source,

@@ -28,7 +28,8 @@ pub enum FallbackReason {
     /// The blob failed its digest check and is fetched again.
     Poisoned,
     /// No pull could start (no cache space, a blob that cannot be shared, a registry without
-    /// ranges, or a refusal). The client received the registry's own response.
+    /// ranges, or a refusal), or the cache could not deliver the rest of a response. The client
+    /// received the bytes straight from the upstream.
     NoCache,
 }
 
@@ -84,7 +85,8 @@ impl fmt::Display for TransportKind {
 pub enum DatagramDropReason {
     /// Too short, another version, or an unknown kind.
     Malformed,
-    /// Its cleartext key ID is unknown, so it is from another cluster on the same network.
+    /// The ID of its encryption key, which it carries in clear text, is unknown. So its sender has
+    /// another secret or cluster name.
     OtherCluster,
     /// It failed to decrypt with the key that it names.
     Forged,

@@ -1,8 +1,8 @@
-//! Detects clients that cannot sign in at a registry's mirror.
+//! Detects clients that cannot sign in to a registry while they use the agent as its mirror.
 //!
-//! A runtime can use the agent as the mirror of a registry, but some send a registry's credentials
-//! to none of its mirrors. When the agent relays the registry's challenge, such a client gives up
-//! on the agent and pulls from the registry itself.
+//! A runtime can use the agent as the mirror of a registry, but some runtimes send a registry's
+//! credentials to none of its mirrors. When the agent relays the registry's challenge (a 401 with
+//! `WWW-Authenticate`), such a client gives up on the agent and pulls from the registry itself.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::lock::lock;
 
-/// The most registries to report. Further ones are ignored.
+/// The most registries to record. Further ones are ignored.
 const HOSTS_MAX: usize = 128;
 
 /// The time in which a client is expected to answer a challenge. After it, the client counts as

@@ -15,11 +15,11 @@ use super::challenges::ChallengeLog;
 use super::mirror_challenges::MirrorChallenges;
 use crate::lock::lock;
 
-/// Maximum number of entries, each for one host and reason. Clients choose the hosts, so the least
-/// recently used entry is evicted.
+/// Maximum number of [`MissRecord`]s. It needs a bound because clients choose the hosts. Beyond it,
+/// the least recently used record is evicted.
 const RECORDS_MAX: usize = 128;
 
-/// The number of recent image or file names stored per entry.
+/// The number of recent image or file names stored per record.
 const NAMES_MAX: usize = 16;
 
 /// The reason the swarm did not serve a request. The variants' names are the values of a metric's
@@ -28,14 +28,15 @@ const NAMES_MAX: usize = 16;
 pub enum MissReason {
     /// The configuration has `rules`, and none of them matches the URL.
     Unruled,
-    /// A rule or the mirror is set to `direct`.
+    /// The configuration sets `direct` on the matching rule or on `registry_mirror`.
     Direct,
     /// The request is of a kind that only the upstream can answer.
     Unusual,
-    /// The upstream's response cannot be shared: it has no length or version, is compressed, or
-    /// forbids caching.
+    /// The upstream's response cannot be shared: it has no length or version (such as an `ETag`),
+    /// is compressed, or forbids caching.
     Unsuited,
-    /// Downloading the file costs no more than checking whether it may be shared.
+    /// The file or range is so short that downloading it costs no more than asking the upstream
+    /// whether the client may have it.
     Small,
     /// No pull could start.
     Uncached,
@@ -157,25 +158,29 @@ pub struct MissRecord {
     pub last_at: SystemTime,
     /// Recent image or file names, oldest first.
     pub names: VecDeque<String>,
-    /// The figures of each of `names`. Requests that name no image or file have the empty name.
+    /// The counts for each of `names`. Requests that name no image or file have the empty name.
     pub by_name: BTreeMap<String, NamedMisses>,
     /// Whether a later request to the host has succeeded. See [`MissLog::record_success`].
     pub is_resolved: bool,
     circumstance: Circumstance,
-    /// Whether the failures are due to an outage of the host for all nodes.
+    /// Whether the failures are put down to an outage of the host for all nodes, which the operator
+    /// of this node cannot fix.
     is_excused: bool,
     /// The bytes of the responses, which [`BypassCounter`] adds while they are streamed.
     bytes: Arc<AtomicU64>,
 }
 
-/// A fact that may make misses harmless. Misses in different circumstances have separate records.
+/// A condition that may make misses harmless. Misses in different circumstances have separate
+/// records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Circumstance {
     Ordinary,
     /// A client also gets these denials while it prepares a push to this repository. An accepted
     /// push removes the record.
     BeforePush(String),
-    /// The host has sent no response, and the cluster has withheld the image on purpose.
+    /// The host has sent no response, and the cluster has *withheld* the image: it has served no
+    /// stale response, because the outage policy or an earlier refusal by the registry forbids
+    /// that.
     Withheld,
 }
 
@@ -226,11 +231,12 @@ impl MissRecord {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the operator needs to fix something. Files never count, because they bypass
-    /// the swarm unless a rule matches.
+    /// Returns whether the operator needs to fix something. The misses of files never count,
+    /// because it is normal for a file to bypass the swarm unless one of the `rules` matches it.
     ///
-    /// `fits_any_blob` says that the cache has room for a blob of any size. Without that, one layer
-    /// from the swarm does not show that a larger one would no longer bypass it.
+    /// `fits_any_blob` says that the cache has room for a blob of any size. Otherwise a bypass
+    /// stays a problem even after the swarm has served a layer, because a larger layer may still
+    /// not fit.
     #[must_use]
     pub fn is_problem(&self, fits_any_blob: bool) -> bool {
         let is_over = self.is_resolved && (fits_any_blob || !self.reason.is_bypass());
@@ -290,9 +296,9 @@ impl MissLog {
         self.record(item, reason, detail, Circumstance::Ordinary)
     }
 
-    /// Records a request that its host has not answered, and whose image the cluster has withheld.
-    /// That is right in an outage, so it is no problem unless [`Self::record_outage_scope`] says
-    /// that the host fails only this node.
+    /// Records a request that its host has not answered, and for which the cluster has refused a
+    /// stale response on purpose. That refusal is right in an outage, so the miss is no problem
+    /// unless [`Self::record_outage_scope`] says that the host fails only this node.
     pub fn record_withheld(&self, item: &RequestedItem, reason: MissReason, detail: &str) {
         self.record(item, reason, detail, Circumstance::Withheld);
     }
@@ -411,7 +417,7 @@ impl MissLog {
         self.challenges.last_host()
     }
 
-    /// Returns all entries, most recent first.
+    /// Returns all records, most recent first.
     #[must_use]
     pub fn records(&self) -> Vec<MissRecord> {
         lock(&self.records).iter().rev().cloned().collect()
@@ -510,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_lasts_until_its_host_fares_better() {
+    fn a_problem_lasts_until_a_request_to_its_host_succeeds() {
         let misses = MissLog::default();
         let problems = || -> Vec<_> {
             let all = misses

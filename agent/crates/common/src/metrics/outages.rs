@@ -18,8 +18,8 @@ use super::register;
 use crate::clock::WallTime;
 use crate::lock::lock;
 
-/// The number of outages to record. Clients choose the upstreams, so beyond this the least recently
-/// reported one is evicted.
+/// The number of outages to record. Clients choose the upstreams, so beyond this the outage with
+/// the oldest update is evicted.
 const UPSTREAMS_MAX: usize = 32;
 /// The number of [`StaleRecord`]s. Clients choose the names, so beyond this the least recently used
 /// record is evicted.
@@ -57,12 +57,13 @@ struct StaleLabel {
     reason: StaleReason,
 }
 
-/// The stale responses for one name and reason.
+/// The stale responses for one image or file and one reason.
 #[derive(Clone, Debug)]
 pub struct StaleRecord {
     /// The upstream's host and port.
     pub host: String,
-    /// The image or file with its host; empty for a challenge or a token.
+    /// The image or file with its host; empty if the response was a registry's challenge (a 401) or
+    /// a token.
     pub name: String,
     /// The reason.
     pub reason: StaleReason,
@@ -70,7 +71,8 @@ pub struct StaleRecord {
     pub requests: u64,
     /// The time of the latest request.
     pub last_at: WallTime,
-    /// The greatest age that one of these responses had when it was served.
+    /// The greatest age that one of these responses had when it was served. The age is the time
+    /// since the upstream last confirmed the response.
     pub max_age: Option<Duration>,
 }
 
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn stand_ins_are_counted_by_name_up_to_a_bound() {
+    fn stale_responses_are_counted_by_name_up_to_a_bound() {
         let log = OutageLog::new(&mut Registry::default());
         let item = |name: &str| RequestedItem {
             name: name.to_owned(),

@@ -80,8 +80,8 @@ impl RuntimeBypassLog {
         self.bytes.get()
     }
 
-    /// Returns the time of the latest bypass. An isolated bypass is no longer reported once the
-    /// agent has served another blob, because the runtime evidently uses the agent.
+    /// Returns the time of the latest bypass. If only one pull has bypassed the agent, this returns
+    /// `None` once the agent has served another blob, because the runtime evidently uses the agent.
     #[must_use]
     pub fn latest_bypass(&self) -> Option<SystemTime> {
         let seen = lock(&self.seen);

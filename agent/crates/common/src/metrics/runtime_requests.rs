@@ -1,5 +1,6 @@
 //! Records which container runtime has asked this agent for images of which registry. That is the
-//! only proof that a runtime is connected, because its files may not say what it does.
+//! only proof that a runtime pulls through the agent, because the runtime may not follow what its
+//! configuration files say.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -40,8 +41,9 @@ impl RuntimeRequest {
 #[derive(Debug)]
 pub struct RuntimeRequests {
     times_ms: Mutex<LruCache<(Runtime, String), u64>>,
-    /// The addresses at which CRI-O has last signed in with a login, one for each of the agent's
-    /// ports.
+    /// The agent's mirror addresses to which CRI-O has sent credentials at its latest sign-in, by
+    /// port. `darter status` warns of them, because every pod on the node can then pull private
+    /// images without a pull secret.
     mirrors_with_login: Mutex<BTreeMap<u16, SocketAddr>>,
 }
 
@@ -60,12 +62,14 @@ impl RuntimeRequests {
         lock(&self.times_ms).put((runtime, registry), unix_ms(SystemTime::now()));
     }
 
-    /// Forgets the requests, because their runtimes have been disconnected.
+    /// Forgets the requests, because `darter node configure --undo` has disconnected their runtimes
+    /// from the agent.
     pub fn forget(&self) {
         lock(&self.times_ms).clear();
     }
 
-    /// Records that CRI-O signs in at the mirror with this address.
+    /// Records that CRI-O signs in at `mirror`, an address at which the agent mirrors a registry.
+    /// `has_login` says whether CRI-O has sent credentials, or signs in anonymously.
     pub fn record_sign_in(&self, mirror: SocketAddr, has_login: bool) {
         let mut mirrors = lock(&self.mirrors_with_login);
         if has_login {
@@ -76,7 +80,7 @@ impl RuntimeRequests {
         }
     }
 
-    /// Returns the addresses of the mirrors for which CRI-O has a login.
+    /// Returns the addresses of the mirrors for which CRI-O has credentials.
     #[must_use]
     pub fn mirrors_with_login(&self) -> Vec<SocketAddr> {
         lock(&self.mirrors_with_login).values().copied().collect()

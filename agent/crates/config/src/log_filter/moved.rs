@@ -3,7 +3,7 @@
 //! A filter names modules, so an operator's filter must select the same lines after a module has
 //! moved.
 
-/// The released path of each moved module that logs, and its current path.
+/// For each moved module that logs: its path in an earlier release, and its current path.
 const MOVED: &[(&str, &str)] = &[
     (
         "darter_agent::admin::setbacks",

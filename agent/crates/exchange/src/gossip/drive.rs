@@ -28,20 +28,20 @@ use super::{Gossip, GossipError, GossipSettings, Member};
 /// Limit on the requests that wait for the gossip task. When the queue is full, announcements are
 /// dropped and counted, and other requests wait.
 const COMMAND_QUEUE_MAX: usize = 256;
-/// Events buffered for a lagging receiver. Beyond this it gets the number that it missed and reads
-/// the roster instead.
+/// Events buffered for a lagging receiver. Beyond this, the receiver gets the number of events that
+/// it has missed, and must read the roster instead.
 const EVENT_QUEUE_MAX: usize = 1024;
 /// Datagrams read per iteration before other inputs are handled.
 const RECEIVE_BATCH: usize = 64;
-/// How long a leaving node stays to repeat its announcement and to prove to unknown members that it
-/// is alive.
+/// How long a leaving node stays to repeat that it is leaving, and to prove to unknown members that
+/// it is alive.
 const LEAVE_LINGER: Duration = Duration::from_millis(400);
 /// The interval between log lines about datagrams from another cluster.
 const FOREIGN_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a socket error, so that a persistent error does not spin a CPU core.
 const SOCKET_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Limit on the bootstrap addresses whose route is looked up in the kernel. The rest of a long list
-/// is assumed to be on the same networks.
+/// Limit on the bootstrap addresses (those contacted to join the cluster) whose route is looked up
+/// in the kernel. The rest of a long list is assumed to be on the same networks.
 const ROUTE_LOOKUPS_MAX: usize = 64;
 /// How often the reachable address families are checked. The kernel lookup takes microseconds.
 const FAMILIES_INTERVAL: Duration = Duration::from_secs(10);
@@ -119,12 +119,12 @@ fn ahead_of_clock(epoch: u64) -> Option<Duration> {
 }
 
 impl Gossip {
-    /// Binds the socket and starts the task. Must be called within a tokio runtime.
+    /// Binds the socket and starts the gossip task. Must be called within a tokio runtime.
     ///
-    /// The boot epoch comes from `node`. `seeds` has the bootstrap addresses, from a running
-    /// [`darter_discovery::Discovery`] or from a list that the caller maintains. The task follows
-    /// their changes, and tells discovery whether a member has responded. It ignores this node's
-    /// own address among them.
+    /// `node` supplies the epoch, a number that grows with each start of an agent. `seeds` has the
+    /// bootstrap addresses, from a running [`darter_discovery::Discovery`] or from a list that the
+    /// caller maintains. The gossip task follows their changes, and tells discovery whether a
+    /// member has responded. It ignores this node's own address among them.
     ///
     /// # Errors
     /// The error names the problem with the configuration or the system.
@@ -351,6 +351,7 @@ impl GossipLoop {
         }
     }
 
+    /// Handles a datagram that has arrived through a TCP tunnel.
     fn handle_tcp(&mut self, from: SocketAddr, datagram: &[u8], now: Instant) {
         self.over_tcp_due.get_or_insert(now);
         let membership = &mut self.membership;

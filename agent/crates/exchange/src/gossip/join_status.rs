@@ -23,7 +23,8 @@ const REPEAT_INTERVAL_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct AloneStatus {
     /// The time since which no other member is known to be alive.
     pub since: Instant,
-    /// The bootstrap addresses, which gossip probes a few at a time.
+    /// The bootstrap addresses, which this node contacts to join the cluster. Gossip probes a few
+    /// at a time.
     pub asked: BTreeSet<SocketAddr>,
     /// The configured discovery sources that yield no address.
     pub silent: Vec<String>,
@@ -150,7 +151,7 @@ impl AloneWarning {
         self.due().is_some_and(|due| due <= now)
     }
 
-    /// Schedules the next check. `warned` is whether this one logged a warning.
+    /// Schedules the next check. `warned` is whether the current check has logged a warning.
     pub(super) fn record_check(&mut self, now: Instant, warned: bool) {
         if warned {
             self.warned = true;
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn advertises_the_address_on_the_seeds_network() {
+    fn advertises_the_address_that_reaches_the_bootstrap_addresses() {
         let [wan, lan, other] = [10, 20, 30].map(|net| IpAddr::from([10, net, 0, 1]));
         assert_eq!(better_address(wan, [lan, other, lan]), Some(lan));
         assert_eq!(
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn message_lists_seeds_and_hints() {
+    fn message_lists_bootstrap_addresses_and_hints() {
         let asked = |count: u8| {
             (1..=count)
                 .map(|last| SocketAddr::from(([10, 78, 0, last], 8002)))

@@ -35,13 +35,15 @@ const FAN_OUT_WITHOUT_RELAY: usize = 4;
 /// A search ends once it has found this many holders of all pieces.
 const COMPLETE_HOLDERS_MAX: usize = 16;
 
-/// Limit on the reported holders that have only some pieces. Further ones are left out.
+/// Limit on the holders with only some pieces that a search returns. Further ones are left out.
 const PARTIAL_HOLDERS_MAX: usize = 64;
 
-/// Limit on the findings that wait for the caller. The search pauses when the queue is full.
+/// Limit on the search's results that wait for its caller. The search pauses when the queue is
+/// full.
 const FINDINGS_QUEUED_MAX: usize = 16;
 
-/// The timeout of a whole search. It leaves time for members that first verify a runtime blob.
+/// The timeout of a whole search. It leaves time for members that must first verify their container
+/// runtime's copy of the blob.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The interval between reports that a blob is still being verified.
@@ -120,8 +122,9 @@ impl HolderSearch {
         stream.send_last(&SearchFrame::Done).await
     }
 
-    /// Runs `search` in a tokio task, and returns its findings without duplicates. The stream ends
-    /// after [`COMPLETE_HOLDERS_MAX`] complete holders. Dropping it aborts the task.
+    /// Runs `search` in a tokio task of its own, and returns its findings without duplicates. The
+    /// stream ends after [`COMPLETE_HOLDERS_MAX`] complete holders. Dropping the stream aborts that
+    /// tokio task.
     fn spawn<F: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
         search: impl FnOnce(Arc<Self>, FindingSender) -> F,
@@ -152,14 +155,14 @@ impl HolderSearch {
         stream::unfold(state, next).boxed()
     }
 
-    /// Reports this node's own pieces, and concurrently asks `members` for theirs.
+    /// Sends this node's own pieces to `findings`, and concurrently asks `members` for theirs.
     async fn report_own_and_ask(&self, task: TaskId, members: &[NodeId], findings: &FindingSender) {
         let others = self.ask_all(task, members, FAN_OUT, findings);
         tokio::join!(self.report_own(task, findings), others);
     }
 
-    /// Reports this node's pieces. If only the container runtime has the blob, this first asks the
-    /// store to verify that copy, and waits for it.
+    /// Sends this node's pieces to `findings`. If only the container runtime has the blob, this
+    /// first asks the store to verify that copy, and waits for it.
     async fn report_own(&self, task: TaskId, findings: &FindingSender) {
         let started_at = Instant::now();
         let mut reported_at = None;

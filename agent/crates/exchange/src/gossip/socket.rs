@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 /// The requested kernel buffer size. It holds one 1200-byte datagram, with overhead, from each of a
-/// thousand members while the node at a bootstrap address is briefly busy.
+/// thousand members. That many may arrive while a node is briefly busy, if all members join the
+/// cluster through its address.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 pub(super) struct GossipSocket {

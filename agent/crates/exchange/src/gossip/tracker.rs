@@ -1,5 +1,6 @@
 //! Lets tokio tasks outside the node's loop call homes. Each call passes through the loop, which
-//! times it and so learns which members respond. [`tags`] resolves image tags at their homes.
+//! applies a timeout to it and so learns which members respond. [`tags`] resolves image tags at
+//! their homes.
 
 pub mod tags;
 
@@ -48,7 +49,7 @@ pub struct GossipTracker {
 impl GossipTracker {
     /// Returns the homes to try for a task, best first. This node is always included as a last
     /// resort. Members that recently failed to respond are skipped. The list is empty while this
-    /// node is isolated.
+    /// node is isolated (see [`Self::is_isolated`]).
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
         let reachability = self.reachability.borrow().clone();
@@ -62,7 +63,8 @@ impl GossipTracker {
     }
 
     /// Connects to the homes of tasks that may be requested soon, so that the first call needs no
-    /// handshake. Nothing is sent about the tasks. Later calls detect an unresponsive home.
+    /// handshake. Nothing is sent about the tasks. A failure is only logged, because the later
+    /// calls detect an unresponsive home.
     pub async fn preconnect(&self, tasks: &[TaskId]) {
         let homes = tasks
             .iter()
@@ -119,8 +121,8 @@ impl GossipTracker {
         self.metrics.isolations.get()
     }
 
-    /// Waits for an isolation to start and then to end. It ends when a member responds or a retry
-    /// is due.
+    /// Waits for an isolation to start and then to end. It ends when a member responds, or when
+    /// this node is due to try the members again.
     pub async fn wait_for_isolation_to_end(&self) {
         let mut reachability = self.reachability.clone();
         let isolated =

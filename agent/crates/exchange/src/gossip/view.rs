@@ -16,7 +16,8 @@ use super::Gossip;
 pub(crate) struct AgentView {
     pub(crate) me: NodeId,
     pub(crate) store: Arc<Store>,
-    /// `None` for an agent without a secret: it has no peers and is its own home.
+    /// `None` for an agent without the cluster's secret: it has no peers, and is itself the home of
+    /// every task.
     pub(crate) peers: Option<(Arc<Gossip>, Transport)>,
 }
 

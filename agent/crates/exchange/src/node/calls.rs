@@ -23,7 +23,7 @@ use crate::messages::dispatch;
 pub(super) struct PendingCalls<'a, T> {
     /// Executes the calls that concern a pull, which are the five methods of [`Tracker`].
     homes: Arc<T>,
-    /// Executes the other calls: those about tags, and those between homes.
+    /// Executes the other calls: those about image tags, and those between homes.
     wire: Arc<WireTracker>,
     /// The calls that this node makes to itself as a home.
     own_calls: &'a mut mpsc::Receiver<OwnCall>,
@@ -40,7 +40,7 @@ pub(super) struct PendingCalls<'a, T> {
 /// The result of an outgoing call.
 pub(super) struct CallOutcome {
     number: RequestNumber,
-    /// The task, if the node made the call itself.
+    /// The task that the call is about, or `None` for a call from outside the node's loop.
     task: Option<TaskId>,
     reply: Result<Reply, TrackerError>,
 }
@@ -134,7 +134,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         if let Some(pull) = pull {
             pull.add_client_to_call(&mut call);
         }
-        // The token lets the pull wait for its calls in progress.
+        // The token counts this call as in progress until it is dropped, so that the pull can wait
+        // for its calls before it ends.
         let token = pull.map(|pull| pull.calls.token());
         let mut outcome = Box::pin(async move {
             let reply = dispatch(&*homes, home, call, |call| wire.call(home, call)).await;

@@ -1,4 +1,7 @@
-//! Passes the requests of peers to the node, and its decisions to their streams.
+//! Passes the requests of peers to the node, and the node's decisions to the peers' streams.
+//!
+//! An upload has three stages. The peer waits for a *turn*, which is this node's offer to upload
+//! now. It uses the turn by requesting pieces. The upload starts once an upload slot is free.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -80,8 +83,9 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         }
     }
 
-    /// Passes a peer's session to the pull of its task. If this node is not pulling the task,
-    /// returns the stream with an [`Offer`], which lists the stored pieces. The caller sends it.
+    /// Passes a peer's session, the stream on which two nodes tell each other their pieces, to the
+    /// pull of its task. If this node is not pulling the task, returns the stream with an
+    /// [`Offer`], which lists the stored pieces. The caller sends that offer.
     fn open_session(
         &mut self,
         peer: NodeId,

@@ -20,19 +20,21 @@ use super::error::PullError;
 use super::waits::{Wait, Waits};
 use crate::traces::{FinishedSpan, SpanKind};
 
-/// The state of one download. The pulls of a file's parts or segments all share one.
+/// The state of one download. A large file is pulled in parts, and a file of unknown length in
+/// segments. Each of those slices has a pull of its own, and all pulls of one file share this
+/// state.
 #[derive(Debug)]
 pub(crate) struct Download {
     pub(super) account: ByteAccount,
     /// The bandwidth limit of this download.
     pub(super) limit: TaskLimit,
-    /// The number of runs that this node may have open at the upstream for parts ahead of the
-    /// client.
+    /// The number of runs (range requests) that this node may have open at the upstream for parts
+    /// that the client has not reached yet.
     pub(super) runs_ahead: AtomicUsize,
     /// Whether the agent checks a file in parts against its digest while the client reads it.
     pub(super) is_hashed: AtomicBool,
-    /// Whether the client has got bytes of any part from the successor or straight from the
-    /// upstream.
+    /// Whether the client has got bytes of any part from the agent that has replaced this one, or
+    /// straight from the upstream.
     pub(super) has_left_cache: AtomicBool,
 }
 
@@ -67,12 +69,12 @@ struct ByteCounts {
 }
 
 /// The reason that the upstream was used although other members may have the blob. If several
-/// apply, the one that is declared last is reported.
+/// apply, the one that is declared last is recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum UpstreamReason {
     /// The cache has stopped storing a blob that peers were sending, and the rest comes in parts.
     DiskSlow,
-    /// Peers did not deliver within a reader's time budget.
+    /// Peers did not deliver a piece within the time that a client's response may wait for it.
     PeersSlow,
     /// No home of the task responded.
     HomeSilent,
@@ -131,8 +133,8 @@ impl ByteAccount {
         counts.reason = counts.reason.max(Some(reason));
     }
 
-    /// Adds the time since the last sample to `wait`. The pulls of a file's parts take turns at
-    /// this, so no time counts twice.
+    /// Adds the time since the last sample to `wait`. The pulls of a file's parts share the time of
+    /// the last sample, so no time counts twice.
     pub(super) fn record_wait(
         &self,
         wait: Wait,
@@ -141,7 +143,7 @@ impl ByteAccount {
     ) {
         let mut counts = lock(&self.counts);
         let since = counts.sampled_at.replace(now).unwrap_or(pull_started_at);
-        // Samples come twice per pulse. A longer gap is time in which no piece was needed.
+        // Samples come twice per `times::PULSE`. A longer gap is time in which no piece was needed.
         let elapsed = now.saturating_duration_since(since).min(times::PULSE);
         counts.waits.add(wait, elapsed.as_millis() as u64);
     }
@@ -150,8 +152,8 @@ impl ByteAccount {
         lock(&self.counts).waits.clone()
     }
 
-    /// Copies the counts of the pull of a `truncated` blob, whose rest is read in parts (see
-    /// `task::slow_disk`).
+    /// Copies the counts of the pull of a `truncated` blob: one that the cache has stopped storing
+    /// because the disk is slow. The rest of that blob is read in parts (see `task::slow_disk`).
     pub(super) fn resume(&self, truncated: &Self) {
         *lock(&self.counts) = lock(&truncated.counts).clone();
         if self.received().from_peers > 0 {
@@ -208,9 +210,9 @@ pub struct EndedPull {
     pub peers: usize,
     /// The reason the upstream was used although peers may have had the blob.
     pub reason: Option<String>,
-    /// The reason it ended early.
+    /// The reason that the pull ended early.
     pub error: Option<String>,
-    /// What the pull has waited for.
+    /// What the pull has waited for, and for how many milliseconds.
     pub waited_ms: Waits,
 }
 

@@ -1,11 +1,13 @@
 //! Streams incomplete pieces from the upstream to waiting clients. A client receives the bytes as
-//! they arrive, however large the piece or slow the link. A fast run stores several pieces at once,
-//! and the client then waits for those after the first.
+//! they arrive, however large the piece or slow the link. A fast run (one range request) stores
+//! several pieces at once, as a *batch*. Only the batch's first piece is streamed, and the client
+//! waits for the others until they are stored.
 //!
-//! The upstream's bytes have no digest per piece, so only the whole blob can be verified.
-//! They are therefore forwarded as received. [`darter_store::BlobReader`] later compares them with
-//! the stored piece, which may have come from a peer or from another run. Pieces from peers are
-//! never forwarded before they match their digest.
+//! The upstream's bytes have no digest per piece, so only the whole blob can be verified. Waiting
+//! for a whole piece would verify nothing, so the bytes are forwarded as received.
+//! [`darter_store::BlobReader`] later compares them with the stored piece, which may have come from
+//! a peer or from another run. Pieces from peers are never forwarded before they match their
+//! digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -31,18 +33,19 @@ pub(super) struct ArrivingPieces {
 
 #[derive(Debug, Default)]
 struct ArrivingState {
-    /// At most one batch per open run.
+    /// The pieces that are arriving. Each open run contributes at most those of one batch.
     pieces: BTreeMap<PieceIndex, PartialPiece>,
     /// The pieces at which a reader has run out of bytes. Most runs are ahead of all readers, and
     /// wake nobody.
     awaited: BTreeSet<PieceIndex>,
+    /// The ID of the latest [`PieceArrival`].
     last_arrival: u64,
 }
 
 #[derive(Debug, Default)]
 struct PartialPiece {
     /// The ID of the arrival that readers follow. If a home responds late, two runs may fetch the
-    /// same piece, and the one that started last counts.
+    /// same piece. Readers then follow the arrival that started last.
     arrival: u64,
     chunks: Vec<Bytes>,
     /// The bytes received since readers were last woken.

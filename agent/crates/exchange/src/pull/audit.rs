@@ -1,8 +1,9 @@
-//! Checks an [`excerpt`] against its blob's digest, once this node has every byte in either the
-//! excerpt or the blob.
+//! An *audit* checks an [`excerpt`] against its blob's digest, once this node has every byte in
+//! either the excerpt or the blob. An excerpt is a second task with the blob's bytes in small
+//! pieces, through which short ranges are shared.
 //!
-//! That is the case after a client has downloaded the blob as a series of short ranges, and after a
-//! whole download that follows some short ranges.
+//! The node has every byte after a client has downloaded the blob as a series of short ranges, and
+//! after a whole download that follows some short ranges.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -26,8 +27,7 @@ use super::reads::{Audit, StoredPieces};
 /// Ranges of stored copies that together make up a blob.
 type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
-/// Starts an audit, which is the check of this module, in the background after the pull of a blob
-/// or excerpt has ended.
+/// Starts an audit in the background after the pull of a blob or excerpt has ended.
 pub(super) fn after_pull(pulls: &Arc<Pulls>, pulled: TaskId) {
     if let Some(task) = pulls.reads.original_of(pulled) {
         drop(latest(pulls, task));
@@ -63,12 +63,13 @@ pub(super) fn latest(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     })
 }
 
-/// Reports and discards wrong bytes. If the bytes are right and the blob is complete, removes the
-/// excerpt, because nothing then reads it.
+/// Audits the excerpt of `task`. Wrong bytes are reported to the other members, and discarded. If
+/// the bytes are right and the blob is complete, removes the excerpt, because all ranges are then
+/// read from the blob.
 async fn run(pulls: &Pulls, task: TaskId) {
     let store = pulls.context.store.clone();
-    let name = excerpt::task_of(&task);
-    let (Some(digest), Some(excerpt)) = (task.content(), store.find(&name)) else {
+    let excerpt_task = excerpt::task_of(&task);
+    let (Some(digest), Some(excerpt)) = (task.content(), store.find(&excerpt_task)) else {
         return;
     };
     let blob = store.find(&task);
@@ -86,7 +87,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
         Ok(Ok(true)) if is_complete => {
             // The store removes no blob that is in use.
             drop((excerpt, copies, open_files));
-            let _ = spawn_blocking(move || store.remove(&name)).await;
+            let _ = spawn_blocking(move || store.remove(&excerpt_task)).await;
         }
         Ok(Ok(false)) => {
             let resume_offset_max = Some(wrong_bytes::resume_offset_max(

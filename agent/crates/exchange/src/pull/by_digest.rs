@@ -1,8 +1,9 @@
 //! Finds and removes tasks by their digest, for operators.
 //!
 //! A blob that is shared only among the clients of one upstream has a task whose ID contains the
-//! digest. The IDs of parts and excerpts are hashes, however, and cannot be traced back. So a task
-//! is listed in `split_tasks` once it is read in either of those forms.
+//! digest. A blob can also be stored in parts, which are slices with a task each, or in an excerpt,
+//! a second task for short ranges. The IDs of those tasks are hashes, and cannot be traced back to
+//! the digest. So a task is listed in `split_tasks` once it is read in either of those forms.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,7 +71,8 @@ impl Pulls {
         self.context.store.peek(&excerpt::task_of(task))
     }
 
-    /// Returns the length of a task with a digest, if the cache has a part of it.
+    /// Returns the length of a task with a digest, if the cache has one of the parts into which it
+    /// is split.
     #[must_use]
     pub fn split_length(&self, task: &TaskId) -> Option<u64> {
         let length = self.reads.split_tasks().length(task)?;

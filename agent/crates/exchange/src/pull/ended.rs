@@ -13,7 +13,8 @@ use super::names::TaskNames;
 use super::parts::tasks_of;
 use super::pulls::{PullContext, Pulls};
 
-/// Reports the end of a pull, or of a file whose parts or segments do not report their own.
+/// Logs, traces and records the end of a pull. A file that is pulled in slices (parts or segments)
+/// gets one such report for all of their pulls.
 pub(super) fn report(
     pulls: &Pulls,
     task: &TaskId,
@@ -40,7 +41,8 @@ pub(super) fn report(
     }
     summary.log(task, outcome);
     traces.record_pull(task, node.id(), || summary.to_span());
-    // An excerpt is not meant to be complete, so its map would look like that of a failed pull.
+    // An excerpt only has the short ranges that clients have read. So its map of pieces on the
+    // status page would look like that of a failed pull.
     let snapshot = snapshot.filter(|_| !is_excerpt(task));
     pulls.history.record(summary, snapshot);
 }
@@ -75,14 +77,16 @@ impl Pulls {
     /// Returns the records that the running pulls would have if they ended now, without a length.
     pub async fn unfinished(&self) -> Vec<EndedPull> {
         let mut snapshots = self.running.snapshots().await;
-        // Each part of a file has the counts of all parts.
+        // The pull of each part of a file has the counts of all parts, so one snapshot per file is
+        // enough.
         let mut files = BTreeSet::new();
         snapshots.retain(|pull| !pull.belongs_to_file || files.insert(pull.name.clone()));
         let record = |pull: PullSnapshot| EndedPull {
             task: pull.task,
             what: pull.what,
             name: pull.name,
-            // A file is older than its current part.
+            // `pull.ms` covers only the current part of a file, while the waits cover all its
+            // parts.
             ms: pull.ms.max(pull.waits.total_ms()),
             from_peers: pull.from_peers,
             from_source: pull.from_source,

@@ -7,8 +7,8 @@ use darter_upstream::UpstreamError;
 /// The reason that a pull has failed. Verified pieces stay in the cache and a retry resumes from
 /// them, except after `Poisoned`.
 ///
-/// A successor sends it to the retired agent as JSON, so the serialised names must stay as they
-/// are.
+/// After a hot restart, the new agent sends it as JSON to the old agent, whose release may differ.
+/// So the serialised names must stay as they are.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum PullError {
     /// The swarm cannot handle the blob, for example because it is empty or has too many pieces.
@@ -24,8 +24,8 @@ pub enum PullError {
         /// The difference that showed it.
         reason: String,
     },
-    /// The upstream rejects every client of this node, and no peer delivers. The next client may
-    /// succeed.
+    /// The upstream refuses the requests of all clients of this pull, and no peer delivers. Another
+    /// client's credentials may succeed.
     #[error("the registry refuses the blob and no peer has it")]
     Refused,
     /// The upstream does not support range requests. Forward the request to it.
@@ -57,8 +57,8 @@ pub enum PullError {
         /// The disk error.
         reason: String,
     },
-    /// The pull has ended because no client is left. A client that has arrived just then starts it
-    /// again.
+    /// The pull has ended because no client is left. A client that has arrived just then starts a
+    /// new pull.
     #[error("no client reads the rest")]
     #[serde(rename = "Resting")]
     Abandoned,

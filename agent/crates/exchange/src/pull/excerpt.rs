@@ -1,8 +1,9 @@
 //! The excerpt of a blob or file: a second task with the same bytes, in pieces as small as
 //! possible.
 //!
-//! Short ranges are shared through it, so that they cost their upstream little more than their
-//! length. Its pieces never become part of the blob, and only `audit` checks them against a digest.
+//! Short ranges are shared through it. A range is fetched in whole pieces, so with small pieces the
+//! upstream sends little more than the range's length. The excerpt's pieces never become part of
+//! the blob, and only `audit` checks them against a digest.
 
 use darter_tracker::{Geometry, PieceSize, TaskId};
 
@@ -10,7 +11,8 @@ use darter_tracker::{Geometry, PieceSize, TaskId};
 /// alike, so a change of the piece size needs a new value here.
 const CONTEXT: &str = "darter: the excerpt of a blob or file";
 
-/// Begins the ID of every excerpt, so that the ID tells its piece size.
+/// Begins the ID of every excerpt, so that any node can recognise an excerpt by its ID, and use the
+/// small piece size for it.
 const PREFIX: [u8; 8] = [0xec; 8];
 
 /// Returns the ID of a task's excerpt.
@@ -39,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_excerpt_is_told_by_its_id_and_has_the_smallest_pieces() {
+    fn an_excerpt_is_recognised_by_its_id_and_has_the_smallest_pieces() {
         let blob = TaskId::blob(Digest::Sha256([0xec; 32]));
         let file = TaskId::file([1; 32]);
         assert_ne!(task_of(&blob), task_of(&file));

@@ -1,11 +1,15 @@
-//! Checks a file in parts against its digest while a client reads it.
+//! Checks a large file against its digest while a client reads it. The file is shared in *parts*,
+//! which are tasks without a digest of their own.
 //!
-//! A blocking thread hashes the very bytes that the client gets, and the cache keeps the midstates.
-//! A piece that has them already, from its arrival or from an earlier client, is skipped if both of
-//! these hold:
+//! A blocking thread hashes the very bytes that the client gets, and the cache keeps the
+//! *midstates*: the states of the file's SHA-256 within each piece. With those, the hash can skip
+//! to the piece's end. A piece may have midstates already, from its arrival or from an earlier
+//! client. It is then skipped if both of these hold:
 //!
-//! - Its part still has the same piece digests. So no member has supplied other bytes.
-//! - The bytes that the client gets have the same CRC. So the disk has not changed them.
+//! - Its part still has the same piece digests as when the client began to read the part. So no
+//!   member has supplied other bytes.
+//! - The bytes that the client gets have the CRC that is stored with the midstates. So the disk has
+//!   not changed them.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -19,7 +23,8 @@ use tokio::task::JoinHandle;
 
 use super::error::PullError;
 
-/// The bytes of one hashing job. A client holds one job that runs and one that fills.
+/// The bytes of one hashing job. For each client, one job runs while the bytes for the next are
+/// collected.
 const JOB_BYTES: usize = 512 << 10;
 
 /// Limit on the chunks of one job, since a small chunk may keep a large buffer alive.
@@ -69,7 +74,7 @@ impl PartCopy {
 /// The digest of the bytes that one client has read.
 pub(super) struct FileDigest {
     expected: Digest,
-    /// The state before the chunks of `job` and those that are `waiting`.
+    /// The state of the hash before the chunks of `job` and those that are `waiting`.
     hasher: BlobHasher,
     /// The copy that all bytes of the current part come from, if there is one.
     copy: Option<PartCopy>,

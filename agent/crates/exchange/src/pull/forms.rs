@@ -1,4 +1,7 @@
 //! Gathers what `plan` needs to know about the forms of a requested blob, and runs the planner.
+//!
+//! A *form* is a way to share a range: as the whole blob, as its parts (large slices with a task
+//! each), or as its excerpt (a second task with the same bytes in small pieces).
 
 use std::future::ready;
 use std::ops::Range;
@@ -21,7 +24,8 @@ use super::pulls::Pulls;
 use super::request::BlobRequest;
 use super::{by_digest, excerpt, prefetch};
 
-/// One range of a client's request, with the form and the check that the planner has chosen.
+/// One range of a client's request, with the form and the check against the digest that the planner
+/// has chosen.
 pub(super) struct PlannedRange {
     pub(super) blob: RequestedBlob,
     pub(super) read: RangeRead,
@@ -114,7 +118,7 @@ impl PlannedRange {
         }
     }
 
-    /// Records that the current form is about to be opened.
+    /// Records that a reader for the current form is about to be opened.
     pub(super) fn record_opening(&self) {
         let RequestedBlob { pulls, request } = &self.blob;
         if self.form != Form::Whole {
@@ -318,14 +322,15 @@ impl RequestedBlob {
     }
 
     /// Returns whether a member has a large file as one task. Only earlier releases store such
-    /// copies, and they do not answer searches.
+    /// copies. Those releases do not answer searches for holders, so this relies on gossip and on
+    /// the home.
     async fn is_held_whole(&self, offset: u64) -> bool {
         let pulls = &self.pulls;
         let task = &self.request.task;
         if pulls.find_complete(task).is_some() || pulls.running.get(task).is_some() {
             return true;
         }
-        // A node that has begun to read the file in parts stays with them.
+        // A node that has begun to read the file in parts goes on reading it in parts.
         let part = part_at(task, offset, self.sizes());
         if pulls.reads.large_file(task).is_some() || pulls.find_complete(&part).is_some() {
             return false;
@@ -333,7 +338,8 @@ impl RequestedBlob {
         pulls.is_known_to_be_held(task) || self.home_knows_holder().await
     }
 
-    /// Asks the home, since a node that has started recently has missed the holders' gossip.
+    /// Asks the home whether a member has the whole file, since a node that has started recently
+    /// has missed the holders' gossip.
     async fn home_knows_holder(&self) -> bool {
         let BlobRequest { task, length, .. } = *self.request;
         let tracker = &self.pulls.context.tracker;
@@ -387,7 +393,7 @@ impl RequestedBlob {
     }
 
     /// Returns whether a holder of `quarters` quarters of the blob may have all bytes before the
-    /// requested range. Quarters are rounded, so one more is allowed for.
+    /// requested range. Quarters are rounded down, so the holder may have up to one more.
     fn may_include_start(&self, quarters: u8) -> bool {
         let start = u128::from(self.request.range.start);
         let quarters_before = start * u128::from(QUARTERS_ALL) / u128::from(self.request.length);

@@ -1,5 +1,6 @@
-//! Serves a download to peers from a file outside the cache, such as one in a held folder. The
-//! cache reads from that file, and drops its own copy.
+//! Serves a download to peers from a file outside the cache, such as one in a held folder: the
+//! directory in which pods mount a model of the `hold` list. The cache reads from that file, and
+//! drops its own copy.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub struct HeldDownload<'a> {
 }
 
 impl Pulls {
-    /// Returns the tasks in which the cache has all of a download: its own, or its parts.
+    /// Returns the tasks in which the cache has all of a download: the download's own task, or the
+    /// tasks of the parts into which a large file is split.
     #[must_use]
     pub fn cached_tasks(&self, task: TaskId, length: u64) -> Option<Vec<TaskId>> {
         if self.find_complete(&task).is_some() {
@@ -71,7 +73,7 @@ impl Pulls {
     }
 
     /// Serves the tasks that the cache lacks from a file that has been verified. This node signs
-    /// their pieces.
+    /// their pieces, as it would if it had fetched them from the upstream.
     ///
     /// # Errors
     /// Returns an error if the file's disk or the cache's disk fails.

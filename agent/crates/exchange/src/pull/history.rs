@@ -11,7 +11,7 @@ use super::account::{EndedPull, ReceivedBytes};
 use super::live::PullSnapshot;
 use super::names::TaskNames;
 
-/// The number of finished pulls whose byte counts are kept. Older ones are not reported.
+/// The number of finished pulls whose byte counts are kept. Older ones are forgotten.
 const RECEIVED_MAX: usize = 1024;
 
 /// The number of finished pulls whose summaries are kept, which is enough for a few images.
@@ -33,8 +33,8 @@ pub(super) struct PullHistory {
 }
 
 impl PullHistory {
-    /// Stores a pull's summary and final snapshot. The snapshot of a single piece shows nothing of
-    /// interest, and is dropped.
+    /// Stores a pull's summary and final snapshot. The snapshot of a blob with a single piece shows
+    /// nothing of interest, and is dropped.
     pub(super) fn record(&self, summary: EndedPull, snapshot: Option<PullSnapshot>) {
         push_bounded(&mut lock(&self.summaries), summary, SUMMARIES_MAX);
         if let Some(snapshot) = snapshot.filter(|snapshot| snapshot.pieces > 1) {

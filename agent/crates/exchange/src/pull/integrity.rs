@@ -1,9 +1,10 @@
-//! What this node knows about wrong bytes. Only the submodules can change it.
+//! What this node knows about wrong bytes. Its fields are private to this module and its
+//! submodules.
 //!
 //! - `wrong_bytes` is the one reaction to wrong bytes, and refuses to resume downloads that may
 //!   contain some. `damage_log` is its saved record.
-//! - `distrust` makes the next pull of a poisoned blob avoid the peers, and finds the member to
-//!   blame.
+//! - `distrust` makes the next pull of a blob that has failed its digest avoid the peers, and finds
+//!   the member to blame.
 
 mod damage_log;
 pub(super) mod distrust;
@@ -20,7 +21,8 @@ use darter_tracker::TaskId;
 
 use self::damage_log::DamageLog;
 
-/// The limit on distrusted tasks. Beyond it one is forgotten, and its next pull uses peers again.
+/// The limit on distrusted tasks, whose pulls avoid the peers. Beyond it one is forgotten, and its
+/// next pull uses peers again.
 const DISTRUSTED_MAX: usize = 1024;
 
 /// The tasks in which wrong bytes have been found.

@@ -1,7 +1,8 @@
 //! Resolves image tags at their homes, and keeps those homes up to date.
 //!
-//! A tag's home is chosen like a blob's. If it does not respond, the registry is asked. The next
-//! member in rank receives the same updates, so the tag still resolves if the home dies.
+//! A tag's home is chosen like a blob's. If the home does not respond, the registry is asked. The
+//! member that would replace the home, the next in rank, receives the same updates, so the tag
+//! still resolves if the home dies.
 
 use std::time::Duration;
 
@@ -80,8 +81,8 @@ impl TagHomes for GossipTracker {
 impl GossipTracker {
     /// Calls a home with a short timeout. A failure is logged and becomes `None`.
     async fn call_with_timeout(&self, home: NodeId, call: Call) -> Option<Reply> {
-        // Members respond in a millisecond. A frozen one must not delay every pull by more than
-        // this.
+        // Members respond in a millisecond. A frozen member must not delay every pull by more than
+        // this timeout.
         let response = timeout(times::SILENCE, self.call(home, call)).await;
         let error = match response {
             Ok(Ok(reply)) => return Some(reply),

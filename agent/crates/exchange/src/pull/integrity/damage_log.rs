@@ -1,4 +1,6 @@
-//! The saved record of wrong bytes that clients may have received.
+//! The saved record of wrong bytes that clients may have received. A task with such a record is
+//! *damaged*. Requests that resume a download of it are refused for a while, because the client
+//! would keep its wrong bytes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -107,8 +109,8 @@ impl DamageLog {
     }
 
     /// Returns whether a request for the rest of `task` is refused. `offset` is `None` for a range
-    /// that names its end. That may be the last chunk of a new download, so it is refused only
-    /// briefly.
+    /// that names its end. Such a range may also come from a new download that fetches the file
+    /// range by range, so it is refused only briefly.
     pub(super) fn refuses(&self, task: TaskId, offset: Option<u64>, now: Instant) -> bool {
         let Some(record) = self.tasks.get(&task) else {
             return false;

@@ -70,7 +70,8 @@ async fn report_culprits(pulls: Arc<Pulls>, verified: Arc<Blob>, statements: Vec
 }
 
 /// Compares what members have signed about a piece with the `verified` copy. Returns the member
-/// that has signed something wrong: the piece's fetcher or its guarantor.
+/// that has signed something wrong. That is either the *fetcher*, which got the piece from the
+/// upstream and signed its hash in the proof, or the *guarantor*, which has vouched for that proof.
 async fn find_culprit(pulls: &Pulls, verified: &Arc<Blob>, statement: Statement) -> Option<NodeId> {
     let Statement { piece, proof, .. } = statement;
     let (right_proof, bytes) = verified.read_piece(piece).await.ok()?;
@@ -82,7 +83,8 @@ async fn find_culprit(pulls: &Pulls, verified: &Arc<Blob>, statement: Statement)
             Err(_) => statement.guarantor,
         };
     }
-    // The piece was right, but the guarantor may have sent wrong midstates with it.
+    // The piece was right, but the guarantor may have sent wrong midstates (states of SHA-256
+    // within the piece) with it. Those make the blob's digest fail too.
     let midstates = statement.midstates?;
     let are_right = run_hashing(bytes.len(), move || midstates.matches(&bytes));
     if are_right.await.ok()? {

@@ -1,9 +1,10 @@
 //! The reaction to wrong bytes, and the refusal to resume downloads that may contain some.
 //!
 //! A client that verifies nothing keeps the bytes of an aborted response, and asks any node for the
-//! rest. So a task's homes keep a record of the damage, and such a resumption fails for a fixed
-//! time. The refusal has to be an error status: wget skips the first bytes of a 200, and takes a
-//! 416 for success.
+//! rest. So a task's home and the members that would replace it (its *homes*) keep a record of the
+//! damage, and such a resumption fails for a fixed time. The refusal has to be an error status
+//! other than 416. Given the whole file in a 200, wget skips as many bytes as it already has, and
+//! so keeps the wrong ones. It takes a 416 for success.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -34,12 +35,13 @@ const WRONG_PIECES_MAX: usize = 64;
 /// What is known about wrong bytes.
 #[derive(Default)]
 pub struct Evidence {
-    /// If clients may have received some: the greatest offset at which one of them can resume.
+    /// If clients may have received wrong bytes: the greatest offset at which one of them can
+    /// resume.
     pub(in crate::pull) resume_offset_max: Option<u64>,
     /// The copies that all members must discard.
     pub(in crate::pull) copies: Vec<WrongCopy>,
-    /// Whether a running pull will discard this node's copy itself. Until then its lease keeps
-    /// other members from completing theirs.
+    /// Whether a running pull will discard this node's copy itself. Until then that pull still has
+    /// its lease, which keeps other members from completing their copies.
     pub(in crate::pull) is_pulled: bool,
 }
 
@@ -83,7 +85,8 @@ impl WrongCopy {
 
 /// Returns the greatest offset that a client can reach in an unverified blob, and so resume at.
 pub(in crate::pull) fn resume_offset_max(geometry: &Geometry, sizes: &Sizes) -> u64 {
-    // A resumed download has its last bytes withheld, and a whole one its last piece.
+    // Until the digest has matched, a resumed download has its last bytes withheld, and a whole
+    // download its last piece. The client gets further with the shorter of the two.
     let resumed = geometry.length().saturating_sub(sizes.withheld_bytes);
     resumed.max(geometry.offset(geometry.last()))
 }
@@ -171,7 +174,8 @@ pub(in crate::pull) async fn notify(
     count: usize,
     notice: DamageNotice,
 ) -> bool {
-    // A retired agent has neither the cache nor connections to the members.
+    // An agent that a hot restart has replaced has neither the cache nor connections to the
+    // members, so its successor handles the notice.
     if pulls.successor.is_set() {
         return Box::pin(pulls.successor.notify(*task, count, notice)).await;
     }
@@ -269,15 +273,17 @@ async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
     discarded.await.unwrap_or_default()
 }
 
-/// Returns whether this node's copy of the task has one of the wrong pieces. A copy does not count
-/// if it has matched its digest, or if it is being pulled whole and will soon be checked.
+/// Returns whether this node's copy of the task has one of the wrong pieces. For a task with a
+/// digest, a copy does not count if it has matched that digest, or if it is being pulled whole and
+/// will soon be checked.
 async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
     let task = &copy.task;
     let Some(blob) = pulls.context.store.find(task) else {
         return false;
     };
-    // After bytes have failed the upstream's checksum, a running pull may be about to store such a
-    // piece, and no digest would catch it.
+    // A file without a digest may just have failed the checksum that its S3 store sends with it. A
+    // running pull may then be about to store one of the wrong pieces, and no later check would
+    // catch that. So the copy counts as wrong already.
     let is_recent = pulls.integrity.damage.refuses(*task, None, clock::now());
     if is_recent && task.content().is_none() && pulls.running.get(task).is_some() {
         return true;
