@@ -134,9 +134,6 @@ mod tests {
             assert_eq!(kept(url, names, None, true), "baggage x-envoy-own");
         }
         let auth = "AWS4-HMAC-SHA256 Credential=k/s,SignedHeaders=host;baggage, Signature=ab";
-        assert_eq!(
-            kept("/a", names, Some(auth), true),
-            "authorization baggage"
-        );
+        assert_eq!(kept("/a", names, Some(auth), true), "authorization baggage");
     }
 }
