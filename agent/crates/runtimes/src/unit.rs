@@ -20,7 +20,7 @@ pub(super) struct Setting {
     pub(super) value: String,
 }
 
-/// A service, such as `docker`, without the drop-in that this command writes for it.
+/// A service, such as `docker`, without the drop-in that `darter node configure` writes for it.
 #[derive(Debug, Default)]
 pub(super) struct Unit {
     environment: BTreeMap<String, Setting>,
@@ -28,7 +28,7 @@ pub(super) struct Unit {
     words: Vec<String>,
 }
 
-/// Returns the path of this command's drop-in for a service.
+/// Returns the path of the drop-in that `darter node configure` writes for a service.
 pub(super) fn drop_in_path(service: &str) -> PathBuf {
     format!("/etc/systemd/system/{service}.service.d/darter.conf").into()
 }
@@ -79,8 +79,8 @@ impl Unit {
         }
     }
 
-    /// Returns a proxy variable as Go reads it: under its name in upper case, or else in lower
-    /// case.
+    /// Returns a variable such as `HTTPS_PROXY` as a runtime reads it, because runtimes are written
+    /// in Go: under `name`, which is in upper case, or else under that name in lower case.
     pub(super) fn proxy_variable(&self, name: &str) -> Option<&Setting> {
         let upper = self.environment.get(name);
         upper.or_else(|| self.environment.get(&name.to_ascii_lowercase()))

@@ -1,6 +1,9 @@
-//! Finds the host that the agent replaces for a registry: the registry itself, or the operator's
-//! mirror. A mirror may exist for speed, for policy or for lack of internet access, so the agent
-//! must not bypass it. The agent is only inserted if `registries.HOST.via` names that mirror.
+//! Finds, in containerd's `hosts.toml` for a registry, the host that the agent replaces: the host
+//! from which containerd would pull without the agent. That host is the registry itself, or a
+//! mirror that the operator has set up. A mirror may exist for speed, for policy or for lack of
+//! internet access, so the agent must not bypass it. The agent is only inserted if
+//! `registries.HOST.via` in its own configuration names that mirror, so that the agent pulls from
+//! there too.
 
 use std::path::Path;
 
@@ -31,11 +34,13 @@ pub(super) struct UpstreamHost {
     pub(super) notes: Vec<String>,
 }
 
-/// Finds the host that is tried first. `document` was read from `file`.
+/// Finds the first host other than the agent from which containerd pulls images of the registry
+/// `host`. `document` is the `hosts.toml` that was read from `file`.
 ///
 /// # Errors
-/// Fails if that host is a mirror that the agent does not use. The message includes the
-/// configuration to add.
+/// Fails if that host is a mirror that the agent does not use. The message then includes the
+/// configuration to add, if the agent could use the mirror. Also fails if no host may serve pulls,
+/// or if the registry's own entry has a `rewrite`.
 pub(super) fn find(
     setup: &RuntimeSetup<'_>,
     file: &Path,
@@ -150,7 +155,8 @@ pub(super) fn shown_host(url: &str) -> String {
     }
 }
 
-/// Returns the host that the agent replaces in `_default`: whichever registry an image names.
+/// Returns the host that the agent replaces in `_default/hosts.toml`, which containerd reads for
+/// registries without a folder of their own. That host is whichever registry an image names.
 pub(super) fn for_default_folder(document: &DocumentMut) -> UpstreamHost {
     UpstreamHost {
         capabilities: vec!["pull", "resolve"],
@@ -214,7 +220,7 @@ fn same_base(a: &Uri, b: &Uri) -> bool {
     (a.scheme(), host(a), port(a), a.path()) == (b.scheme(), host(b), port(b), b.path())
 }
 
-/// Returns the agent's entry for a table of hosts.
+/// Returns the agent's entry for the table `host` of a `hosts.toml`.
 pub(super) fn agent_host(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> Table {
     let mut host = Table::new();
     host.insert(

@@ -9,7 +9,8 @@ use sha2::block_api::compress256;
 
 use crate::{Block, LANES, State};
 
-/// Expands to `vectors` in a function's variant for AVX2, and to `library` in all others.
+/// Expands to `vectors`, a call of the module `avx2`, in a function's variant for AVX2. In all
+/// other variants it expands to `library`, which does the same work with sha2.
 ///
 /// A build that enables AVX2 globally always uses `library`. There every variant would match
 /// `x86_64+avx2`, including those that lack the other features that `vectors` needs.
@@ -71,7 +72,8 @@ mod tests {
 
     use super::*;
 
-    /// Also runs on a processor that would choose its SHA instructions.
+    /// Hashes with the module `avx2`, even on a processor for which `compress` would choose the SHA
+    /// instructions.
     #[multiversion(targets("x86_64+avx2+bmi1+bmi2"))]
     fn with_vectors(states: &mut [State; LANES], blocks: &[Block]) {
         choose!(

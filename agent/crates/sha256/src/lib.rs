@@ -1,4 +1,5 @@
-//! SHA-256 whose midstates let pieces be hashed in any order.
+//! SHA-256 whose *midstates*, its internal states partway through the input, let pieces be hashed
+//! in any order.
 //!
 //! This crate is internal: its items may change in any release.
 //!
@@ -32,7 +33,8 @@ type State = [u32; 8];
 /// A state in the byte order of a digest.
 pub type StateBytes = [u8; 32];
 
-/// The state before each eighth of a piece, rounded down to whole blocks.
+/// The state before each of a piece's eight slices. A slice is an eighth of the piece, rounded down
+/// to whole blocks, and the last slice also has the remainder.
 pub type Starts = [StateBytes; LANES];
 
 /// The initial state: the first 32 bits of the fractional parts of the square roots of the first

@@ -1,8 +1,9 @@
 //! One cached blob, complete or partial.
 //!
 //! Other modules define the terms that are used here: `journal` the *journal* and its *records*,
-//! `stream_only` a *transient* blob, `guarantees` an *unconfirmed* piece, and `held_files` a *held
-//! file*. The *held* pieces of a blob are simply those that it has stored.
+//! `stream_only` a *transient* blob, `state` a *poisoned* blob (one with wrong bytes), `guarantees`
+//! an *unconfirmed* piece, and `held_files` a *held file*. The *held* pieces of a blob are simply
+//! those that it has stored, and have nothing to do with held files.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,7 +48,7 @@ pub struct Blob {
     /// before its record is erased.
     ///
     /// The map has the dropped pieces with their former digests, where those are known. A rewrite
-    /// compares them to decide whether `revision` must grow.
+    /// compares the new digest with the former one to decide whether `revision` must grow.
     pub(super) write_lock: Mutex<BTreeMap<PieceIndex, Option<PieceDigest>>>,
     /// How many dropped pieces were replaced with bytes that differ, or may differ.
     pub(crate) revision: AtomicU64,
@@ -103,7 +104,8 @@ impl Blob {
         &self.geometry
     }
 
-    /// Returns the current version. A repair that restores the same bytes keeps it.
+    /// Returns the current version. It stays the same if a dropped piece is fetched again with the
+    /// same bytes.
     #[must_use]
     pub fn version(&self) -> BlobVersion {
         BlobVersion {
@@ -140,7 +142,8 @@ impl Blob {
     /// be read. A poisoned blob has no files, and returns the statements that were saved when it
     /// was poisoned, but only once.
     ///
-    /// Blocks the thread to read the journal. It is meant for the rare case of assigning blame.
+    /// Blocks the thread to read the journal. It is meant for the rare case in which a blob is
+    /// wrong, and the caller must find the member that is to blame.
     #[must_use]
     pub fn statements(&self) -> Vec<Statement> {
         match self.files() {
@@ -173,8 +176,8 @@ impl Blob {
             .collect()
     }
 
-    /// Returns whether a piece was accepted on a voucher, and this node has not yet compared it
-    /// with the digest in its proof.
+    /// Returns whether a piece was checked only against the midstates that a member has vouched
+    /// for, and this node has not yet compared its bytes with the digest in its proof.
     pub(super) fn is_unconfirmed(&self, piece: PieceIndex) -> bool {
         self.with_state(|state| state.guarantees.is_unconfirmed(piece))
     }
@@ -298,7 +301,8 @@ impl Blob {
         Err(error)
     }
 
-    /// Returns whether the blob is readable: its files are open or still exist.
+    /// Returns whether the blob's files are open or still exist. Also returns `true` for a poisoned
+    /// blob, which has to stay in the store so that callers see its status.
     pub(super) fn exists_on_disk(&self) -> bool {
         let files = lock(&self.files);
         let (status, area) = self.with_state(|state| (state.status(), state.area));
@@ -339,7 +343,8 @@ impl Blob {
         self.task.content() != Some(*self.task.digest())
     }
 
-    /// Returns whether the bytes are in a file of a held folder, outside the cache.
+    /// Returns whether the bytes are in a held file: a file outside the cache that the agent has
+    /// written for the configuration's `hold` list.
     pub(super) fn is_in_held_file(&self) -> bool {
         self.with_state(|state| state.held_file_offset.is_some())
     }
@@ -362,7 +367,7 @@ impl std::fmt::Debug for Blob {
 }
 
 /// Returns whether anything other than the store's table of blobs (`Store::index`) refers to the
-/// blob. The index must be locked, so that no new reference can appear.
+/// blob. That table must be locked, so that no new reference can appear.
 pub(crate) fn in_use(blob: &Arc<Blob>) -> bool {
     Arc::strong_count(blob) > 1
 }

@@ -64,8 +64,9 @@ impl CheckedPieces {
         self.pieces.contains(piece)
     }
 
-    /// Like [`Self::contains`], as of the last look at the file. This saves a system call before a
-    /// read, which must be followed by [`Self::contains`] anyway.
+    /// Like [`Self::contains`], but does not look whether the file has changed. This saves a system
+    /// call before a read. The caller must call [`Self::contains`] after the read anyway, because
+    /// the file may change during it.
     pub(super) fn contains_without_stat(&self, piece: PieceIndex) -> bool {
         self.pieces.contains(piece)
     }
@@ -83,7 +84,8 @@ impl CheckedPieces {
         self.version = stamp(file);
     }
 
-    /// Invalidates the checks if they are older than [`CHECK_TTL`].
+    /// Invalidates all checks if [`CHECK_TTL`] has passed since they were last invalidated, or
+    /// since this set was created.
     pub(super) fn expire(&mut self) {
         if self.since.elapsed() >= CHECK_TTL {
             self.clear();

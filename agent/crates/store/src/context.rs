@@ -1,4 +1,4 @@
-//! The cache's settings, its table of blobs, and the state that they share.
+//! The cache's settings, its table of blobs, and the state that the store shares with its blobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -28,9 +28,10 @@ pub struct StoreSettings {
     /// The cache directory. It is created if missing, and rejected unless the agent's user has sole
     /// control of it.
     pub dir: PathBuf,
-    /// The blob directory of a container runtime, whose blobs are served to peers in place.
+    /// The blob directory of a container runtime, whose blobs are served from there without a copy
+    /// in the cache.
     pub runtime_blobs: Option<PathBuf>,
-    /// The total space of all blobs. 0 disables the cache.
+    /// The limit on the total space of all blobs. 0 disables the cache.
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.
     pub min_free: DiskSpace,
@@ -45,7 +46,7 @@ pub struct StoreSettings {
     pub memory_bytes: u64,
     /// The most bytes of new blobs to hold in memory instead of on disk.
     pub write_buffer: u64,
-    /// A blob below this size bypasses the write buffer, and is never replaced by the runtime's
+    /// A blob below this size does not use the write buffer, and is never replaced by the runtime's
     /// copy (offloaded) or dropped because other nodes keep it. See the module `writeback`.
     pub buffered_bytes_min: u64,
     /// How long the store must have received no piece before it writes new blobs to disk. With
@@ -79,9 +80,10 @@ pub struct Store {
     /// The last blob for which a sweep ([`Store::sweep`], the periodic clean-up) has checked that
     /// its files exist. The next sweep continues after it.
     pub(crate) checked_up_to: Mutex<Option<TaskId>>,
-    /// Reports the blobs that were evicted or have lost their files.
+    /// Tells the subscribers of [`Store::removed`] about the blobs that have left the store.
     pub(crate) removed: broadcast::Sender<TaskId>,
-    /// The runtime blobs that peers are about to request.
+    /// The blobs in the runtime's store that are needed soon, and so are to be imported (read,
+    /// verified and signed) first. See [`Store::request_import`].
     pub(crate) import_requests: broadcast::Sender<TaskId>,
     /// The runtime's files that do not match their digests, with the times of their last change.
     pub(crate) mismatched: Mutex<BTreeMap<TaskId, SystemTime>>,
@@ -92,10 +94,11 @@ pub struct Store {
     /// The free bytes on the file system after the last sweep.
     pub(crate) free_after_sweep: AtomicU64,
     /// An upper bound on the bytes of all blobs in the cache, or `u64::MAX` if none is known. While
-    /// it is within the limits, a new blob needs no scan of the index. It changes under the disk
-    /// lock.
+    /// it is within the limits, a new blob needs no scan of the index. It changes only under
+    /// `StoreContext::disk_lock`.
     pub(crate) size_bound: AtomicU64,
-    /// The pinned blobs by owner. Lock it before `pinned`.
+    /// The pinned blobs by owner, such as an entry of the `hold` list (see `pins`). Lock it before
+    /// `pinned`.
     pub(crate) pins: Mutex<BTreeMap<String, BTreeSet<TaskId>>>,
     /// The union of all sets in `pins`.
     pub(crate) pinned: Mutex<BTreeSet<TaskId>>,
@@ -122,10 +125,12 @@ pub(crate) struct StoreContext {
     pub(crate) written_at: Mutex<Instant>,
     /// The number of running `writeback` jobs. Each manages one blob.
     pub(crate) writeback_jobs: AtomicUsize,
-    /// The number of those jobs that have offloaded their blob, and hold the runtime's file open.
+    /// The number of those jobs that have replaced their blob's bytes with the runtime's copy, and
+    /// hold the runtime's file open.
     pub(crate) open_runtime_files: AtomicUsize,
-    /// Space that blobs in the write buffer have given back to the file system, but will need when
-    /// they are written. The store does not count it as free.
+    /// Reserved disk space that blobs have given back to the file system while their pieces are in
+    /// the write buffer. They will need it again when they are written. The store does not count it
+    /// as free.
     pub(crate) released_bytes: AtomicU64,
     pub(crate) closing_space: ClosingSpace,
     /// The number of blobs that were not kept because the disk was too slow.

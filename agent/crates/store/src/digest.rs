@@ -19,16 +19,16 @@ use crate::verify::{BlobHasher, CorruptPiece, check_on_disk, read_and_verify_pie
 
 /// Resumes hashing on a blocking thread if there is data to hash and no thread is hashing.
 ///
-/// Does nothing outside a tokio runtime. The next operation on the blob runs inside one and calls
-/// this again.
+/// Does nothing outside a tokio runtime. The next operation on the blob runs inside a tokio runtime
+/// and calls this function again.
 pub(crate) fn resume_hashing(blob: &Arc<Blob>) {
     if !blob.with_state(|state| state.can_hash()) || tokio::runtime::Handle::try_current().is_err()
     {
         return;
     }
     let hashed = Arc::clone(blob);
-    // The store's `TaskTracker` owns the job. It ends with the stored prefix, or after one piece if
-    // the store stops.
+    // The store's `TaskTracker` owns the job. The job ends when it has hashed the stored prefix, or
+    // after one piece if the store stops.
     drop(
         blob.context
             .jobs
@@ -57,8 +57,8 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         let Some(piece) = piece else {
             let is_settled = if hasher.matches(blob.task().digest()) {
                 publish::complete(blob, files, generation)
-            // The disk may have caused the mismatch. No member is blamed then: the piece is fetched
-            // again.
+            // The digest differs, but the disk may have caused that by corrupting a piece. No
+            // member is blamed then: the piece is fetched again.
             } else if let Some(corrupt) = first_corrupt_piece(blob, files) {
                 publish::drop_corrupt_piece(blob, files, corrupt);
                 blob.with_state(|state| {
@@ -118,8 +118,9 @@ fn hash_piece(
     if let Some(states) = hasher.record(&[verified.bytes()]) {
         let digest = verified.proof().digest;
         let midstates = PieceMidstates::for_blob(states);
-        // A new generation means that a repair may have replaced the bytes. An unconfirmed piece
-        // keeps the midstates that it arrived with, because its guarantor has signed only those.
+        // A new generation means that the piece may have been dropped and fetched again with other
+        // bytes. An unconfirmed piece (see `guarantees`) keeps the midstates that it arrived with,
+        // because the member that has vouched for it has signed only those.
         blob.with_state(|state| {
             if state.hash_generation() == generation && !state.guarantees.is_unconfirmed(piece) {
                 lock(&files.midstates).insert(piece, &digest, &midstates);

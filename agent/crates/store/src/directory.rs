@@ -2,18 +2,19 @@
 //!
 //! ```text
 //! partial/<algorithm>/<hex>            bytes, at their offsets, preallocated
-//! partial/<algorithm>/<hex>.journal    piece map
+//! partial/<algorithm>/<hex>.journal    its journal
 //! blobs/<algorithm>/<2 hex>/<hex>      bytes that match their digest
 //! blobs/<algorithm>/<2 hex>/<hex>.pieces
-//! borrowed/<algorithm>/<hex>.pieces    piece map of a blob that a container runtime keeps
+//! borrowed/<algorithm>/<hex>.pieces    journal of a blob that a container runtime keeps
 //! borrowed/<algorithm>/<hex>           "<offset> <path>", if another file has its bytes instead
 //! ```
 //!
-//! File names are derived only from digests (rule S11 in docs/dev/requirements.md). Each directory
-//! is opened one component at a time without following links. It must belong to the agent's user
-//! and must not be writable by others (S5). One process at a time holds the lock on the top
-//! directory. Only the top directory stays open, so subdirectories can be recreated if the cache is
-//! emptied.
+//! A blob's *journal* lists its stored pieces, each with its proof. File names are derived only
+//! from digests (rule S11 in docs/dev/requirements.md). Here a digest is a task's name,
+//! `TaskId::digest`, which is not always the digest of its bytes. Each directory is opened one
+//! component at a time without following links. It must belong to the agent's user and must not be
+//! writable by others (S5). One process at a time holds the lock on the top directory. Only the top
+//! directory stays open, so subdirectories can be recreated if the cache is emptied.
 //!
 //! [`super::listing`] lists the files. [`super::journal`] and [`super::partial`] handle their
 //! contents.
@@ -65,7 +66,8 @@ const IN_USE: &str =
 /// A file that is created and removed to test whether the disk is writable.
 const PROBE: &str = "probe";
 
-/// The last journal that could not be read. Keeping more would use space that nothing accounts for.
+/// The file name under which the last unreadable journal is kept. Keeping more would use space that
+/// nothing accounts for.
 pub(super) const UNREADABLE_JOURNAL: &str = "journal.unreadable";
 
 /// The subdirectory that holds a blob's files.
@@ -75,8 +77,9 @@ pub(super) enum CacheArea {
     Partial,
     /// Complete, verified against the digest and synced. Such a blob is called *published*.
     Blobs,
-    /// The bytes are outside the cache, in the runtime's store or in a held file (see
-    /// `held_files`). Only the journal is in the cache, under `borrowed/`.
+    /// The bytes are outside the cache, in the runtime's store or in a held file, which the agent
+    /// has written for the `hold` list (see `held_files`). Only the journal is in the cache, under
+    /// `borrowed/`.
     External,
 }
 
@@ -218,7 +221,7 @@ impl CacheDirectory {
     }
 
     /// Opens the directory of a blob's files. If `created` is given, this creates missing
-    /// directories, and adds their parents to it so that the caller can sync them.
+    /// directories, and adds their parents to `created` so that the caller can sync them.
     fn dir(
         &self,
         area: CacheArea,
@@ -252,7 +255,8 @@ impl CacheDirectory {
         open_external_file(&self.runtime_blob_path(digest)?)
     }
 
-    /// Returns whether the runtime has a whole file for a blob. A shorter one may still grow.
+    /// Returns whether the runtime has a whole file for a blob. A file that is shorter than
+    /// `length` may still grow.
     pub(super) fn runtime_has(&self, digest: &Digest, length: u64) -> bool {
         let path = self.runtime_blob_path(digest);
         path.is_ok_and(|path| {
@@ -262,7 +266,7 @@ impl CacheDirectory {
     }
 
     /// Returns the path of a task's blob in the runtime's store. The runtime names a file by the
-    /// digest of its content, while a task's id may also include an upstream.
+    /// digest of its content, while a task's id may also include an upstream (`TaskId::claimed`).
     fn runtime_blob_path(&self, task: &Digest) -> io::Result<PathBuf> {
         let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no runtime has this blob");
         let digest = TaskId::blob(*task).content().ok_or_else(no_runtime)?;
@@ -556,8 +560,8 @@ fn writable_by_others(stat: &Stat) -> Option<String> {
     ))
 }
 
-/// Returns the reason an agent would reject the directory under any user, as the end of a sentence.
-/// Returns `None` for a missing directory.
+/// Returns the reason why an agent would reject the directory whichever user it runs as, as the end
+/// of a sentence. Returns `None` for a missing directory.
 pub fn directory_problem(path: &Path) -> Option<String> {
     let path: PathBuf = path.components().collect();
     let stat = rustix::fs::lstat(&path).ok()?;

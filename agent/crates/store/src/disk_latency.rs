@@ -1,8 +1,8 @@
 //! Detects a disk that makes clients wait.
 //!
 //! - A disk is *behind* while writes wait for it most of the time. New pieces then stay in memory.
-//! - A disk *hangs* while an operation that a pull waits for is overdue. The cache then fails at
-//!   once, and its clients read from their upstreams.
+//! - A disk *hangs* while an operation that a pull waits for is overdue. Further writes to the
+//!   cache then fail at once, and its clients read from their upstreams.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -12,8 +12,8 @@ use darter_common::clock;
 use darter_common::lock::lock;
 use tokio::time::timeout;
 
-/// How long an operation may take. It is below the download timeout of huggingface_hub 0.34, which
-/// is ten seconds:
+/// How long a disk operation may take before it is overdue. It is below the download timeout of
+/// huggingface_hub 0.34, which is ten seconds:
 /// <https://github.com/huggingface/huggingface_hub/blob/v0.34.4/src/huggingface_hub/constants.py>
 const HANG_TIME: Duration = Duration::from_secs(7);
 
@@ -31,7 +31,8 @@ const BEHIND_TIME: Duration = Duration::from_secs(10);
 /// without progress reach it. A disk that nearly keeps up never does.
 const EXCESS_MAX: Duration = Duration::from_millis(500);
 
-/// The time that one reader has recently spent waiting for writes.
+/// The time that the readers of one blob have recently spent waiting for its pieces to be written.
+/// A reader is a response that is being streamed to a client.
 #[derive(Debug, Default)]
 pub(crate) struct ReaderWaits {
     /// The time by which the waits exceed three quarters of the elapsed time. It works like a leaky
@@ -53,7 +54,7 @@ impl ReaderWaits {
         self.excess = before + now.saturating_duration_since(began) / 4;
     }
 
-    /// Returns whether the reader spends most of its time waiting for the disk.
+    /// Returns whether the readers spend most of their time waiting for the disk.
     pub(crate) fn are_excessive(&self) -> bool {
         self.excess >= EXCESS_MAX
     }
@@ -70,7 +71,7 @@ pub(crate) struct DiskLatency {
 }
 
 /// The operations in progress by number, oldest first. Each has its deadline, and whether [`GRACE`]
-/// has been added to that.
+/// has been added to that deadline.
 type Operations = Arc<Mutex<BTreeMap<u64, (Instant, bool)>>>;
 
 /// The time within one window during which at least one write was waiting.
@@ -206,44 +207,44 @@ mod tests {
             (4, 50, 5, true),
             (4, 900, 0, true),
         ] {
-            let pace = DiskLatency::default();
+            let disk = DiskLatency::default();
             let mut now = clock::now();
             for _ in 0..1000 {
                 let began = now + Duration::from_millis(gap_millis);
                 now = began + Duration::from_millis(write_millis);
                 // Several blobs that wait together count once.
-                (0..8).for_each(|_| pace.record_write(mib << 20, began, now));
+                (0..8).for_each(|_| disk.record_write(mib << 20, began, now));
             }
-            assert_eq!(pace.is_behind(now), is_behind, "{write_millis}");
-            assert!(!pace.is_behind(now + BEHIND_TIME));
+            assert_eq!(disk.is_behind(now), is_behind, "{write_millis}");
+            assert!(!disk.is_behind(now + BEHIND_TIME));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stopped_process_does_not_take_its_disk_for_hanging() {
-        let pace = DiskLatency::default();
-        let _interrupted = pace.begin();
+        let disk = DiskLatency::default();
+        let _interrupted = disk.begin();
         tokio::time::advance(10 * HANG_TIME).await;
-        assert!(!pace.hangs());
+        assert!(!disk.hangs());
         let finish = tokio::time::sleep(GRACE / 2);
-        assert_eq!(pace.unless_hanging(finish).await, Some(()));
+        assert_eq!(disk.unless_hanging(finish).await, Some(()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_disk_hangs_until_its_overdue_operation_ends() {
-        let pace = DiskLatency::default();
+        let disk = DiskLatency::default();
         let began = clock::now();
-        let stuck = pace.begin();
+        let stuck = disk.begin();
         tokio::time::advance(HANG_TIME / 2).await;
-        let later = pace.begin();
+        let later = disk.begin();
         assert_eq!(
-            pace.unless_hanging(std::future::pending::<()>()).await,
+            disk.unless_hanging(std::future::pending::<()>()).await,
             None
         );
         assert_eq!(clock::since(began), HANG_TIME + GRACE);
-        assert!(later.is_some() && pace.begin().is_none());
+        assert!(later.is_some() && disk.begin().is_none());
         drop(stuck);
-        assert!(pace.begin().is_some());
+        assert!(disk.begin().is_some());
     }
 
     #[test]

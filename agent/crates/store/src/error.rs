@@ -83,16 +83,19 @@ pub enum StoreError {
     Differs,
     /// Every piece matched its proof, but the blob does not match its digest. A member that has
     /// signed one of the proofs is at fault. The blob is not served. Discard it and fetch it again.
+    /// A forged piece (see `publish`) and a container runtime's file with the wrong bytes give this
+    /// error too.
     #[error("the blob does not match its digest")]
     Poisoned,
     /// The blob was discarded, or its files were deleted externally. Create it again.
     #[error("the blob is gone from the cache")]
     Gone,
-    /// The blob is streamed to one reader without being kept. Stream without the cache.
+    /// The disk is too slow, so the blob is streamed to one reader without being kept (see
+    /// `stream_only`). Stream without the cache.
     #[error("the cache's disk is too slow to keep the blob")]
     Transient,
-    /// The blob is in use with a different length or piece size. The caller or a peer is at fault.
-    /// Nothing changed.
+    /// The store has the blob with a different length or piece size, and cannot replace it. The
+    /// caller or a peer is at fault. Nothing changed.
     #[error("the blob is held with another length or piece size, as {} bytes", held.length())]
     Geometry {
         /// The stored piece layout.

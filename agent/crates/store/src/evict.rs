@@ -3,7 +3,7 @@
 //! The cache never exceeds its size. It also leaves `min_free` bytes of the disk to other programs,
 //! with one exception, the *relay allowance*: a small amount of space in which a node with a full
 //! disk briefly stores blobs, to pass them on to its peers. The node then takes part in the swarm
-//! like any other. The exception does little harm, because a blob that a client pulls will use
+//! like any other node. The exception does little harm, because a blob that a client pulls will use
 //! space on this disk anyway, once the runtime writes it.
 //!
 //! This module only decides. [`Store`](crate::context::Store) removes the files.
@@ -36,8 +36,8 @@ impl DiskSpace {
     }
 }
 
-/// The relay allowance, which applies regardless of the space to leave free. It fits the largest
-/// layers of most images.
+/// The base size of the relay allowance, which applies regardless of the space to leave free. It
+/// fits the largest layers of most images.
 pub const RELAY_BYTES: u64 = 1 << 30;
 
 /// The relay allowance is at most the free space divided by this.
@@ -56,11 +56,12 @@ const RELAY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// <https://github.com/kubernetes/kubernetes/blob/v1.33.0/pkg/kubelet/eviction/defaults_linux.go>
 pub(super) const KUBELET_THRESHOLD: DiskSpace = DiskSpace::Percent(15);
 
-/// Relayed blobs leave a margin above [`KUBELET_THRESHOLD`], which is the threshold divided by
-/// this.
+/// Relayed blobs leave a margin of free space above [`KUBELET_THRESHOLD`]. The margin is the
+/// threshold divided by this number.
 const THRESHOLD_MARGIN_DIVISOR: u64 = 30;
 
-/// The most blobs that a sweep leaves. Each takes memory and inodes, however small it is.
+/// The most blobs that a *sweep*, the store's periodic clean-up, leaves in the cache. Each takes
+/// memory and inodes, however small it is.
 pub(super) const BLOBS_MAX: usize = 1 << 17;
 
 /// The cache limits, resolved for the current disk.
@@ -74,7 +75,7 @@ pub(super) struct CacheLimits {
     pub(super) max_blobs: usize,
     /// Bytes to leave free on the file system.
     pub(super) min_free_bytes: u64,
-    /// The free bytes below which a kubelet acts.
+    /// The free bytes below which a kubelet deletes images and evicts pods.
     pub(super) threshold_bytes: u64,
     /// How long an unused blob is kept.
     pub(super) idle: Duration,
@@ -88,18 +89,19 @@ pub(super) struct EvictionCandidate {
     pub(super) idle: Duration,
     /// Whether the blob is in use.
     pub(super) in_use: bool,
-    /// Whether a kept image or an entry of the `hold` list has pinned it.
+    /// Whether the blob is pinned, because this node has to keep it for an image or for an entry of
+    /// the `hold` list (see `pins`).
     pub(super) pinned: bool,
-    /// Whether the blob is worthless: it is poisoned, or is still provisional (its length is
-    /// unconfirmed; see `space`) and so has no bytes.
+    /// Whether the blob is worthless: it is poisoned (its bytes are wrong), or is still provisional
+    /// (its length is unconfirmed; see `space`) and so has no bytes.
     pub(super) is_worthless: bool,
 }
 
 /// Returns the free bytes that a new blob of `needed_bytes` may count on.
 ///
 /// `closing_bytes` will be free once some deleted files are closed. They count only if the blob
-/// fits above `min_free` without them. They can therefore only provide the room for the client's
-/// own copy of the blob.
+/// fits above `min_free` without them. A new blob also needs free space for its client's own copy
+/// (see `excess`), and that is the only room that `closing_bytes` can provide.
 pub(super) fn free_soon(
     needed_bytes: u64,
     limits: &CacheLimits,
@@ -178,7 +180,8 @@ pub(super) fn select_for_sweep(
         return evicted;
     }
     // Pinned blobs are evicted only for the excess that all unpinned blobs together cannot cover.
-    // That includes the relayed blobs, because those expire within a minute.
+    // The relayed blobs count among the unpinned ones although they stay for now, because they
+    // expire within a minute.
     let unpinned: u64 = remaining_blobs
         .iter()
         .filter(|blob| !blob.pinned)
@@ -221,7 +224,8 @@ fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_
     let free = free_bytes.saturating_add(size_total(candidates) - pinned);
     let allowance = limits.relay_bytes.max(free / LARGE_RELAY_DIVISOR);
     let room = limits.max_bytes.saturating_sub(pinned);
-    // A disk that is below the threshold even without the cache cannot be pushed across it.
+    // The allowance must not push the free space below the kubelet's threshold. If the free space
+    // is below the threshold even without the cache, that limit does not apply.
     let margin = limits.threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
     let headroom = match free.checked_sub(limits.threshold_bytes) {
         Some(above_threshold) => above_threshold.saturating_sub(margin),
@@ -236,7 +240,8 @@ pub(super) fn size_total(candidates: &[EvictionCandidate]) -> u64 {
         .fold(0, |sum, blob| sum.saturating_add(blob.bytes))
 }
 
-/// Returns the number of bytes by which a cache of `cached_bytes` would exceed one of its limits.
+/// Returns the number of bytes by which a cache of `cached_bytes` would exceed one of its limits if
+/// `needed_bytes` were added.
 pub(super) fn excess(
     needed_bytes: u64,
     cached_bytes: u64,
@@ -438,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn the_relay_takes_no_disk_across_the_threshold() {
+    fn the_relay_allowance_does_not_cross_the_kubelets_threshold() {
         let limits = CacheLimits {
             relay_bytes: 100,
             min_free_bytes: 340,

@@ -1,9 +1,11 @@
-//! Records which pieces were accepted on a voucher, and from which member, their *guarantor*. If
-//! the blob turns out to be wrong, these records show whom to blame.
+//! Records which pieces were accepted on a voucher, and from which member, their *guarantor*. A
+//! *voucher* is one signature for the proofs of several pieces, by a member that has checked those
+//! proofs. It saves the receiver from checking the signature of each proof. If the blob turns out
+//! to be wrong, these records show whom to blame.
 //!
-//! If the voucher also covers a piece's midstates, the piece is checked against those, and its
-//! BLAKE3 digest is not computed. Such a piece is *unconfirmed* until this node has compared it
-//! with the digest in its proof.
+//! A voucher may also cover a piece's midstates, which are the states of the blob's SHA-256 within
+//! that piece. The piece is then checked against those, and its BLAKE3 digest is not computed. Such
+//! a piece is *unconfirmed* until this node has compared it with the digest in its proof.
 
 use std::collections::BTreeMap;
 

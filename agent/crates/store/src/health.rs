@@ -21,7 +21,8 @@ use super::state::BlobState;
 use super::{recover, runtime_blobs};
 use crate::context::Store;
 
-/// How many blobs one sweep checks for deleted files. A blob is also checked when it is used.
+/// How many blobs one *sweep*, the store's periodic clean-up, checks for deleted files. A blob is
+/// also checked when it is used.
 const CHECKED_PER_SWEEP: usize = 2048;
 
 /// The health of the cache, for monitoring.
@@ -60,9 +61,9 @@ impl Store {
         // Disk pressure means that even an empty cache would leave no more than `min_free` bytes
         // free.
         let pressure = free_bytes.filter(|free| free.saturating_add(held_bytes) <= min_free_bytes);
-        // A full disk is not reported as a fault if the runtime keeps its layers after unpacking
-        // them: a kubelet lets a disk get that full, and the agent serves the images from the
-        // runtime's store.
+        // Disk pressure is not a fault if the runtime keeps its layers after unpacking them. A
+        // kubelet allows less free space than `min_free` may ask for, and the agent can still serve
+        // the images from the runtime's store.
         let pressure = pressure.filter(|_| !self.runtime_keeps_layers()).map(|free| {
             let path = self.context.directory.path().display();
             format!(
@@ -101,7 +102,8 @@ impl Store {
         tracing::info!(blobs = found.len(), dir = %directory.path().display(), "the cache is open");
         let mut index = lock(&self.index);
         for (task, blob) in found {
-            // Blobs from the previous directory stay valid for their users.
+            // If the directory was replaced, the index may still have a blob of this task from the
+            // previous directory. That blob stays in the index, because it may be in use.
             self.record_growth(blob.geometry().length());
             index.entry(task).or_insert(blob);
         }

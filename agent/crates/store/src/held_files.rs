@@ -1,9 +1,11 @@
-//! Serves blobs from *held files*: the files outside the cache that the agent writes for the `hold`
-//! list, such as the folder of a model. A blob is one range of such a file.
+//! Serves blobs from *held files*: the files outside the cache that the agent writes for the
+//! configuration's `hold` list, such as those in the folder of a model. That list names the content
+//! that a node must always have. A blob is one range of such a file.
 //!
-//! Such a blob is *external*, like a runtime blob: its bytes are outside the cache. The path and
-//! the offset of its bytes are recorded beside its journal. It uses no cache space, never expires,
-//! and disappears with its file.
+//! Such a blob is *external*, like a blob in the container runtime's store: its bytes are outside
+//! the cache. The path and the offset of its bytes are recorded beside its journal, the file in the
+//! cache that has the proofs of its pieces. The blob uses no cache space, never expires, and
+//! disappears with its file.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;

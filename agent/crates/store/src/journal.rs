@@ -4,8 +4,9 @@
 //! A header stores the piece layout, and every piece has a fixed slot after it. A record is written
 //! after its piece, so it always describes bytes that the kernel has already accepted. Both survive
 //! `kill -9`. After a power cut either may be missing, and a piece that does not match its record
-//! is dropped. Each record has a checksum bound to the task, so a torn tail, a hole or a renamed
-//! journal reads as missing. A new format version needs a reader for each earlier one.
+//! is dropped. Each record has a checksum that also covers the task's id. A record therefore reads
+//! as missing if it is torn, was never written, or comes from the journal of another task. A new
+//! format version needs a reader for each earlier one.
 //!
 //! This module only encodes and decodes. It does no I/O.
 
@@ -30,7 +31,7 @@ const CHECKSUM_BYTES: usize = 8;
 pub(super) const HEADER_BYTES: usize = 8 + 4 + 4 + 8 + CHECKSUM_BYTES;
 
 /// Bytes of a record: piece index, signer's epoch, piece digest, signer's public key, signer's
-/// membership tag, signature, checksum.
+/// membership tag (see `Signer`), signature, checksum.
 pub(super) const RECORD_BYTES: usize = 4 + 8 + 32 + 32 + 16 + 64 + CHECKSUM_BYTES;
 
 /// Encodes the header of a journal.
@@ -38,7 +39,7 @@ pub(super) fn header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     header_with(MAGIC, task, geometry)
 }
 
-/// Like [`header`] for a blob with holes.
+/// Like [`header`], with [`SPARSE_MAGIC`].
 pub(super) fn sparse_header(task: &TaskId, geometry: &Geometry) -> Vec<u8> {
     header_with(SPARSE_MAGIC, task, geometry)
 }
@@ -130,7 +131,8 @@ pub(super) fn read_records(
         .collect()
 }
 
-/// Returns the end of the last slot. The midstates of the pieces may follow.
+/// Returns the end of the last slot. The midstates of the pieces may follow in the file (see
+/// `midstates`).
 pub(super) fn length_max(geometry: &Geometry) -> u64 {
     slot(PieceIndex(geometry.pieces()))
 }

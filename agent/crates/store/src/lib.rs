@@ -13,23 +13,26 @@
 //!   blob or that the disk has time for it.
 //! - `disk_latency` detects a disk that is behind or hangs. `stream_only` then lets readers
 //!   continue without it.
-//! - `journal` records the stored pieces, and `memory` caches those of incomplete blobs for a few
-//!   seconds.
+//! - `journal` is the format of a blob's *journal*, the file that has a *record* with the proof of
+//!   each stored piece. `memory` caches the pieces of incomplete blobs for a few seconds.
 //! - `read` streams the pieces out in order. `checks` remembers which ones are verified already.
-//! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` lets it skip
-//!   those that are hashed already, and `midstate_slots` saves them.
-//! - `publish` moves a blob that matches its digest from `partial/` to `blobs/`, and discards one
-//!   that does not.
+//! - `digest` advances the digest of the whole blob as its pieces arrive. `midstates` has the
+//!   states of SHA-256 with which the digest skips pieces that are hashed already, and
+//!   `midstate_slots` saves those states.
+//! - `publish` moves a blob that matches its digest from `partial/` to `blobs/`, and discards the
+//!   files of one that does not. Such a wrong blob is called *poisoned*.
 //! - `guarantees` records which member has vouched for a piece.
 //! - `recover` restores the state at startup from the files that `listing` finds.
 //! - `evict` frees space, `health` monitors the disk, and `scrub` rechecks stored pieces.
-//! - `runtime_blobs` serves the blobs of a container runtime, and `held_files` those in a held
-//!   folder. Both kinds are *external*: only their journals are in the cache.
+//! - `runtime_blobs` serves the blobs of a container runtime, and `held_files` those in the files
+//!   that the agent writes for the configuration's `hold` list. Both kinds are *external*: only
+//!   their journals are in the cache.
 //! - `pins` keeps blobs from eviction.
 //! - `saved` is the format of the agent's other files in the cache directory.
 //!
 //! `blob` is the handle that the rest of the agent holds, and `state` is a blob's in-memory state.
-//! `context` has the settings, the table of blobs and the state that they share.
+//! `context` has the settings, the table of blobs and the state that the store shares with its
+//! blobs.
 //!
 //! Invariants:
 //!
@@ -132,7 +135,7 @@ pub enum Removal {
     Done,
     /// A pull, an upload or a client is using it. Nothing was changed.
     InUse,
-    /// The cache does not have it. A container runtime may.
+    /// The cache does not have it. A container runtime or a held file may still have it.
     NotHeld,
 }
 
@@ -143,7 +146,8 @@ impl Store {
     /// An unreadable or unwritable disk is not an error. Nothing is cached until the disk recovers.
     ///
     /// # Errors
-    /// Fails if the directory is in use by another process, or is open to other users.
+    /// Fails if the directory is in use by another process, belongs to another user, is writable by
+    /// other users, or is a symbolic link.
     pub fn open(settings: StoreSettings, metrics: Arc<Metrics>) -> Result<Arc<Self>, StoreError> {
         let store = Arc::new_cyclic(|store| {
             let context = StoreContext {
@@ -301,7 +305,8 @@ impl Store {
             .map(|blob| (*blob.geometry(), blob.held()))
     }
 
-    /// Subscribes to the tasks that are evicted or whose files are deleted externally.
+    /// Subscribes to the tasks whose blobs leave the store: they are evicted, withdrawn or dropped
+    /// from the write buffer, or their files are deleted externally.
     #[must_use]
     pub fn removed(&self) -> broadcast::Receiver<TaskId> {
         self.removed.subscribe()
@@ -335,7 +340,7 @@ impl Store {
         let disk_status = self.check_disk();
         self.remove_all_missing();
         if matches!(disk_status, Err(StoreError::Unwritable { .. })) {
-            // The files of evicted blobs could not be removed.
+            // Nothing is evicted, because an unwritable disk would not let the files be removed.
             return;
         }
         self.log_disk_pressure();
@@ -410,9 +415,9 @@ impl Store {
             let candidates = index.iter().filter_map(|(task, blob)| {
                 blob.with_state(|state| {
                     let is_in_cache = state.area != CacheArea::External;
-                    // External blobs take no space and are normally not evicted. But any client can
-                    // add runtime blobs whose task ids include an upstream (`TaskId::claimed`), so
-                    // those must expire.
+                    // External blobs take no space and are normally not evicted. But a task's id
+                    // may include an upstream (`TaskId::claimed`), so any client can add any number
+                    // of tasks for one of the runtime's files. Those must expire.
                     let is_evictable =
                         is_in_cache || (blob.has_compound_id() && state.held_file_offset.is_none());
                     if !is_evictable {
@@ -505,7 +510,7 @@ impl Store {
     }
 
     /// Applies `map` to the blobs that are being written, and collects its results. It looks only
-    /// at the set `writing`, and removes the finished blobs from that.
+    /// at the set `writing`, and removes the finished and the unused blobs from that set.
     fn being_written<T>(&self, map: impl Fn(&Blob) -> Option<T>) -> Vec<T> {
         let index = lock(&self.index);
         let mut mapped = Vec::new();

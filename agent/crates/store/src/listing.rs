@@ -9,7 +9,8 @@ use darter_tracker::Digest;
 use super::directory::{ALGORITHMS, CacheDirectory, check};
 use super::error::StoreError;
 
-/// Records which of a blob's two files exist in one subdirectory.
+/// Records which of a blob's two files exist in one subdirectory: the data file, and the journal
+/// that lists its pieces.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct FilePresence {
     /// Whether the data file exists.

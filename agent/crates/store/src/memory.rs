@@ -1,5 +1,5 @@
-//! An in-memory cache of recent pieces that did not go to the write buffer. Most are hashed and
-//! sent to a client and to peers within seconds.
+//! An in-memory cache of recent pieces that went straight to the disk, and not to the write buffer
+//! (see `write_buffer`). Most are hashed and sent to a client and to peers within seconds.
 //!
 //! This is one bounded LRU cache for all incomplete blobs. Its pieces matched their proofs on
 //! arrival and have not been read from disk, so they are served without another check. The caller

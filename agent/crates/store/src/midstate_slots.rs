@@ -1,5 +1,6 @@
 //! Reads and writes the records of midstates in a blob's journal. `midstates` defines their format.
-//! A record is *unsaved* while it is only in memory.
+//! A record has the states of SHA-256 within one piece, and its *slot* is its fixed place in the
+//! journal. A record is *unsaved* while it is only in memory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -120,8 +121,8 @@ impl BlobFiles {
         }
     }
 
-    /// Writes consecutive records. A failure is only logged, because a missing record just costs a
-    /// hash.
+    /// Writes consecutive records. A failure is only logged, because a missing record only means
+    /// that its piece is hashed again.
     fn write_slots(&self, first: PieceIndex, records: &[u8]) {
         if let Err(error) = self.journal.write_all_at(records, self.slot(first)) {
             tracing::debug!(task = %self.task, %error, "midstates were not saved");
@@ -151,9 +152,9 @@ impl Blob {
         }
     }
 
-    /// Adds the midstates that a reader has computed from this blob, which is a part of a larger
-    /// file, and saves all midstates in the background. Does nothing if the blob has changed since
-    /// `version`.
+    /// Adds the midstates that a reader has computed from this blob, which is a *part* (a slice of
+    /// a large file that is shared as a task of its own), and saves all midstates in the
+    /// background. Does nothing if the blob has changed since `version`.
     pub fn add_midstates(
         self: Arc<Self>,
         version: BlobVersion,
@@ -165,8 +166,8 @@ impl Blob {
         let jobs = self.context.jobs.clone();
         drop(jobs.spawn_blocking(move || {
             let files = self.files().ok()?;
-            // An unconfirmed piece keeps the midstates that it arrived with, because its guarantor
-            // has signed only those.
+            // An unconfirmed piece (see `guarantees`) keeps the midstates that it arrived with,
+            // because the member that has vouched for it has signed only those.
             new.retain(|piece, _| !self.is_unconfirmed(*piece));
             let proofs = if new.is_empty() {
                 Ok(Vec::new())
@@ -181,7 +182,8 @@ impl Blob {
                     lock(&files.midstates).insert(piece, &proof.digest, &midstates);
                 }
             }
-            // A blob with buffered pieces saves its midstates when it is published.
+            // A blob with buffered pieces saves its midstates when it is written to the disk and
+            // published (see `publish`).
             if files.buffered_pieces() == 0 {
                 files.save_midstates();
             }

@@ -1,12 +1,14 @@
 //! The SHA-256 [`Midstates`] of pieces, and their format on disk. With them this node hashes each
-//! piece only once, and its peers can hash pieces in parallel. A part has no digest of its own, so
-//! its midstates are states of the SHA-256 of the whole file that it belongs to.
+//! piece only once, and its peers can hash pieces in parallel. A *part* is a slice of a large file
+//! that is shared as a task of its own. It has no digest of its own, so its midstates are states of
+//! the SHA-256 of the whole file that it belongs to.
 //!
-//! Records stay in memory while a blob's files are open. They are saved in the journal after the
-//! proofs, where earlier releases do not read. Each piece has a fixed slot with its eight starting
-//! states, its final state, a little-endian CRC-32 and a checksum. The checksum is keyed with the
-//! piece's digest, so a hole, a torn record or the record of replaced bytes reads as missing. A
-//! missing record only costs a hash.
+//! The encoded midstates of one piece are a *record*. Records stay in memory while a blob's files
+//! are open. They are saved in the blob's journal (see `journal`) after the proofs, where earlier
+//! releases do not read. Each piece has a fixed slot with its eight starting states, its final
+//! state, a little-endian CRC-32 and a checksum. The checksum is keyed with the piece's digest, so
+//! a hole, a torn record or the record of replaced bytes reads as missing. A missing record only
+//! means that its piece is hashed again.
 
 use std::collections::BTreeMap;
 

@@ -4,7 +4,8 @@
 //! The files are open only while an operation or a reader uses the blob. A cache of thousands of
 //! idle blobs holds no descriptors, and an externally deleted file is detected at its next use.
 //!
-//! A new blob may have pieces in a write buffer instead. They last only while these files are open.
+//! A new blob may have pieces in a write buffer instead. Those pieces are in memory, and last only
+//! while these files are open.
 //!
 //! This module does not verify bytes. Only [`super::verify`] may use the bytes that it reads.
 
@@ -41,8 +42,8 @@ pub(super) struct BlobFiles {
     /// Counts the space of a deleted data file until it is closed. It must be declared after
     /// `data`, because fields are dropped in order.
     closing: OnceLock<ClosingShare>,
-    /// The offset of the blob in `data`. It is 0 except in a held file (see `held_files`), which
-    /// the store never writes.
+    /// The offset of the blob in `data`. It is 0 unless `data` is a file that the agent has written
+    /// for the `hold` list (see `held_files`). The store never writes to such a file.
     pub(super) blob_offset: u64,
     pub(super) journal: File,
     /// The midstates that are not in the journal yet.
@@ -88,8 +89,9 @@ impl BlobFiles {
         }
     }
 
-    /// Opens the files that an earlier run left. If the journal is torn, or belongs to a later
-    /// version or another task, this renames it to [`UNREADABLE_JOURNAL`] and returns `None`.
+    /// Opens the files that an earlier start of the agent left. If the journal is torn, lacks a
+    /// record of a complete blob, or belongs to a later version or another task, this renames it to
+    /// [`UNREADABLE_JOURNAL`] and returns `None`.
     pub(super) fn open_existing(
         directory: &CacheDirectory,
         area: CacheArea,
@@ -333,7 +335,8 @@ impl BlobFiles {
         }
     }
 
-    /// Writes a piece to the buffer, if that has room. Writes must not overlap.
+    /// Writes a piece to the buffer, if that has room. The caller must not run two writes to one
+    /// blob at the same time.
     pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, share: BufferShare) -> bool {
         let piece = verified.piece();
         let buffer = self.buffer.get();
@@ -426,7 +429,7 @@ impl BlobFiles {
             && lock(&self.checked).contains_without_stat(piece)
     }
 
-    /// Changes the data file without invalidating the record of verified pieces.
+    /// Changes the data file without invalidating `checked`, the set of verified pieces.
     fn change<T>(&self, change: impl FnOnce(&File) -> T) -> T {
         lock(&self.checked).begin_change(&self.data);
         let outcome = change(&self.data);
@@ -434,8 +437,8 @@ impl BlobFiles {
         outcome
     }
 
-    /// Expires old verifications, as closing and reopening the files would. This is for files that
-    /// stay open while unused.
+    /// Expires old verifications, as closing and reopening the files would. Call it for files that
+    /// stay open while no reader uses them.
     pub(super) fn expire_checks(&self) {
         lock(&self.checked).expire();
     }

@@ -1,5 +1,7 @@
-//! Pins blobs on behalf of owners. All kept images together are one owner, and each entry of the
-//! `hold` list is another. A pinned blob is evicted only if other data fills the disk.
+//! Pins blobs on behalf of *owners*, so that they stay in the cache. The *kept images*, which the
+//! cluster keeps on a number of nodes (see `images::keep`), are together one owner. Each entry of
+//! the configuration's `hold` list, which names the content that a node must always have, is
+//! another. A pinned blob is evicted only if other data fills the disk.
 
 use std::collections::BTreeSet;
 
@@ -42,8 +44,8 @@ impl Store {
         bytes <= self.pinnable_bytes(KEPT_IMAGES_OWNER)
     }
 
-    /// Returns the bytes that one owner may pin. All together may use half of the cache, and none
-    /// of the space that must stay free.
+    /// Returns the bytes that one owner may pin. All owners together may use half of the cache, and
+    /// none of the space that must stay free.
     #[must_use]
     pub fn pinnable_bytes(&self, owner: &str) -> u64 {
         let (limits, free_bytes) = self.limits();

@@ -2,7 +2,8 @@
 //!
 //! *Publishing* syncs a complete blob's data file and journal, and moves them from `partial/` to
 //! `blobs/`. Readers and peers do not wait for it: the bytes are verified, and a crash before the
-//! move only means hashing them again. `writeback` decides when. Everything here runs on blocking
+//! move only means hashing them again. `writeback` decides when a blob is published. *Poisoning*
+//! marks a blob whose bytes are wrong, so that it is not served. Everything here runs on blocking
 //! threads.
 
 use std::sync::Arc;
@@ -99,8 +100,8 @@ fn relocate(
     moved.sync()
 }
 
-/// Poisons a blob if `decide` changes its state to that, and returns whether it did. Saves the
-/// statements that are needed to assign blame, and removes the files.
+/// Poisons a blob if `decide` sets its status to `Poisoned`, and returns whether it did. Saves what
+/// members have signed about its pieces, which shows who is to blame, and removes the files.
 pub(super) fn poison(
     blob: &Blob,
     files: &BlobFiles,
@@ -138,9 +139,9 @@ pub(super) fn poison(
 /// Drops a piece that is corrupt on disk and keeps the rest. A published blob becomes partial
 /// again, because the replacement piece has not been hashed with the others.
 ///
-/// A piece is *forged* if it matches the midstates that its guarantor signed, but not the digest in
-/// its proof. Such a piece poisons its blob instead, because a repair would let clients finish with
-/// the forged bytes that they have already received.
+/// A piece is *forged* if it matches the midstates that a member has vouched for (see
+/// `guarantees`), but not the digest in its proof. Such a piece poisons its blob instead, because a
+/// repair would let clients finish with the forged bytes that they have already received.
 pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
     // Block rewrites of the piece until the end, so that a crash cannot leave it in a published
     // blob.
@@ -155,7 +156,8 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
         return;
     }
     let proof = files.proof(piece).ok().flatten();
-    // The proof of an unconfirmed piece may not describe the bytes that readers have seen.
+    // An unconfirmed piece was never compared with its proof's digest, so that digest may not
+    // describe the bytes that readers have seen.
     let former_digest = proof.map(|proof| proof.digest).filter(|_| !is_unconfirmed);
     dropped.insert(piece, former_digest);
     blob.context.memory.remove(blob.id, piece);
@@ -178,7 +180,8 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
     }
 }
 
-/// Moves a published blob back to `partial/`. Fails for an external blob, which cannot be repaired.
+/// Moves a published blob back to `partial/`. Fails for an external blob, whose bytes are outside
+/// the cache and so cannot be repaired.
 fn demote(blob: &Blob) -> std::io::Result<()> {
     if blob.is_external() {
         return Err(std::io::Error::other(

@@ -12,7 +12,7 @@
 //!   a range that starts later, such as a resumed download, the caller must provide that
 //!   protection.
 //! - If so configured, nothing is available until the blob matches its digest.
-//! - Nothing is available from a poisoned blob.
+//! - Nothing is available from a poisoned blob, which is one whose bytes are known to be wrong.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -34,9 +34,9 @@ use super::verify::{self, VerifiedRange};
 /// readers do not take a thread and a chunk each.
 pub(crate) const READS_MAX: usize = 32;
 
-/// A chunk is a slice of the buffer in which its piece arrived, and keeps that whole buffer alive.
-/// While buffers outside the write buffer take more than this, readers get copies of their chunks
-/// instead.
+/// A chunk, which is the bytes that a reader returns at a time, may be a slice of the buffer in
+/// which its piece arrived, and then keeps that whole buffer alive. While buffers outside the write
+/// buffer take more than this, readers get copies of their chunks instead.
 pub(crate) const RETAINED_BYTES_MAX: u64 = 128 << 20;
 
 /// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
@@ -90,8 +90,8 @@ impl Blob {
 }
 
 impl BlobReader {
-    /// Returns the next 1 byte to 256 KiB, or `None` at the end of the range. Waits without a
-    /// timeout, so the caller sets deadlines. Cancel safe.
+    /// Returns the next chunk, which has between 1 byte and 256 KiB, or `None` at the end of the
+    /// range. Waits without a timeout, so the caller sets deadlines. Cancel safe.
     ///
     /// # Errors
     /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::Lost`] and
@@ -156,8 +156,9 @@ impl BlobReader {
         Ok(())
     }
 
-    /// Returns whether the awaited piece may be streamed as it arrives. The last piece of a whole
-    /// blob may not, and no piece may with `verify_before_stream`.
+    /// Returns whether the piece that the reader waits for may be streamed as it arrives. The
+    /// blob's last piece may not if the range starts at the first byte, and no piece may with
+    /// `verify_before_stream`.
     #[must_use]
     pub fn may_stream_unverified(&self) -> bool {
         // Unverified bytes never span two pieces: the first must be compared before the next
@@ -364,7 +365,8 @@ impl BlobReader {
             if readable && state.held().contains(piece) {
                 Ok(Some(state.lost_pieces()))
             } else if state.lost_pieces() > self.lost_pieces_at_start {
-                // The pull may assume that the piece is still stored, so the wait might never end.
+                // The blob has lost a piece, perhaps this one. The pull may assume that the lost
+                // piece is still stored and never fetch it, so the wait might never end.
                 Err(StoreError::Lost)
             } else {
                 Ok(None)

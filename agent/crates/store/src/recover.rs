@@ -2,8 +2,8 @@
 //!
 //! Published blobs, which are the complete ones under `blobs/`, are trusted by name and size, and
 //! their pieces are verified on use. Pieces of partial blobs are verified here for up to
-//! [`VERIFY_TIME_MAX`], and the rest on use. All of them are intact after `kill -9`. After a power
-//! cut, the corrupt ones are dropped.
+//! [`VERIFY_TIME_MAX`], and the rest on use. All pieces that a journal lists are intact after
+//! `kill -9`. After a power cut, the corrupt ones are dropped.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -210,7 +210,8 @@ fn recover_partial(
     if held.is_empty() {
         return Ok(None);
     }
-    // The reservation covers only the held pieces, so the space of the others is freed.
+    // The cache counts only the space of a recovered blob's stored pieces (see `reservation`), so
+    // the space of the missing ones is freed.
     files.punch_holes(held.missing());
     Ok(Some(RecoveredBlob {
         task: files.task,

@@ -9,10 +9,11 @@
 //! - *Import*: the runtime got the blob elsewhere. The agent reads it once, verifies its digest,
 //!   and signs its pieces.
 //!
-//! The proofs go into a journal in the cache, which survives restarts. The blob then behaves like
-//! any other, but uses no cache space. It disappears when the runtime deletes it. It is evicted
-//! only if its task's id includes an upstream (`TaskId::claimed`), because any client can add such
-//! tasks.
+//! The proofs go into a journal (a file with one proof per piece) in the cache, which survives
+//! restarts. The blob then behaves like any other, but uses no cache space. It disappears when the
+//! runtime deletes it. It is evicted only if its task's id includes an upstream
+//! (`TaskId::claimed`). One file then has a task for each upstream, so any client can add any
+//! number of such tasks.
 //!
 //! Runtime blobs and the blobs of `held_files` are together called *external*.
 
@@ -48,7 +49,8 @@ const IMPORTED_MAX: usize = 4096;
 /// cache.
 const RUNTIME_BLOBS_MAX: usize = 2 * IMPORTED_MAX;
 
-/// The size from which a runtime blob is assumed to be a layer. Smaller ones may be manifests.
+/// The size from which a runtime blob is assumed to be an image's layer. Smaller ones may be
+/// manifests.
 const LAYER_BYTES_MIN: u64 = 1 << 20;
 
 /// Limit on the requested imports that wait for the subscriber of [`Store::import_requests`]. It
@@ -64,7 +66,8 @@ pub struct RuntimeBlob {
     pub length: u64,
     /// The time at which the runtime stored it.
     pub changed: SystemTime,
-    /// The start of its download, if the file system records it, and otherwise `changed`.
+    /// The time at which the runtime created the file and so began its download, if the file system
+    /// records that time, and otherwise `changed`.
     pub began: SystemTime,
 }
 
@@ -86,8 +89,8 @@ impl Store {
         self.import_requests.subscribe()
     }
 
-    /// Returns the runtime's copy of a task if it could be imported and has not been yet. The limit
-    /// on imported blobs does not apply.
+    /// Returns the runtime's copy of a task if that copy can be imported, and is not imported yet.
+    /// The limit on imported blobs does not apply.
     pub async fn importable_runtime_blob(&self, task: TaskId) -> Option<RuntimeBlob> {
         let is_importable = self.has_runtime()
             && task.content() == Some(*task.digest())
@@ -299,11 +302,12 @@ impl Store {
         })
     }
 
-    /// Offloads a complete, unpublished blob: turns it into a runtime blob, and returns its new
-    /// files. Current readers finish with the old files, `cache_files`. Blocking.
+    /// Offloads a complete blob that is still under `partial/`: turns it into a runtime blob, and
+    /// returns its new files. Current readers finish with the old files, `cache_files`. Blocking.
     ///
-    /// Only this function lets a task whose id includes an upstream use a runtime's file. That is
-    /// safe, because the upstream has then proved that it has the bytes.
+    /// Only this function lets a task whose id includes an upstream use a runtime's file. Otherwise
+    /// an upstream could claim any digest, and its clients would get that file. Here the blob was
+    /// pulled under its task, so the upstream has proved that it has the bytes.
     pub(super) fn offload(
         &self,
         blob: &Blob,
@@ -473,8 +477,9 @@ impl Store {
     }
 }
 
-/// Restores the external blobs of an earlier run from their journals. Drops the journal of a blob
-/// that is now in the cache, or whose file is missing or has the wrong length. Blocking.
+/// Restores the external blobs of an earlier start of the agent from their journals. Drops the
+/// journal of a blob that is now in the cache, or whose file is missing or has the wrong length.
+/// Blocking.
 pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, Arc<Blob>>) {
     let directory = &context.directory;
     let journals = listing::external_blobs(directory).unwrap_or_else(|error| {

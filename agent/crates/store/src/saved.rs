@@ -13,8 +13,8 @@ use std::path::Path;
 
 use super::directory::FILE_MODE;
 
-/// A longer file counts as unreadable. The largest real file, a full list of kept images, is a
-/// third of this size.
+/// A longer file counts as unreadable. The largest real file, a full list of the images that the
+/// cluster keeps on its nodes, is a third of this size.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
 /// The length of the checksum in hexadecimal digits.

@@ -2,8 +2,8 @@
 //! client does.
 //!
 //! This is called *scrubbing*. A corrupt piece is dropped, and `pull::repair` in the crate
-//! `exchange` fetches it again. A container runtime's blobs are not scrubbed, but are verified when
-//! they are read.
+//! `exchange` fetches it again. Blobs whose bytes are outside the cache, such as a container
+//! runtime's, are not scrubbed, but are verified when they are read.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,13 +22,13 @@ use crate::context::Store;
 /// How often to check whether pulls have finished.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Blobs that are chosen in one pass over the cache.
+/// The most blobs that one call of [`Store::scrub`] verifies.
 const BATCH_MAX: usize = 256;
 
 impl Store {
-    /// Verifies a batch of the blobs that have not been scrubbed for `interval`, oldest first.
-    /// Stops at the first corrupt blob. Returns whether any blob was due. Reads count towards
-    /// `limit`.
+    /// Verifies some of the blobs that have not been scrubbed for `interval`, starting with those
+    /// that have waited longest. Stops at the first corrupt blob. Returns whether any blob was due.
+    /// Reads count towards `limit`.
     pub async fn scrub(&self, interval: Duration, limit: &RateLimit) -> bool {
         let due = self.due_for_scrub(interval);
         for blob in &due {

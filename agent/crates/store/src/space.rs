@@ -3,7 +3,7 @@
 //! A length may come from a manifest, whose author can write any number. A new blob is therefore
 //! *provisional* at first: it evicts nothing and takes no space. Its space is reserved when an
 //! upstream's response or a member's piece has confirmed the length. The reservation covers only
-//! the pieces that are wanted, and shrinks to those that are held once nobody uses the blob.
+//! the pieces that are wanted, and shrinks to those that are stored once nobody uses the blob.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -142,8 +142,8 @@ impl Store {
         Ok(blob)
     }
 
-    /// Returns the existing blob if it can be resumed. Removes one that cannot be resumed and is
-    /// not in use.
+    /// Returns the task's existing blob if its download can be resumed with `geometry`. Removes a
+    /// blob that cannot be resumed and is not in use.
     fn resume(
         &self,
         task: &TaskId,
@@ -217,8 +217,8 @@ impl Store {
                 state.reservation = Reservation::for_held(*blob.geometry(), state.held());
                 state.held().clone()
             });
-            // The sparse mark in the journal's header matters only to an earlier release after a
-            // rollback, so a failure is ignored.
+            // The journal's header marks a blob of which only some ranges are wanted. That mark
+            // matters only to an earlier release after a rollback, so a failure is ignored.
             let _ = files.set_sparse(!held.is_full());
             files.punch_holes(held.missing());
         }
@@ -331,7 +331,7 @@ impl Blob {
         });
         if bytes > 0 {
             store.make_space(bytes)?;
-            // Only a whole blob is preallocated. Any other stays a sparse file.
+            // Only a blob that is wanted whole is preallocated. Any other blob stays a sparse file.
             let allocated = if is_whole { files.allocate() } else { Ok(()) };
             allocated
                 .and_then(|()| files.set_sparse(!is_whole))

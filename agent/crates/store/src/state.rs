@@ -31,8 +31,8 @@ pub enum BlobStatus {
     /// All bytes have matched the digest, but the blob has freed them as they were read (it is
     /// *transient*). Only its reader is served.
     Streamed,
-    /// All bytes arrived but do not match the digest. The blob is not served, and stays poisoned
-    /// until it is discarded.
+    /// All bytes arrived but do not match the digest, or a piece was forged. The blob is not
+    /// served, and stays poisoned until it is discarded.
     Poisoned,
     /// Discarded, evicted, or deleted externally. This status is final.
     Gone,
@@ -98,10 +98,11 @@ pub(super) struct BlobState {
     pub(super) reservation: Reservation,
     /// The time at which the last piece was stored, or else the blob was loaded.
     pub(super) written_at: Instant,
-    /// Whether a `writeback` job manages the blob.
+    /// Whether a `writeback` job manages the blob, and decides whether and when it goes to the
+    /// disk.
     pub(super) awaits_writeback: bool,
-    /// Whether a caller needs the blob to stay in the cache, so that it must not become
-    /// stream-only.
+    /// Whether a caller needs the blob to stay in the cache, so that it must not become transient
+    /// or truncated.
     pub(super) must_keep: bool,
     /// The piece that a reader of the whole blob has last asked for, while that reader exists.
     pub(super) reader_at: Option<PieceIndex>,
@@ -115,26 +116,31 @@ pub(super) struct BlobState {
     pub(super) is_transient: bool,
     /// Whether the blob ends its readers early. See `stream_only`.
     pub(super) is_truncated: bool,
-    /// Whether the blob is about to be truncated, and accepts only pieces from peers.
+    /// Whether the blob is about to be truncated. Pieces from the upstream wait meanwhile, so that
+    /// peers can fill the gaps between the stored pieces.
     pub(super) fills_gaps: bool,
     /// In a transient blob, the pieces before this one may have been freed, although they count as
     /// held.
     pub(super) freed_before: PieceIndex,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
-    /// The time of the last scrub, or else the time at which the blob was loaded.
+    /// The time at which `scrub` last began to verify the blob, or else the time at which the blob
+    /// was loaded.
     pub(super) scrubbed_at: Instant,
-    /// Whether pieces were lost and this has not been reported yet.
+    /// Whether pieces were lost, and `Store::take_damaged` has not yet returned the blob for a
+    /// repair.
     damaged: bool,
-    /// The guarantors of the pieces that were accepted on vouchers.
+    /// Which member has vouched for which piece.
     pub(super) guarantees: Guarantees,
-    /// The statements about the pieces of a poisoned blob, saved before its files were removed.
+    /// What members have signed about the pieces of a poisoned blob, saved before its files were
+    /// removed.
     pub(super) poisoned_statements: Vec<Statement>,
 }
 
 /// The time of a blob's last use, as an instant minus a duration.
 ///
-/// An `Instant` from before this process is not available, and wall clocks jump.
+/// The last use may precede this process. No `Instant` is available for such a time, and wall
+/// clocks jump.
 #[derive(Clone, Copy, Debug)]
 struct LastUse {
     at: Instant,
@@ -271,8 +277,8 @@ impl BlobState {
         Ok(())
     }
 
-    /// Records a write that went to the disk because the write buffer was full. It counts only if a
-    /// reader is waiting for a piece.
+    /// Records a write that went to the disk because the write buffer was full. The write's time is
+    /// added to `reader_waits` only if a reader is waiting for a piece.
     pub(super) fn record_overflow(&mut self, began: Instant, now: Instant) {
         if self.awaited.is_some_and(|piece| !self.held.contains(piece)) {
             self.reader_waits.record(began, now);
@@ -455,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_verdict_is_ignored() {
+    fn an_outdated_digest_check_is_ignored() {
         let mut state = state(1);
         arrive(&mut state, 0);
         let step = state.begin_hash_step().unwrap();

@@ -1,10 +1,11 @@
 //! *Stream-only* blobs: blobs that the cache decides not to keep, because its disk is so slow that
 //! their readers would wait for it. There are two kinds:
 //!
-//! - A *transient* blob frees each piece as soon as the piece is read and hashed. It is verified
-//!   like any other blob, but serves no peer and no further reader.
+//! - A *transient* blob frees each piece as soon as the piece is read and hashed. The blob is
+//!   verified like any other, but serves no peer and no further reader.
 //! - A *truncated* blob ends its readers early. They read the rest from other tasks, such as the
-//!   blob's parts, and finish the digest themselves.
+//!   blob's *parts* (large slices that are shared as tasks of their own), and finish the digest
+//!   themselves.
 //!
 //! Both kinds are dropped after their use.
 
@@ -30,8 +31,8 @@ const WINDOW_BYTES_MAX: u64 = 256 << 20;
 /// runtimes pull at once.
 const WINDOWS: u64 = 4;
 
-/// How often a reader checks whether the digest has caught up. It is about the time in which a
-/// batch is hashed.
+/// How often a reader checks whether the digest has caught up. It is about the time that hashing
+/// takes for a batch, the consecutive pieces that are stored together.
 const HASH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// After this many checks, the reader stops waiting for the digest and reads its next chunk.
@@ -113,10 +114,11 @@ impl Blob {
                 .is_some_and(|files| files.is_buffer_open())
     }
 
-    /// Makes the blob transient, unless its copy is needed. Returns how many pieces should arrive
-    /// ahead of the reader from then on.
+    /// Makes the blob transient, unless its cached copy is needed. Returns how many pieces should
+    /// arrive ahead of the reader from then on, or `None` if the blob was not made transient.
     pub fn make_transient(&self) -> Option<u32> {
-        // Only a reader of the whole blob moves the point up to which pieces are freed.
+        // Only a reader of the whole blob moves the point up to which pieces are freed. Without
+        // such a reader, a transient blob would never free a piece.
         self.with_state(|state| state.reader_at)?;
         let bytes = WINDOW_BYTES_MAX.min(self.context.buffer_usage.bytes_max() / WINDOWS);
         let window = bytes / u64::from(self.geometry.piece_size().bytes());

@@ -5,12 +5,14 @@
 //! client of the cache.
 //!
 //! A piece is checked against the BLAKE3 digest in its proof on arrival, and again when it is read
-//! from reopened files. Pieces in the cache of the module `memory` have not been read from disk and
-//! are not checked again. The SHA-256 or SHA-512 of the whole blob is computed incrementally, from
-//! memory where possible.
+//! from the disk, unless it was verified recently (see `checks`). Pieces in the cache of the module
+//! `memory` have not been read from disk and are not checked again. The SHA-256 or SHA-512 of the
+//! whole blob is computed incrementally, from memory where possible.
 //!
-//! The caller verifies that a member has signed for the proof before it passes a piece to the
-//! store. If that member also vouches for the piece's midstates, those replace BLAKE3 on arrival.
+//! Before the caller passes a piece to the store, it verifies either the proof's own signature or
+//! the signature of a member that vouches for the proof (see `guarantees`). That member may also
+//! vouch for the piece's midstates, which are the states of the blob's SHA-256 within the piece. On
+//! arrival, the piece is then checked against those instead of BLAKE3.
 
 use std::io;
 use std::sync::Arc;
@@ -81,8 +83,8 @@ impl HashedBytes {
     /// ignored: they do not prove that the peer is dishonest, because its disk may have damaged
     /// them.
     ///
-    /// `guarantor` looks up the member that has vouched for the proof: together with the given
-    /// first and last state, or for the proof alone if it is given `None`.
+    /// `guarantor` looks up the member that has vouched for the proof. If it is given the states
+    /// before and after the piece, that member must have vouched for those states too.
     #[must_use]
     pub fn received(
         task: &TaskId,
@@ -146,7 +148,7 @@ pub(super) struct VerifiedPiece {
     bytes: Bytes,
 }
 
-/// Bytes from the disk, of a piece that matches its record.
+/// Bytes from the disk or from memory, of a piece that matches its proof.
 pub(super) struct VerifiedRange {
     bytes: Bytes,
 }
@@ -224,7 +226,8 @@ pub(super) fn read_piece(
     check_piece(files, piece, proof, bytes, began)
 }
 
-/// Reads a whole piece and always verifies it, for a copy or for midstates that others rely on.
+/// Reads a whole piece and always verifies it, for a copy into the cache or for midstates that
+/// peers rely on.
 pub(super) fn read_and_verify_piece(
     files: &BlobFiles,
     piece: PieceIndex,
@@ -348,7 +351,8 @@ fn chunk_length(geometry: &Geometry, piece: PieceIndex, offset: u64, length: u64
         .min(CHUNK_BYTES as u64) as usize
 }
 
-/// Reads a piece in chunks, passes each to `on_chunk`, and verifies the piece against its record.
+/// Reads a piece in chunks, passes each to `on_chunk`, and verifies the piece against the proof in
+/// its journal record.
 pub(super) fn check_on_disk(
     files: &BlobFiles,
     piece: PieceIndex,

@@ -1,5 +1,5 @@
-//! Adds pieces to a blob. It also has the checks of stored pieces that precede an upload, which
-//! drop a corrupt piece.
+//! Adds pieces to a blob. This module also checks stored pieces before they are uploaded, and drops
+//! those that are corrupt.
 
 use std::io;
 use std::sync::Arc;
@@ -67,8 +67,8 @@ impl Blob {
     /// Writes a piece and returns the blob's files, or returns `None` if the piece is already
     /// stored. Blocking.
     ///
-    /// The piece's metric is counted here and not by the caller, because the last piece ends the
-    /// pull and so cancels the caller.
+    /// The stored piece is counted in the metrics here and not by the caller, because the last
+    /// piece ends the pull and so cancels the caller.
     fn store_piece(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -128,8 +128,8 @@ impl Blob {
     }
 
     /// Puts a piece into the write buffer, or on the disk if the buffer is full. While the disk is
-    /// behind (see `disk_latency`), unused blobs are dropped from the buffer to make room, unless
-    /// this blob has to be written anyway.
+    /// behind (see `disk_latency`), unused blobs are dropped from the buffer to make room, unless a
+    /// caller needs this blob in the cache, so that it has to be written anyway.
     fn buffer_or_write(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let disk_latency = &self.context.disk_latency;
         let store = self.context.store.upgrade();
@@ -168,8 +168,9 @@ impl Blob {
         Ok(())
     }
 
-    /// Checks the `bytes` of a stored piece against the digest in its `proof`, if the piece was
-    /// accepted on a voucher and this node has not checked it yet.
+    /// Checks the `bytes` of a stored piece against the digest in its `proof`, if the piece is
+    /// unconfirmed: it has so far been checked only against midstates that a member has vouched for
+    /// (see `guarantees`).
     ///
     /// # Errors
     /// [`StoreError::NotHeld`] if they differ. The piece is then dropped.

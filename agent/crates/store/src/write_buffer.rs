@@ -6,9 +6,9 @@
 //! A piece stays in the memory in which it has arrived. All blobs share one budget. A piece that
 //! does not fit goes to its blob's file, so nothing ever waits for memory.
 //!
-//! Only stream-only blobs may exceed the budget, by an amount that is called the *overdraft*.
-//! `stream_only` defines their two kinds, transient and truncated. `disk_latency` defines when the
-//! disk is *behind*.
+//! Only stream-only blobs, which the cache does not keep because its disk is too slow, may exceed
+//! the budget, by an amount that is called the *overdraft*. `stream_only` defines their two kinds,
+//! transient and truncated. `disk_latency` defines when the disk is *behind*.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,8 +28,9 @@ const AGENT_BYTES: u64 = 256 << 20;
 /// The buffer takes at most the machine's available memory divided by this.
 const AVAILABLE_DIVISOR: u64 = 8;
 
-/// The usage of the buffer up to which it accepts pieces of parts and of files without a digest,
-/// while the disk keeps up.
+/// The usage of the buffer up to which it accepts pieces of tasks without a digest, while the disk
+/// keeps up. Such a task is a file whose digest is unknown, or a *part*: a slice of a large file or
+/// layer.
 const FILES_BYTES_MAX: u64 = 256 << 20;
 
 /// Limit on the bytes by which all stream-only blobs together may exceed the budget.
@@ -73,12 +74,12 @@ impl BufferUsage {
 pub(super) enum BufferShare {
     /// Half of the budget, for a blob that must be kept and so cannot be dropped to make room.
     Half,
-    /// The blob's normal limit.
+    /// The blob's normal limit, `WriteBuffer::usual_bytes_max`.
     Usual,
     /// The whole budget, while the disk is behind.
     All,
-    /// The budget and three quarters of the overdraft, for a blob that fills its gaps or is
-    /// truncated. The last quarter is left for transient blobs.
+    /// The budget and three quarters of the overdraft, for a blob that is truncated or about to be.
+    /// The last quarter is left for transient blobs.
     MostOverdraft,
     /// The budget and the whole overdraft, for a transient blob. Its pieces must pass through even
     /// if other blobs have filled the buffer.

@@ -3,8 +3,8 @@
 //!
 //! One job manages each new blob. It keeps the blob's files open, and with them its write buffer:
 //!
-//! - Once the container runtime has stored the blob, the job offloads it: the blob becomes a
-//!   runtime blob, and the cache never writes it.
+//! - Once the container runtime has stored the blob, the job *offloads* it: the blob is served from
+//!   the runtime's file from then on (see `runtime_blobs`), and the cache never writes it.
 //! - If the runtime deletes its file soon after, the job's open descriptor still reaches the bytes.
 //!   The blob is then treated like one that no runtime has.
 //! - Any other blob waits until the store is *quiet*: it has received no piece for `write_delay`,
@@ -49,11 +49,12 @@ const KEEP_OPEN_TIME: Duration = Duration::from_secs(15 * 60);
 const WAITING_MAX: usize = 256;
 
 /// How long a closing store keeps starting syncs, one at a time. The limit is short because a
-/// successor or a service manager is waiting. The remaining blobs are hashed again at the next
-/// start.
+/// service manager, or the agent that replaces this one, is waiting. The remaining blobs are hashed
+/// again at the next start.
 const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Bytes between two syncs of a paced write. Another program's sync waits behind at most this much.
+/// The length of a *burst*: the bytes between two syncs of a write that [`WritePace`] spreads over
+/// time. Another program's sync waits behind at most this much.
 const BURST_BYTES: u64 = 8 << 20;
 
 /// The pause after a burst, as a multiple of the time that its sync took. A busy disk syncs slowly,
@@ -128,7 +129,8 @@ struct WritebackJob {
     offloaded_at: Option<Instant>,
     /// Whether an offload has failed. It is not tried again.
     has_offload_failed: bool,
-    /// Whether a write has failed. The blob then lasts only while it is in use.
+    /// Whether writing the blob to the disk has failed. The blob then lasts only while it is in
+    /// use.
     has_write_failed: bool,
     /// The bytes that [`WritebackStep::ReleaseSpace`] has given back to the file system. `None`
     /// before that step.
@@ -190,7 +192,8 @@ impl WritebackJob {
     /// Chooses the next step from the state of the blob and of the store.
     fn next_step(&self, in_runtime: bool) -> WritebackStep {
         let context = &self.context;
-        // This is read before the upgrade below adds a reference. The index holds the first one.
+        // This is read before the upgrade below adds a reference. The store's index holds the first
+        // reference, so any other belongs to a user of the blob.
         let is_used = self.blob.strong_count() > 1;
         let Some((store, blob)) = context.store.upgrade().zip(self.blob.upgrade()) else {
             return WritebackStep::End;
@@ -319,7 +322,8 @@ impl WritebackJob {
         total.fetch_sub(before, Ordering::Relaxed);
     }
 
-    /// Writes the blob, and publishes it if it is complete. Returns whether the job continues.
+    /// Writes the blob, and publishes it (moves it to `blobs/`) if it is complete. Returns whether
+    /// the job continues.
     fn write(&mut self, store: &Store) -> Result<bool, StoreError> {
         if self.released_bytes.is_some_and(|bytes| bytes > 0) {
             let blob = self.blob.upgrade().ok_or(StoreError::Gone)?;
@@ -351,7 +355,7 @@ impl WritebackJob {
         if status == BlobStatus::Complete && !is_past_close_deadline {
             publish::publish(&blob, &self.files);
         }
-        // A blob that became stream-only meanwhile still has to be dropped.
+        // A blob that became stream-only meanwhile (see `stream_only`) still has to be dropped.
         Ok(blob.is_stream_only())
     }
 }
@@ -462,13 +466,14 @@ impl Store {
     }
 
     /// Makes the store keep every blob, even if its readers have to wait for a slow disk. No blob
-    /// then becomes stream-only or is dropped from the write buffer.
+    /// is then streamed without being kept (see `stream_only`), or dropped from the write buffer.
     pub fn keep_everything(&self) {
         self.context.keeps_everything.store(true, Ordering::Relaxed);
     }
 
     /// Like [`Self::keep_everything`] for one blob, whose caller needs it to stay in the cache.
-    /// Such blobs may fill only half of the write buffer.
+    /// Such blobs may fill only half of the write buffer, because they cannot be dropped to make
+    /// room.
     pub fn require_cached(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
             blob.with_state(|state| state.must_keep = !self.context.keeps_everything());
@@ -499,8 +504,9 @@ impl Store {
                 let buffered = blob
                     .files_if_open()
                     .map_or(0, |files| files.buffered_pieces());
-                // A blob with a digest is dropped only if most of it is buffered. A large layer is
-                // too much to lose for the memory of a few pieces.
+                // A blob with a digest is dropped only if most of it is buffered. Otherwise the
+                // cache could lose a large layer that is mostly on disk, and gain only the memory
+                // of a few pieces.
                 let buffered_min = match blob.task().content() {
                     Some(_) => blob.geometry().pieces() / 2,
                     None => 0,

@@ -41,14 +41,14 @@ pub struct AdminArgs {
 }
 
 impl AdminArgs {
-    /// Fetches a route as JSON.
+    /// Fetches a path of the admin port as JSON.
     pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
         self.get_if_known(path).await?.with_context(|| {
             format!("the agent does not know {path}; it may run an earlier release")
         })
     }
 
-    /// Like [`Self::get`], but returns `None` if the agent's release lacks the route.
+    /// Like [`Self::get`], but returns `None` if the agent's release does not know the path.
     pub async fn get_if_known(&self, path: &str) -> anyhow::Result<Option<Value>> {
         let (status, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
@@ -94,7 +94,7 @@ impl AdminArgs {
         Ok((status, response))
     }
 
-    /// Fetches a route as text.
+    /// Fetches a path of the admin port as text.
     pub async fn text(&self, path: &str) -> anyhow::Result<String> {
         let (_, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
@@ -103,7 +103,7 @@ impl AdminArgs {
     }
 
     /// Sends a request with the token from `--token-file`. Without that option, the local agent's
-    /// token is sent only after a challenge.
+    /// token is sent only after a response with `WWW-Authenticate`.
     async fn send_with_token(
         &self,
         method: Method,
@@ -143,8 +143,9 @@ impl AdminArgs {
         Ok((status, response))
     }
 
-    /// Sends a request, and retries once if that fails, because a hot restart closes open
-    /// connections. Every route is safe to repeat.
+    /// Sends a request, and retries once if that fails, because an agent closes open connections
+    /// when a new agent process replaces it (a hot restart). Every request to the admin port is
+    /// safe to repeat.
     async fn send(
         &self,
         method: &Method,

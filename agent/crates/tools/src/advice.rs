@@ -38,7 +38,7 @@ pub fn use_the_agent(image: Option<&str>) -> String {
     )
 }
 
-/// Returns how to connect a node's container runtime for the first time.
+/// Returns advice on making a node's container runtime use the agent for the first time.
 pub fn connect_a_runtime() -> &'static str {
     if is_in_pod() {
         "The chart's value `containerd` or `crio` connects one"
@@ -47,7 +47,8 @@ pub fn connect_a_runtime() -> &'static str {
     }
 }
 
-/// Returns how to start this node's agent.
+/// Returns advice for a local agent that does not run: how to start it or, in a pod, where to find
+/// the cause.
 pub fn start_the_agent() -> &'static str {
     if is_in_pod() {
         "The log of its container says why"

@@ -1,5 +1,5 @@
 //! Simulates a container runtime: pulls an image as docker does, directly or through an agent, and
-//! verifies every digest. The demo, the tests and the probe of `darter node configure` use it.
+//! verifies every digest. The demo, the tests and `darter node configure` use it.
 //!
 //! It fetches the manifest by tag, the configuration, and then three layers at a time. Bodies are
 //! hashed and discarded. Unlike a runtime it never retries, so that the first failure is visible.
@@ -67,7 +67,8 @@ impl BasicCredentials {
     }
 }
 
-/// A client for one registry, which it reaches directly or through a proxy.
+/// A client for one registry, which it reaches directly or through a proxy. Its method `request`
+/// also serves as a plain HTTP client, for example for an agent's admin port.
 #[derive(Clone, Debug)]
 pub struct RegistryClient {
     /// The registry's name or address, as in an image reference.

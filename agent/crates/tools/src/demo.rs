@@ -55,11 +55,13 @@ const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The disk space needed beyond the caches, for journals, logs and file system overhead.
 const OVERHEAD_BYTES: u64 = 64 << 20;
 
-/// With `--stay`, the time that the user has to open the page before the pulls begin.
+/// With `--stay`, the time that the user has to open the first agent's web page before the pulls
+/// begin.
 const OPEN_PAGE_DELAY: Duration = Duration::from_secs(5);
 
-/// With `--stay`, the registry sends each layer at the image's size per this many seconds. The
-/// largest layer then takes about twenty seconds, which is long enough to watch.
+/// With `--stay`, the registry limits each layer to the rate at which the whole image would take
+/// this many seconds. The largest layer then takes about twenty seconds, which is long enough to
+/// watch.
 const WATCHED_IMAGE_SECONDS: u64 = 32;
 
 /// The error for a panicked task, which is a bug.
@@ -151,8 +153,8 @@ fn print_report(report: &DemoReport, is_json: bool) -> anyhow::Result<bool> {
     Ok(report.ok())
 }
 
-/// Prints the address of the first agent's page. It ends its line, so that a terminal does not take
-/// punctuation for a part of the link.
+/// Prints the address of the first agent's web page. The address ends its line, so that a terminal
+/// does not take punctuation for a part of the link.
 fn print_page_address(cluster: &LocalCluster, display_mode: DisplayMode) {
     if let Some(agent) = cluster.agents().first() {
         let name = agent.name();
@@ -310,7 +312,8 @@ async fn settled_counters(
     loop {
         let mut traffic = Vec::with_capacity(agents.len());
         for agent in agents {
-            // Compare the metric with the registry's count, because that is what operators see.
+            // The figure for the comparison with the registry's count comes from `/metrics`,
+            // because operators see that metric.
             let registry_bytes = agent.metric("darter_registry_received_bytes_total").await?;
             traffic.push(AgentTraffic {
                 registry_bytes,
@@ -326,7 +329,8 @@ async fn settled_counters(
     }
 }
 
-/// Rekeys peers by name, whether the agent reported names or addresses.
+/// Returns `peers` with the agents' names as keys. An agent may list a peer by its name or by its
+/// address.
 fn rekey_by_name(agents: &[AgentProcess], peers: BTreeMap<String, u64>) -> BTreeMap<String, u64> {
     let mut named = BTreeMap::new();
     for (peer, bytes) in peers {

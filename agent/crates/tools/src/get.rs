@@ -9,10 +9,11 @@
 //!   directly, `check` verifies hashes, and `limit` throttles.
 //! - `progress` shows the download, with the figures that `poll` gets from the agent.
 //! - `index` downloads a directory, and `model` a model.
-//! - [`dfget`] offers the same to Dragonfly v1's scripts.
+//! - [`dfget`] offers the download of a file to scripts that were written for `dfget`, the client
+//!   of Dragonfly v1.
 //!
-//! This module does not join the swarm. It uses the agent as a proxy and falls back to the
-//! upstream.
+//! The command exchanges no pieces with peers itself. It uses the agent as a proxy and falls back
+//! to the upstream.
 
 mod check;
 pub mod dfget;
@@ -61,8 +62,8 @@ use transfer::{BypassReason, FetchedFile, Transfer, TransferError, TransferEvent
 /// The exit code after a stop signal, as shells report for an interrupted program.
 const EXIT_STOPPED: u8 = 130;
 
-/// The default state directory (`--home`), inside the user's home directory. It has Dragonfly v1's
-/// name, so that scripts find it.
+/// The default state directory (`--home`), inside the user's home directory. Dragonfly v1 uses the
+/// same name, so scripts for its `dfget` find the directory.
 const DEFAULT_HOME: &str = ".small-dragonfly";
 
 /// The reason that an invocation ended early.
@@ -279,7 +280,7 @@ async fn run_single(
     let meter = TransferMeter::default();
     let download = fetch_with_progress(&mut context, url, &target, display_mode, &meter);
     let outcome = run_interruptibly(download, timeout).await;
-    // If the hub has no such file, the name may be that of a folder.
+    // If the hub has no such file, the path after the model's name may be that of a folder.
     if let (Some((hub, model)), Ok(Err(error))) = (&source.model, &outcome)
         && model::status(error) == Some(StatusCode::NOT_FOUND)
     {
@@ -366,7 +367,7 @@ fn event_message(event: &TransferEvent<'_>) -> Option<String> {
     })
 }
 
-/// Describes a finished download: its path, size, duration and route.
+/// Describes a finished download: its path, size and duration, and where its bytes came from.
 fn result_line(
     target: &OutputPath,
     fetched: FetchedFile,

@@ -1,8 +1,8 @@
 //! Decides which model hub a command asks, and whether that hub gets the user's token.
 //!
 //! As in huggingface_hub, the token belongs to the hub in `HF_ENDPOINT`, or else to the public hub.
-//! Without that variable, a command asks its agent's hub. If that is not the public hub, it gets no
-//! token.
+//! Without that variable, a command asks the hub that its agent is configured to use
+//! (`endpoints.hf`). If the agent's hub is not the public one, huggingface.co, it gets no token.
 //!
 //! The variables and the file with the token are those of huggingface_hub 2.9.0:
 //! <https://github.com/huggingface/huggingface_hub/blob/v2.9.0/src/huggingface_hub/constants.py>
@@ -46,7 +46,7 @@ const EXPLANATION_CHARS_MAX: usize = 300;
 /// The variable that forbids sending any token.
 const DISABLE_TOKEN_VARIABLE: &str = "HF_HUB_DISABLE_IMPLICIT_TOKEN";
 
-/// The path of the hub on an agent.
+/// The path under which an agent mirrors its hub.
 const AGENT_PATH: &str = "/hf";
 
 /// The timeout for an agent to name its hub. The agent contacts no other host for that.
@@ -54,12 +54,13 @@ const HUB_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The user's hub and its token.
 pub struct UserHub {
-    /// The hub in `HF_ENDPOINT`, if that is set.
+    /// The hub in `HF_ENDPOINT`, if that is set. Otherwise `follow_agent` may put an agent's `/hf`
+    /// here.
     pub endpoint: Option<Url>,
     /// The value of `Authorization` for that hub, or else for the public hub, huggingface.co.
     pub authorization: Option<String>,
-    /// Whether the token is the one that `hf auth login` has saved. The user has not chosen it for
-    /// this command.
+    /// Whether no variable has a token, so that any token is the one that `hf auth login` has
+    /// saved. The user has not chosen such a token for this command.
     pub is_saved_token: bool,
 }
 
@@ -122,9 +123,10 @@ impl UserHub {
             .map(|_| token_withheld_warning(Some(&hub)))
     }
 
-    /// Prepares for a preheat, in which an agent asks its `hub` on the user's behalf. `hub` is
-    /// `None` for an older agent, which does not name it. Drops a token that belongs to another
-    /// hub, and then returns a warning.
+    /// Prepares for a preheat, in which agents download a model before any client asks for it. An
+    /// agent then asks its own `hub` on the user's behalf. `hub` is `None` for an older agent,
+    /// which does not say which hub it uses. Drops a token that belongs to another hub, and then
+    /// returns a warning.
     ///
     /// # Errors
     /// Fails if the user named another hub.

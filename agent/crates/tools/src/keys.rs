@@ -4,8 +4,9 @@
 //! constraints restrict it to those hosts. A stolen CA therefore only exposes that node's pulls
 //! from those hosts.
 //!
-//! Clients know a CA by its name and key. A replacement keeps both, so a client with the earlier
-//! certificate still accepts leaves for the hosts that the earlier one permits.
+//! Clients know a CA by its name and key. `--overwrite` replaces the certificate but keeps both. A
+//! client with the earlier certificate therefore still accepts leaf certificates for the hosts that
+//! the earlier certificate permits.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -43,8 +44,9 @@ const BACKDATE: Duration = Duration::from_secs(24 * 60 * 60);
 /// Only its owner may read a key.
 const KEY_MODE: u32 = 0o600;
 
-/// The default validity of a CA: ten years, as in Dragonfly v1. The CA is bound to one node and its
-/// hosts, and is unlikely to be renewed in time.
+/// The default validity of a CA: ten years, as in Dragonfly v1. A long validity does little harm,
+/// because the CA serves one node and is restricted to its hosts. A shorter one would probably
+/// expire before anybody renews it.
 const CA_DAYS: u32 = 3650;
 
 /// The longest validity of a CA. More than a century is assumed to be a typo.

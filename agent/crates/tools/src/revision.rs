@@ -1,9 +1,11 @@
 //! One revision of a model: the complete list of its selected files, with their sizes and digests.
 //!
-//! `hold`, `darter preheat` and `darter get` all download a [`Revision`]. They differ only in how
-//! they send a request, and in where they put the bytes.
+//! `darter get`, `darter preheat` and the agent, for the models in its configuration's `hold` list,
+//! all download a [`Revision`]. They differ only in how they send a request, and in where they put
+//! the bytes.
 //!
-//! - `listing` reads a revision from a model hub. Nothing else here depends on the kind of upstream.
+//! - `listing` reads a revision from a model hub's list of files, its *listing*. Nothing else here
+//!   depends on the kind of upstream.
 //! - `formats` notices if a revision has its weights in several formats.
 //! - `rate_limit` waits for the end of a rate limit.
 
@@ -77,7 +79,7 @@ pub enum RevisionError {
         /// The model's name.
         model: String,
     },
-    /// The name selects no file.
+    /// The model's name, with any path of a file or folder in it, selects no file.
     #[error("the hub lists no files for {model}, or not the requested one")]
     NoFiles {
         /// The model's name.
@@ -141,7 +143,7 @@ impl PatternArgs {
 
 impl Revision {
     /// Checks that the files can lie in one folder. Their paths come from the upstream, so none may
-    /// leave the folder or name two things.
+    /// leave the folder, belong to two files, or be both a file and a folder.
     fn new(commit: Option<String>, mut files: Vec<RevisionFile>) -> Result<Self, RevisionError> {
         files.sort_by(|one, other| one.path.cmp(&other.path));
         // The pages of a listing may overlap.

@@ -13,7 +13,8 @@ use crate::listening;
 pub(super) fn token(admin: SocketAddr) -> Option<String> {
     let file =
         env::var_os("DARTER_CONFIG").map_or_else(|| PathBuf::from(CONFIG_FILE), PathBuf::from);
-    // This variable belongs to the command line and is not a configuration key.
+    // `DARTER_ADMIN` sets the command's option `--admin`, and must not be read as a configuration
+    // key.
     let variables = variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
     let is_local = admin.port() == config.admin.listen.port() && host::has_address(admin.ip());

@@ -1,5 +1,6 @@
 //! Throwaway CAs for the demo and tests: one for the registry, and one per agent for TLS
-//! interception.
+//! interception, in which the agent ends a client's TLS connection with a certificate of its own.
+//! The configuration calls that `hijack`.
 //!
 //! A real node's CA comes from `darter gen-ca`.
 

@@ -183,7 +183,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Returns the agents, ordered by name.
+    /// Returns the agents in the order of their numbers, from `agent-1`.
     #[must_use]
     pub fn agents(&self) -> &[AgentProcess] {
         &self.agents

@@ -256,7 +256,8 @@ mod tests {
         assert_ne!(image.layers()[0].digest(), image.layers()[2].digest());
         let other = DemoImage::new("demo/app", "latest", &[300 << 10, 5, 300 << 10], 8);
         assert_ne!(image.layers()[0].digest(), other.layers()[0].digest());
-        // Changing the generator would silently change every recorded figure.
+        // Changing the generator would silently change the images with which earlier measurements
+        // were made.
         let first = DemoBlob::layer(0, 1 << 20).digest().to_string();
         assert_eq!(first, FIRST_LAYER);
     }

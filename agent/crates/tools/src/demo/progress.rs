@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_do_not_overflow() {
+    fn percentages_do_not_overflow() {
         assert_eq!(percent(0, 0), 0);
         assert_eq!(percent(1, 3), 33);
         assert_eq!(percent(u64::MAX, u64::MAX), 100);

@@ -6,8 +6,8 @@
 //! pushes.
 //!
 //! It counts the body bytes that the connection accepts. TLS and kernel buffers are small (see
-//! [`SEND_BUFFER_BYTES`]), so the count is close to what a disconnecting client read, and exact
-//! otherwise.
+//! [`SEND_BUFFER_BYTES`]), so if a client disconnects early, the count is close to what it has
+//! read. For a complete response the count is exact.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

@@ -61,8 +61,8 @@ pub(super) struct DemoReport {
     pub(super) image_bytes: u64,
     /// Blob body bytes that the registry sent during the cold pulls, by its own count.
     pub(super) registry_bytes: u64,
-    /// The number of blob responses that were aborted. Each can make the registry's count exceed
-    /// that of the agents.
+    /// The number of the registry's blob responses that an agent did not read to their end. Each
+    /// can make the registry's count exceed that of the agents.
     pub(super) aborted_responses: u64,
     /// Blob body bytes that the registry sent during the warm pulls, by its own count.
     pub(super) warm_registry_bytes: u64,
@@ -174,7 +174,7 @@ impl DemoReport {
             agents: agents.collect(),
             image_bytes: self.image_bytes,
             registry_bytes: self.registry_bytes,
-            // Not rounded, so that comparing it with the bound agrees with `ok`.
+            // Not rounded, so that comparing it with `REGISTRY_OVER_IMAGE_MAX` agrees with `ok`.
             registry_over_image: self.registry_over_image(),
             warm_registry_bytes: self.warm_registry_bytes,
             ok: self.ok(),

@@ -7,14 +7,14 @@ use darter_common::hash::DigestHasher;
 use darter_tracker::Digest;
 use md5::{Digest as _, Md5};
 
-/// An expected hash of a file.
+/// An expected hash of a file, or its expected length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExpectedChecksum {
     /// SHA-256 or SHA-512.
     Digest(Digest),
     /// MD5, for old scripts. It detects corruption but not tampering.
     Md5([u8; 16]),
-    /// The length, which is all that a hub's listing says about a small file.
+    /// The length, for a model's small files. A model hub lists no SHA-256 for those.
     Length(u64),
 }
 

@@ -1,4 +1,5 @@
-//! The `dfget` mode, for scripts written for Dragonfly v1.
+//! The `dfget` mode, for scripts written for Dragonfly v1 ("v1" below), another peer-to-peer
+//! distributor, whose client has that name.
 //!
 //! Flags, configuration, stdout lines and exit codes match those of Dragonfly 1.0.6, because
 //! scripts parse them. Options for supernodes (v1's central schedulers) and for serving peers are
@@ -42,7 +43,8 @@ const DEFAULT_MIN_RATE: u64 = 64 << 10;
 /// The ports that v1 allows for its peer server. With 0, it picks one.
 const PORTS: std::ops::RangeInclusive<i64> = 15_000..=65_000;
 
-/// Added to the reason code if falling back to the upstream was not allowed.
+/// Added to the number that is printed as `reason:` if falling back to the upstream was not
+/// allowed.
 const FALLBACK_FORBIDDEN: u32 = 1000;
 
 /// Download a file through the local agent or from its source. Compatible with Dragonfly v1's

@@ -61,7 +61,7 @@ pub(super) struct FileCounts {
     /// Files that were already present.
     pub(super) skipped: usize,
     pub(super) failed: usize,
-    /// The bytes of the fetched files and the time taken, if a listing has given their sizes.
+    /// The bytes of the fetched files and the time taken, if a model hub has listed their sizes.
     pub(super) transferred: Option<(u64, Duration)>,
 }
 
@@ -294,7 +294,8 @@ async fn request(
     context.upstream.get(method, &uri, headers).await
 }
 
-/// Fetches an index, always from the upstream, because the agent cannot share it.
+/// Fetches an index, always directly from the upstream, because agents cannot share an index with
+/// their peers.
 async fn fetch_index(context: &GetContext<'_>, url: &Url) -> anyhow::Result<String> {
     let followed = request(context, &Method::GET, url)
         .await

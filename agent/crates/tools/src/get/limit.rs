@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn calls_share_the_rate_and_release_it_on_exit() {
+    async fn invocations_share_the_rate_and_release_it_on_exit() {
         let home = tempfile::tempdir().unwrap();
         let mut first = RateShare::join(home.path(), 12).unwrap();
         assert_eq!(first.rate(), 12);

@@ -1,4 +1,5 @@
-//! Downloads the files of a model's revision, and verifies them against the hub's listing.
+//! Downloads the files of a model's revision, such as a commit, and verifies them against the hub's
+//! *listing*: its list of those files with their sizes and digests.
 //!
 //! The hub lists SHA-256 digests only for the large files that it stores in Git LFS. Such a file is
 //! skipped if it exists with the right digest.
@@ -253,7 +254,8 @@ impl ApiClient<'_> {
         }
     }
 
-    /// Describes an error response. The hub sends the same one for a missing and for a private model.
+    /// Describes an error response. The hub sends the same response for a missing and for a private
+    /// model.
     fn describe(&self, status: StatusCode, explanation: Option<String>) -> String {
         let model = self.model;
         let explanation = explanation

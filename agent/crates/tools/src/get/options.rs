@@ -212,8 +212,8 @@ impl FromStr for AgentChoice {
 #[derive(Clone)]
 pub struct SourceUrl {
     pub(super) url: Url,
-    /// For a model, the hub's URL and the model's name. `url` is then the model's description, or
-    /// the one file that it names.
+    /// For a model, the hub's URL and the model's name. `url` is then the URL at which the hub's
+    /// API describes the model, or the URL of one file if the model's name includes a file's path.
     pub(super) model: Option<(Url, Model)>,
     /// The user name from the URL, whose password may be in a netrc file.
     user: Option<String>,
@@ -284,7 +284,8 @@ impl SourceUrl {
         })
     }
 
-    /// Returns this URL, or the same model at the agent's hub if the user has named no hub.
+    /// Returns this URL, unless it is a model and the user has named no hub in `HF_ENDPOINT`. The
+    /// model is then fetched from the hub that the agent is configured to use.
     pub(super) async fn resolve(&self, agent: &AgentChoice) -> anyhow::Result<Self> {
         let (Some((_, model)), AgentChoice::At(agent)) = (&self.model, agent) else {
             return Ok(self.clone());
@@ -296,7 +297,8 @@ impl SourceUrl {
         Self::from_model(model.clone(), &user).map_err(anyhow::Error::msg)
     }
 
-    /// Returns whether this is a model whose hub URL is an agent's endpoint `/hf`.
+    /// Returns whether this is a model whose hub URL is `/hf` on an agent, the path under which an
+    /// agent mirrors its hub.
     pub(super) fn is_endpoint(&self, agent: &AgentChoice) -> bool {
         let agent = match agent {
             AgentChoice::At(address) => Some(address.as_str()),
@@ -336,8 +338,8 @@ impl GetOptions {
     }
 
     /// Returns the headers for the upstream. `caller` is appended to `User-Agent`. A user-supplied
-    /// `Host` is ignored, as Dragonfly v1's dfget ignores it, although its documentation has it as
-    /// an example.
+    /// `Host` is ignored. Dragonfly v1's dfget ignores it too, although v1's documentation gives
+    /// that header as an example.
     ///
     /// # Errors
     /// Fails if the netrc file cannot be read.
@@ -396,8 +398,8 @@ impl GetOptions {
         Ok(Some(value))
     }
 
-    /// Returns the URL without the ignored parameters. It identifies a partial download for
-    /// resuming.
+    /// Returns the URL without the query parameters of `--filter`, followed by `--identifier`. The
+    /// result identifies a partial download for resuming.
     pub(super) fn identity(&self, url: &Url) -> String {
         let filtered: Vec<&str> = self.filter.split('&').collect();
         let query = url.query().unwrap_or_default().split('&');
@@ -480,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_are_written_as_in_v1_too() {
+    fn boolean_flags_also_take_a_value_as_in_dragonfly_v1() {
         let given = |line: &str| parse(&format!("{line} http://h/f")).unwrap().options.notbs;
         assert_eq!(
             (

@@ -23,7 +23,8 @@ use part::{PartialFile, ResumePoint};
 /// The most chunks queued for the disk, about 64 KiB each. A full queue blocks the sender.
 const QUEUED_CHUNKS_MAX: usize = 16;
 
-/// The file could not be written. Nothing new exists under its final name.
+/// The file could not be written. Nothing new exists under its final name, unless only the last
+/// step failed, which syncs the directory after the rename.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutputError {
     /// The path is unusable, for the given reason.
@@ -151,8 +152,8 @@ impl FileSink {
     }
 
     /// Returns the offset and version with which to request the missing bytes, if the download can
-    /// be resumed. For a complete file the last byte is requested again, so that the upstream
-    /// confirms the version.
+    /// be resumed. For a complete file the last byte is requested again, because the upstream has
+    /// to confirm the version, and a range cannot be empty.
     pub(super) fn range_start(&self) -> Option<(u64, &FileVersion)> {
         let last = self
             .resume_point
@@ -193,7 +194,7 @@ impl FileSink {
         self.send(WriteCommand::Resume(position)).await
     }
 
-    /// Writes the next bytes, waiting while the disk is behind.
+    /// Writes the next bytes, waiting while the queue for the disk is full.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), OutputError> {
         self.resume_point.bytes += bytes.len() as u64;
         self.send(WriteCommand::Write(bytes)).await

@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 use super::progress::{ReceivedBytes, TransferMeter};
 use crate::client::RegistryClient;
 
-/// The path prefix that a progress URL must have. The header is not trusted, because it could come
-/// from an upstream whose response the agent has forwarded.
+/// The path prefix that a progress URL must have. The header `FILE_PROGRESS`, which has that URL,
+/// is not trusted, because it could come from an upstream whose response the agent has forwarded.
 const PATH: &str = "/api/v1/tasks/";
 
 /// The polling interval.

@@ -36,7 +36,7 @@ pub(super) struct TransferMeter {
     resets: AtomicU32,
     /// Whether another invocation could resume the download.
     resumable: AtomicBool,
-    /// The agent's last report, and its time.
+    /// The agent's last answer to a poll (see `poll`), and the time at which it arrived.
     received: Mutex<Option<(ReceivedBytes, Instant)>>,
     /// Set if the file is one of several, whose progress is shown together.
     batch: Mutex<Option<BatchProgress>>,
@@ -81,7 +81,7 @@ impl TransferMeter {
         self.resets.fetch_add(1, Relaxed);
     }
 
-    /// Turns to the next file of a batch.
+    /// Turns to the next of several files whose progress is shown together.
     pub(super) fn next_file(&self, batch: BatchProgress) {
         self.done.store(0, Relaxed);
         *lock(&self.received) = None;

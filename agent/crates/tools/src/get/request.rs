@@ -111,7 +111,8 @@ impl FetchRoute<'_> {
 
     /// Returns the timeout for a stalled response.
     ///
-    /// `--notbs` forbids the fallback, so there is nothing to gain from giving up early.
+    /// `--notbs` (Dragonfly v1's "not back to source") forbids the fallback from the agent to the
+    /// upstream, so there is nothing to gain from giving up early.
     pub(super) fn stall_timeout(self, options: &GetOptions) -> Duration {
         match self {
             Self::Agent(_) if !options.notbs => AGENT_STALL_TIMEOUT,
@@ -130,7 +131,7 @@ impl FetchRoute<'_> {
             Self::Agent(address) => address,
             Self::Upstream(upstream) => {
                 return match upstream.get(&Method::GET, url, headers).await {
-                    Ok(probe) => Ok(probe.response),
+                    Ok(followed) => Ok(followed.response),
                     Err(error) => Err(AttemptError::Broken(explain(&error))),
                 };
             }
@@ -158,13 +159,14 @@ fn upstream_name(url: &Uri) -> String {
 /// directly: each wrong password counts towards an account lockout, and each extra request towards
 /// a longer ban.
 ///
-/// Other refusals may be the agent's own, or come from a host that only the agent resolves that
-/// way. Retrying those is harmless.
+/// Other refusals may be the agent's own. They may also come from another server, if the host's
+/// name resolves to another address for the agent than for this command. A direct request after
+/// those is harmless.
 async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     match response.status() {
         _ if proxy_status::is_own_error(response.headers()) => false,
         StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
-        // Only a hub sends this header, so a direct request would get the same answer.
+        // Only a model hub sends this header, so a direct request would get the same answer.
         StatusCode::NOT_FOUND => response.headers().contains_key("x-error-code"),
         StatusCode::FORBIDDEN => {
             // The response's head owns the connection, so the body is borrowed and the head kept
@@ -190,7 +192,7 @@ fn is_older_agents_refusal(text: &[u8]) -> bool {
 }
 
 /// Returns the value of [`FILE_MARK`], the header that asks the agent to serve the file from the
-/// swarm. It has the query filter, the identifier and the digest.
+/// swarm. It has the values of `--filter`, `--identifier` and `--digest`.
 fn file_mark(options: &GetOptions) -> Option<HeaderValue> {
     let mut form = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
@@ -207,8 +209,8 @@ fn file_mark(options: &GetOptions) -> Option<HeaderValue> {
     form.finish().try_into().ok()
 }
 
-/// Describes an upstream failure for this command's user. The default messages refer to the agent's
-/// configuration.
+/// Describes an upstream failure for this command's user. The error's own messages would refer to
+/// the agent's configuration, which does not apply here.
 pub(super) fn explain(error: &UpstreamError) -> String {
     match error {
         UpstreamError::Dial(DialError::Untrusted { host, .. }) => {

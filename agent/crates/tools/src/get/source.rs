@@ -57,8 +57,9 @@ impl DirectClient {
     }
 }
 
-/// Returns whether a failure looks like a restart. An agent's own error does not count, because the
-/// agent has already retried. Nor does a response with `Retry-After`, which forbids an early retry.
+/// Returns whether a failure looks like a restart. The server may be an agent, if the URL is on its
+/// endpoint `/hf`. An agent's own error does not count, because the agent has already retried. Nor
+/// does a response with `Retry-After`, which forbids an early retry.
 fn may_be_restart(result: &Result<FollowedResponse, UpstreamError>) -> bool {
     match result {
         Ok(FollowedResponse { response, .. }) => {

@@ -33,18 +33,19 @@ const RATE_WINDOW: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BypassReason {
     /// The user has chosen to bypass the agent, or has set options that require a direct
-    /// connection.
+    /// connection. This is also the reason if the agent runs on another machine and the model's hub
+    /// is on loopback.
     Asked,
     /// The user passed `--agent none`.
     NoAgent,
-    /// The URL is on an agent's endpoint for models (`/hf`), so it needs no proxy and has no
-    /// fallback.
+    /// The URL is on an agent's endpoint for models (`/hf`). That agent then takes the place of the
+    /// upstream: it is asked directly and not as a proxy, and there is no fallback.
     Endpoint,
-    /// The agent is unreachable.
+    /// The agent is unreachable, or sent no response in time.
     Unreached,
     /// The agent returned an error status.
     Refused,
-    /// The agent's response broke off.
+    /// The agent's response broke off, stalled, or was slower than `--minrate`.
     Broken,
     /// The agent's file had the wrong hash.
     Wrong,
@@ -219,7 +220,7 @@ impl Transfer<'_> {
         let route = FetchRoute::Upstream(self.upstream);
         let mut tries = 0;
         let mut furthest = sink.position();
-        // A response through the agent shows that the upstream works, too.
+        // If the agent began to deliver the file, that counts as a response of the upstream.
         let mut has_responded = matches!(bypass, BypassReason::Broken | BypassReason::Wrong);
         loop {
             let cause = match self.request_remainder(route, sink).await {
@@ -365,8 +366,8 @@ fn continues(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &F
 }
 
 /// Returns whether the request has a signature that covers its range, as Azure Storage's
-/// `SharedKey` does. The agent requests other ranges first, so a refusal that it relays says
-/// nothing about this request.
+/// `SharedKey` does. The agent requests other ranges first, for which the signature is not valid. A
+/// refusal that the agent relays therefore says nothing about a direct request.
 fn is_signed(headers: &HeaderMap) -> bool {
     let scheme = headers
         .get(AUTHORIZATION)

@@ -1,7 +1,8 @@
 //! Notices if a model has its weights in several formats, and suggests patterns that keep one.
 //!
 //! A suggestion must not drop a file that the model needs. The folders of a diffusion model or of a
-//! sentence transformer have weights of their own, so a folder alone does not mark a copy.
+//! sentence transformer have weights of their own, so weights in a subfolder are not always a
+//! *copy*: the same weights in another format.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -74,8 +75,9 @@ pub enum FormatAdvice {
 }
 
 impl Revision {
-    /// Returns advice if the patterns have left no weights, or if nothing was left out of several
-    /// formats. A user whose patterns have an effect may want several.
+    /// Returns advice if the user's patterns leave out all weights, or if they leave out nothing
+    /// and the revision has several formats. A user whose patterns leave out only some files gets
+    /// no advice, because that user may want several formats.
     pub(super) fn format_advice(&self) -> Option<FormatAdvice> {
         let is_large = |file: &&RevisionFile| file.size >= Some(WEIGHTS_BYTES_MIN);
         let large = Vec::from_iter(self.files.iter().filter(is_large));
@@ -112,7 +114,8 @@ impl fmt::Display for FormatAdvice {
     }
 }
 
-/// Finds the copies of safetensors.
+/// Finds the files that repeat the weights of the safetensors, and returns patterns that exclude
+/// them.
 fn copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
     let is_preferred =
         |path: &&str| extension(path) == SAFETENSORS && !path.starts_with(CONSOLIDATED);

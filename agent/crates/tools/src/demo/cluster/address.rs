@@ -1,7 +1,7 @@
 //! Assigns loopback addresses to a registry and its agents, so that each can use the default ports.
 //!
-//! On Linux, all of 127.0.0.0/8 is local. On hosts with only 127.0.0.1, all share that address and
-//! use free ports.
+//! On Linux, all of 127.0.0.0/8 is local. On hosts with only 127.0.0.1, the registry and the agents
+//! share that address and use free ports.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -73,7 +73,8 @@ pub fn disable_public_defaults(config: &mut Value) {
         ("endpoints", "pypi"),
         ("registry_mirror", "remote"),
     ] {
-        // Indexing inserts a null for a missing key.
+        // Indexing inserts a null for a missing key, and a null turns that key off. A key that is
+        // set keeps its value.
         config[section][key] = config[section][key].take();
     }
 }

@@ -169,7 +169,7 @@ impl Body for ResponseBody {
                 bytes,
                 sent_bytes: None,
             }),
-            Self::Blob(part) => ready!(part.poll_chunk(context)),
+            Self::Blob(stream) => ready!(stream.poll_chunk(context)),
         };
         Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
@@ -181,7 +181,7 @@ impl Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         SizeHint::with_exact(match self {
             Self::InMemory(bytes) => bytes.as_ref().map_or(0, |bytes| bytes.len() as u64),
-            Self::Blob(part) => part.remaining.end - part.remaining.start,
+            Self::Blob(stream) => stream.remaining.end - stream.remaining.start,
         })
     }
 }

@@ -73,8 +73,8 @@ impl DfgetLog {
             message.replace(['\n', '\r'], " ")
         );
         if let Some(file) = &self.file {
-            // Use one write, because other invocations share the file. A full disk is reported
-            // elsewhere.
+            // Use one write, because other invocations share the file. A failed write is ignored,
+            // because it must not stop the download.
             let _ = lock(file).write_all(format!("{line}\n").as_bytes());
         }
         if self.console {

@@ -19,7 +19,8 @@ use crate::get::check::ChecksumVerifier;
 /// users own are skipped.
 const SLOTS_MAX: usize = 16;
 
-/// The longest file name that file systems accept. A longer part name is replaced by a hash.
+/// The longest file name that file systems accept. If the name of a partial file would be longer, a
+/// hash replaces the target's name in it.
 const NAME_BYTES_MAX: usize = 255;
 
 /// The buffer size for hashing.
@@ -176,7 +177,7 @@ impl PartialFile {
 
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), OutputError> {
         self.file.write_all(bytes).map_err(|error| {
-            // Delete the part, because a full disk affects other programs too.
+            // Delete the partial file, because a full disk affects other programs too.
             self.keep_on_drop = false;
             self.write_error(error)
         })
@@ -356,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_removes_only_its_own_partial_file() {
+    fn an_invocation_removes_only_its_own_partial_file() {
         let folder = tempfile::tempdir().unwrap();
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
         let (first, _) = PartialFile::open(&target, "u").unwrap();
@@ -370,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_lost_its_name_leaves_the_next_one_resumable() {
+    fn an_invocation_that_lost_its_name_leaves_the_next_one_resumable() {
         let folder = tempfile::tempdir().unwrap();
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
         let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
@@ -388,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_whose_partial_file_was_deleted_leaves_no_state() {
+    fn an_invocation_whose_partial_file_was_deleted_leaves_no_state() {
         let folder = tempfile::tempdir().unwrap();
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
         let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
