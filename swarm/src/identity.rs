@@ -1,10 +1,11 @@
 //! Cluster and node keys. A single cluster secret replaces a PKI.
 //!
-//! - [`ClusterKeys`] is the ring of shared secrets. It derives the datagram keys and the membership
-//!   tag key from each secret.
+//! - [`ClusterKeys`] is the *ring*: the list of shared secrets that a member accepts. It derives
+//!   the datagram keys and the membership tag key from each secret.
 //! - [`NodeKey`] is an agent's key pair, generated at each start. Its [`Signer`] carries a tag: a
-//!   MAC over key, cluster and epoch, keyed with the secret. The tag lets a newcomer be accepted
-//!   before gossip has spread its id.
+//!   MAC over the public key, the cluster's name and the epoch, keyed with the secret. The *epoch*
+//!   is a number that grows with each start of an agent. The tag lets a newcomer be accepted before
+//!   gossip has spread its id.
 //!
 //! The caller supplies all randomness: the seed of a node key and the salt of a datagram key.
 
@@ -159,7 +160,8 @@ impl ClusterKeys {
     ///
     /// A proof from an earlier secret is signed again, with a key that is derived from the current
     /// secret. That key belongs to no member, so the sender takes no blame for another member's
-    /// bytes. Giving the first signer a new tag instead would let it join the cluster again.
+    /// bytes. The proof's original signer does not get a new tag instead, because that would let it
+    /// join the cluster without the current secret.
     #[must_use]
     pub fn renew_proof(
         &self,
@@ -311,7 +313,8 @@ pub struct SignedEvent {
     signature_s: [u8; 32],
 }
 
-/// An invalid proof or event. The sender is to blame, and the data must not be stored or forwarded.
+/// An invalid proof, voucher or event. The sender is to blame, and the data must not be stored or
+/// forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
     /// The key's tag was not made with the cluster's secret.
@@ -323,7 +326,8 @@ pub enum ProofError {
     /// The event's author is not its signer.
     #[error("the event was not signed by its author")]
     Author,
-    /// The voucher has more claims than a batch has pieces.
+    /// A voucher (one signature for the proofs of a batch) covers more pieces than a batch can
+    /// have.
     #[error("the voucher is too long")]
     TooLong,
 }

@@ -1,8 +1,8 @@
 //! The mark with which a home tells a member to import pieces from another zone.
 //!
 //! A member opens a session with each holder that its home names, and then takes any piece from it.
-//! An empty range before a holder's range tells it to take only that range. A member of an earlier
-//! release ignores the mark.
+//! An empty range before a holder's range is the mark. It tells the member to open no session, and
+//! to take only that range. A member of an earlier release ignores the mark.
 
 use darter_tracker::{NodeId, PieceIndex, PieceRange, PieceSource};
 
@@ -18,7 +18,8 @@ pub(crate) fn put(sources: Vec<PieceSource>) -> Vec<PieceSource> {
     sources.into_iter().flat_map(with_mark).collect()
 }
 
-/// Returns a mark without pieces. It only tells a member that `node` takes part in the task.
+/// Returns a mark without pieces. It only tells a member that `node`, which is in another zone,
+/// takes part in the task.
 pub(crate) fn without_pieces(node: NodeId) -> Vec<PieceSource> {
     let pieces = PieceRange {
         first: PieceIndex(0),

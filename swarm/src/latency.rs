@@ -1,8 +1,9 @@
 //! Estimates how many pieces could be sent during one round trip. That many more must be in flight
 //! to keep fast or long links busy.
 //!
-//! The estimate is based on how long peers take to respond to a turn. It also sets the number of
-//! extra download slots ([`crate::download_slots`]), since most members both send and receive.
+//! The estimate is based on how long peers take to respond to a turn, which is this node's offer to
+//! upload a piece. It also sets the number of extra download slots ([`crate::download_slots`]),
+//! since most members both send and receive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use darter_tracker::NodeId;
 
 use crate::tuning::SAMPLES;
 
-/// Limit on tracked peers, more than get turns within a few seconds. Exceeding it clears all
-/// samples.
+/// Limit on tracked peers, which is more than the number that get turns within a few seconds.
+/// Exceeding it clears all samples.
 const PEERS_MAX: usize = 256;
 
 /// Latency and throughput samples of uploads.
@@ -20,8 +21,8 @@ const PEERS_MAX: usize = 256;
 pub(crate) struct LatencyEstimator {
     /// Limit on extra pieces in flight.
     extra_max: usize,
-    /// Each peer's fastest response. Slower ones include waiting for the CPU and queueing at a busy
-    /// link, which grows with the number of pieces in flight.
+    /// Each peer's fastest response. Slower responses include waiting for the CPU and queueing at a
+    /// busy link, which grows with the number of pieces in flight.
     min_response: BTreeMap<NodeId, Duration>,
     samples: usize,
     /// Average interval between two completed uploads.
@@ -67,8 +68,8 @@ impl LatencyEstimator {
 
     /// The number of extra turns to offer.
     pub(crate) fn extra_turns(&self) -> usize {
-        // Add one as soon as a response takes a quarter of the piece interval, since it may be
-        // late.
+        // Add one as soon as a response takes a quarter of the piece interval, since the response
+        // to a turn may come later than the fastest one did.
         ((pieces_per_response(self.response_time(), self.interval) + 0.25).round() as usize)
             .min(self.extra_pieces())
     }

@@ -6,10 +6,11 @@
 //! caller supplies random seeds, and all maps are ordered. The same code therefore runs in the
 //! agent and in the simulator, which runs thousands of nodes on one thread with a virtual clock.
 //!
-//! The glossary (`docs/glossary.md`) defines the project's terms. This crate adds a few:
+//! The glossary (`docs/glossary.md`) defines the project's terms. These are the most common ones in
+//! this crate:
 //!
-//! - The *registry* of a task is its upstream, of whatever kind. So is *origin* in the names
-//!   [`task::origin`] and `handle_origin_*`.
+//! - The *registry* of a task is its upstream, of whatever kind. The word *origin* means the same
+//!   in the names [`task::origin`] and `handle_origin_*`.
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
 //!   peer *offers* the pieces that it has named there.
 //! - A *sign of life* is any packet from a member. A member is *silent* if it owes a response and

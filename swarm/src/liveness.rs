@@ -1,4 +1,7 @@
 //! Tracks unresponsive members, signs of life, and stalls of this node.
+//!
+//! A *sign of life* is any packet from a member. A member's *packet count* is the number of packets
+//! that this node has received from it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -60,7 +63,7 @@ impl SilentMembers {
 /// Detects signs of life from packet counts. Acknowledgements count too.
 #[derive(Debug, Default)]
 pub struct PacketCounts {
-    /// The packet count of each member in the previous query.
+    /// The packet count of each member at the previous `active_since_last_call`.
     packet_count: BTreeMap<NodeId, u64>,
 }
 
@@ -125,13 +128,13 @@ impl WakeMonitor {
         self.due = Some(until);
     }
 
-    /// The end of the current grace period, during which silence is not judged.
+    /// The end of the current grace period, during which a silent peer does not count as failed.
     #[must_use]
     pub fn grace(&self, now: Instant) -> Option<Instant> {
         self.grace_until.filter(|until| now < *until)
     }
 
-    /// Whether this node has just stalled.
+    /// Whether this node has just stalled for so long that its peers have given up on it.
     #[must_use]
     pub fn has_just_stalled(&self, now: Instant) -> bool {
         self.stalled_until.is_some_and(|until| now < until)

@@ -1,4 +1,5 @@
-//! Cluster membership and event broadcast: SWIM (foca) over sealed datagrams.
+//! Cluster membership and event broadcast: the SWIM protocol, from the `foca` crate, over *sealed*
+//! (encrypted and authenticated) datagrams.
 //!
 //! The module is sans-IO. Datagrams, timers and commands go in with `now`. Datagrams, deadlines and
 //! events come out of `poll_*`. The caller supplies the randomness, so the same seed gives the same
@@ -9,7 +10,8 @@
 //! - `identity` describes a member, `config` holds the SWIM settings, and `timers` queues
 //!   deadlines.
 //! - `relay` decides which events are accepted and forwarded.
-//! - `schedule` times the announcements, so that lone members join and partitions heal.
+//! - `schedule` times the announcements (SWIM's requests to join), so that lone members join and
+//!   partitions heal.
 //! - `compare` repairs the differences between views that SWIM has missed.
 //! - `death_reports` delays reports of the death of a member that has returned before.
 //! - `member_limit` limits the number of members, and `paths` tracks which are reachable.
@@ -77,9 +79,10 @@ use schedule::ContactSchedule;
 use seal::OpenOutcome;
 use timers::Timers;
 
-/// Backlog at which other members' events are no longer forwarded.
+/// The number of events waiting to be gossiped at which other members' events are no longer
+/// forwarded.
 const RELAY_BACKLOG_MAX: usize = 512;
-/// Backlog at which this member's own events are refused.
+/// The number of events waiting to be gossiped at which this member's own events are refused.
 const PUBLISH_BACKLOG_MAX: usize = 1024;
 /// The number of known members that this member announces itself to while none has responded, in
 /// addition to the seeds.
@@ -96,7 +99,7 @@ const LIST_OVERHEAD_BYTES: usize = 4;
 pub enum MembershipEvent {
     /// A member is alive, or has changed its epoch.
     Up(Member),
-    /// A member has left or died. Its leases and offers no longer count.
+    /// A member has left or died. Its leases, and the pieces that it has offered, no longer count.
     Down(NodeId),
     /// Another member's event. It is verified and newer than that member's previous event on the
     /// subject.
@@ -420,8 +423,8 @@ impl Membership {
             Some(paths::retain_members(plaintext, reachable).ok()?)
         };
         let plaintext = filtered.as_deref().unwrap_or(plaintext);
-        // Do this before foca reports the sender as dead, or the sender would have to guess an
-        // epoch.
+        // Send the epoch before foca tells the sender that it is dead. Otherwise the sender would
+        // rejoin without knowing which epoch it must exceed.
         self.send_epoch(from, &header.src);
         // An announcement carries no members, so only a message without a body is redirected.
         let redirected = if rest.is_empty() {
@@ -439,8 +442,8 @@ impl Membership {
         read.then_some(())
     }
 
-    /// Answers a digest of another member's view, or merges its member list (`compare`). A leaving
-    /// member ignores digests.
+    /// Answers a digest (checksums of another member's view), or merges that member's list
+    /// (`compare`). A leaving member ignores digests.
     fn handle_comparison(&mut self, from: SocketAddr, message: &[u8], now: Instant) -> Option<()> {
         let (comparison, []) = postcard::take_from_bytes(message).ok()? else {
             return None;
@@ -503,9 +506,9 @@ impl Membership {
         Some(redirected)
     }
 
-    /// Sends a member the epoch that it must exceed. foca 2.0 treats a member as a former process,
-    /// and ignores it, if its address is known with a higher epoch. That is wrong if the member's
-    /// clock was set back.
+    /// Sends a member the epoch that it must exceed. foca 2.0 takes a member for an earlier process
+    /// at the same address, and ignores it, if its address is known with a higher epoch. That is
+    /// wrong if the member's clock was set back.
     fn send_epoch(&mut self, to: SocketAddr, sender: &SwimIdentity) {
         let at_address = |known: &&foca::Member<SwimIdentity>| {
             foca::Identity::addr(known.id()) == foca::Identity::addr(sender)

@@ -15,15 +15,15 @@
 //! silent members and runs the timers that need no exact deadline.
 //!
 //! - `pulls` starts and ends pulls, and turns their actions into outputs.
-//! - `transient` takes a pull that keeps no pieces out of the swarm.
+//! - `transient` withdraws a pull from the swarm if the disk is too slow to keep its pieces.
 //! - `upstreams` shares the runs at each upstream between the pulls.
 //! - `download` handles sessions, turns and pieces from peers, and `upload` serves peers.
-//! - `requests` tracks this node's calls and offers, and `home` answers the calls of others.
-//!   `open_request` and `home_role` hold their state.
+//! - `requests` tracks this node's calls to homes and its offers of a session, and `home` answers
+//!   the calls of others. `open_request` and `home_role` hold their state.
 //! - `dispatch` passes each message to its handler, for a caller that has no streams.
 //! - `search` decides when the home asks all members for holders.
 //! - `reachability` tracks which members respond.
-//! - `message` lists the messages and outputs, and `view` the facts that the caller supplies.
+//! - `message` lists the messages and outputs, and `view` the state that the caller supplies.
 
 mod dispatch;
 mod download;
@@ -70,19 +70,19 @@ pub struct Node {
     home: HomeRole,
     /// In start order.
     pulls: Vec<ActivePull>,
-    /// The controller of the number of runs, for each upstream and for credentials that it has
-    /// rate-limited.
+    /// The controllers of the number of runs. Each upstream has one, and so have credentials that
+    /// an upstream has rate-limited (`upstreams`).
     controllers: BTreeMap<RegistryTag, Concurrency>,
     download_slots: DownloadSlots<TaskId>,
     download_rate: DownloadRate,
-    /// Whether each upstream was far faster than the peers in its last upstream trial, and when
-    /// that result expires.
+    /// Whether each upstream was far faster than the peers when a run last measured that
+    /// (`task::upstream_trial`), and when that result expires.
     trial_results: BTreeMap<RegistryTag, (bool, Instant)>,
     /// The senders and tasks of the pieces that have arrived since the last pulse.
     deliveries: BTreeSet<(NodeId, TaskId)>,
     uploads: Uploads,
     turns: BTreeMap<TurnTicket, UploadTurn>,
-    /// The calls and offers that await a response.
+    /// The calls to homes and the offers of a session that await a response.
     requests: BTreeMap<RequestNumber, OpenRequest>,
     last_request: RequestNumber,
     reachability: Reachability,

@@ -15,14 +15,14 @@
 //!   [`LOW_WATER_BYTES`] remain of the layers in progress. A single missing layer triggers no
 //!   prefetch.
 //! - With [`RequestOrder::Any`], that applies to the layers after the lowest requested one. A layer
-//!   that other members are pulling starts at once, so that all nodes take the same pieces while
-//!   the upstream sends them.
+//!   that other members are pulling starts at once, so that all nodes download the same layer while
+//!   the upstream sends it.
 //! - Prefetching waits until every layer being read has its first piece. It must not compete for
 //!   the registry's link with data that a client is waiting for.
 //! - A prefetch is cancelled when the client skips the layer, or leaves a *request slot* unused for
-//!   [`times::GONE`], that is, has fewer requests open than at its peak. Both show that the client
-//!   already has the layer. A client with [`RequestOrder::Any`] skips nothing, and counts as having
-//!   one slot.
+//!   [`times::GONE`]. A slot is unused while the client has fewer requests open than at its peak.
+//!   Both show that the client already has the layer. A client with [`RequestOrder::Any`] skips
+//!   nothing, and counts as having one slot.
 //!
 //! HEAD requests, manifests, configs and partial reads (from lazy snapshotters) do not count as
 //! layer requests.
@@ -42,8 +42,8 @@ use crate::times;
 /// at 100 Mb/s, values from 4 to 32 MiB perform the same.
 pub const LOW_WATER_BYTES: u64 = 16 * 1024 * 1024;
 
-/// No layer starts once the unrequested layers total this many bytes. Layers that other members are
-/// pulling may exceed it by the size of the requested layers.
+/// No layer starts once the prefetched layers that the client has not requested total this many
+/// bytes. Layers that other members are pulling may exceed it by the size of the requested layers.
 pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
 /// Limit on prefetched layers, both per client and in total. With a limit of three, an image of 40
@@ -58,8 +58,8 @@ pub const CONSECUTIVE_MIN: usize = 3;
 /// manifest of a hundred layers takes about 10 KiB.
 const IMAGES_MAX: usize = 256;
 
-/// How long an unused manifest is tracked. This matches the time for which a manifest grants its
-/// client access to its blobs.
+/// How long an unused manifest is tracked. This matches the time for which a client that was served
+/// a manifest may read the blobs that it lists.
 const IMAGE_IDLE: Duration = Duration::from_secs(60);
 
 /// The order in which a client requests layers.
@@ -239,7 +239,8 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         {
             started.running = false;
             started.bytes = bytes;
-            // A `Stop` may have raced with the end. It is then issued again to release the layer.
+            // A `Stop` may have raced with the end. The `Stop` is then issued again, so that the
+            // caller releases the layer.
             layer.stopping = false;
             if !whole {
                 layer.cancel(now);

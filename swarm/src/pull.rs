@@ -1,5 +1,6 @@
-//! One pull: the [`Downloader`], its sessions with neighbours, and the progress that it
-//! gossips.
+//! One pull: the [`Downloader`], its sessions with neighbours, and the progress that it gossips. A
+//! *session* is the stream on which two neighbours tell each other which pieces they have. Each
+//! side begins it with an *offer*, which lists its pieces.
 //!
 //! [`crate::node::Node`] has one per task. Events that concern only the registry,
 //! clients, pieces or time go directly to [`Pull::task`].
@@ -14,14 +15,14 @@ use crate::task::Downloader;
 use crate::task::neighbour::NEIGHBOURS_MAX;
 use crate::wire::{Offer, Reply};
 
-/// Limit on sessions per peer. A simultaneous open creates two. Both sides keep both, since neither
-/// can know which one the other would close.
+/// Limit on sessions per peer. If both sides open a session at the same time, there are two. Both
+/// sides keep both, since neither can know which one the other would close.
 const SESSIONS_PER_PEER: usize = 2;
 
 /// A download in progress.
 #[derive(Debug)]
 pub struct Pull {
-    /// The downloader.
+    /// The task's downloader.
     pub task: Downloader,
     /// Whether the pull takes no part in the cluster's swarm.
     alone: bool,
@@ -53,8 +54,8 @@ impl Pull {
         self.alone
     }
 
-    /// Stops offering and announcing pieces. The pull continues at `home`, and fetches only
-    /// `window` pieces ahead of the reader.
+    /// Stops offering and announcing pieces. The pull continues with `home` as its only home, and
+    /// fetches only `window` pieces ahead of the reader.
     pub(crate) fn withdraw(&mut self, home: NodeId, window: u32, now: Instant) {
         self.alone = true;
         self.advertised = Some(QUARTERS_ALL);
@@ -117,8 +118,8 @@ impl Pull {
         }
     }
 
-    /// Collects signs of life. `alive` receives the peers with a pending response and returns those
-    /// that have shown one.
+    /// Tells the downloader which members are alive. `alive` receives the members that owe a
+    /// response, and returns those that have sent a packet.
     pub(crate) fn handle_pulse<I>(&mut self, alive: impl FnOnce(Vec<NodeId>) -> I, now: Instant)
     where
         I: IntoIterator<Item = NodeId>,
@@ -128,8 +129,8 @@ impl Pull {
         }
     }
 
-    /// Returns the quarters to gossip, if they have grown. The last quarter counts only once the
-    /// blob is `whole`: complete and matching its digest.
+    /// Returns the progress to gossip, in quarters of the task's pieces, if it has grown. The last
+    /// quarter counts only once the blob is `whole`: complete and matching its digest.
     pub(crate) fn poll_progress(&mut self, whole: bool) -> Option<u8> {
         let quarters = if whole {
             QUARTERS_ALL

@@ -1,5 +1,5 @@
 //! Picks the home of a task by highest-random-weight hashing over the live members, with seeds
-//! first.
+//! first. A *seed* here is an agent with the role `Seed`, and not a bootstrap address.
 //!
 //! All members compute the same order from gossip. A member's death moves only the tasks that it
 //! was home for.

@@ -2,10 +2,12 @@
 //!
 //! If a pull gives up before its client has received anything, the request bypasses the swarm and
 //! the client gets the upstream's own response. A client in the middle of a download would only see
-//! it break off, so its pull keeps trying for longer.
+//! it break off, so its pull keeps trying for longer. A *pause* is a backoff that the upstream has
+//! asked for, usually with `Retry-After`.
 //!
-//! After a 429, a client without any bytes does not wait for the retries, unless the swarm's own
-//! requests may have caused the limit, or a peer may deliver (`Downloader::is_rate_limited_alone`).
+//! After a 429, a client without any bytes usually does not wait for the retries. It waits only if
+//! the swarm's own requests may have caused the limit, or a peer may deliver
+//! (`Downloader::is_rate_limited_alone`).
 
 use std::time::{Duration, Instant};
 
@@ -93,7 +95,7 @@ impl ErrorClass {
     }
 }
 
-/// The facts about a pull that the downloader does not know, and its caller supplies.
+/// The state of a pull that the downloader does not know, and its caller supplies.
 #[derive(Clone, Copy, Debug)]
 pub struct PullFacts {
     /// Whether a client has received bytes.
@@ -102,7 +104,7 @@ pub struct PullFacts {
     pub has_neighbours: bool,
 }
 
-/// The facts that decide whether a pull gives up.
+/// The state that decides whether a pull gives up.
 pub(crate) struct PullState<'a> {
     pub(crate) facts: PullFacts,
     /// The number of pieces held.
@@ -111,7 +113,8 @@ pub(crate) struct PullState<'a> {
     pub(crate) is_idle: bool,
     /// Whether bytes from the upstream are arriving.
     pub(crate) is_receiving: bool,
-    /// Whether the upstream is still preparing a response.
+    /// Whether the upstream has accepted a request, of this node or another member, and is slow to
+    /// begin its response.
     pub(crate) is_preparing: bool,
     /// Whether a client waits for a piece.
     pub(crate) is_awaited: bool,
@@ -169,7 +172,7 @@ impl RetryPolicy {
     }
 
     /// Records a failed request. `is_replaced` means that the next one uses another client's
-    /// credentials, to which this one's pause does not apply.
+    /// credentials, to which the pause of the failed request does not apply.
     pub(crate) fn record_failure(
         &mut self,
         error_class: ErrorClass,
@@ -388,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_whose_source_fails_waits_for_a_home() {
+    fn a_pull_whose_upstream_fails_waits_for_a_home() {
         waits_for_a_home(ErrorClass::Down);
         // A pull that began in an outage has no token when the registry returns.
         waits_for_a_home(ErrorClass::Refused);
@@ -475,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_status_about_the_sources_health_is_an_outage() {
+    fn only_a_status_about_the_upstreams_health_is_an_outage() {
         let is_outage = |status| ErrorClass::from_status(status, SECOND).map(ErrorClass::is_outage);
         assert_eq!([200, 307].map(is_outage), [None; 2]);
         assert_eq!([401, 404, 501].map(is_outage), [Some(false); 3]);

@@ -1,8 +1,9 @@
 //! Adapts the length of runs to the latency and the rate of their upstream.
 //!
-//! Each request waits for its response before it carries bytes. On a fast link to a distant
-//! upstream, short runs would spend most of their time in that wait. So a fetcher measures the wait
-//! and the rate, and asks its home for runs that are long enough.
+//! A *run* is a range of pieces that a member, its *fetcher*, gets with one request. Each request
+//! waits for its response before it carries bytes. On a fast link to a distant upstream, short runs
+//! would spend most of their time in that wait. So a fetcher measures the wait and the rate, and
+//! asks its home for runs that are long enough.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ const MARK_BASE: u32 = 1 << 31;
 /// begun after `wait`, and then delivered `bytes` within `elapsed`. `before` is the previous
 /// estimate.
 pub(crate) fn estimate(before: u64, wait: Duration, bytes: u64, elapsed: Duration) -> u64 {
-    // The cap applies to an upstream that takes much longer, since it is busy rather than distant.
+    // The time is capped, because an upstream that takes much longer to respond is busy rather than
+    // distant.
     let time = (wait * WAITS_PER_RUN).min(times::PAUSE);
     let run_bytes =
         (bytes as f64 * time.div_duration_f64(elapsed.max(times::REPEAT_DELAY_MIN))) as u64;

@@ -1,9 +1,10 @@
-//! Scattered pulls, whose readers want many short runs of small pieces.
+//! Scattered pulls, whose readers want many short runs (ranges) of small pieces, such as single
+//! files within a layer.
 //!
 //! One lease covers all the runs that a member lacks, so that it can fetch them with one request.
-//! The lease names the span from the first piece to the last, and both sides leave out the gaps. A
-//! flag in the member's `PullPiece` call asks for such a lease. A home of an earlier release
-//! ignores the flag, and leases one run at a time.
+//! The lease names the span from the first piece to the last, and both the home and the member
+//! leave out the gaps. A flag in the member's `PullPiece` call asks for such a lease. A home of an
+//! earlier release ignores the flag, and leases one run at a time.
 
 use darter_tracker::{PieceIndex, PieceRange};
 

@@ -1,4 +1,5 @@
-//! Adaptive timeouts for signs of life.
+//! Adaptive timeouts for *signs of life*, which are any packets from a peer. A *gap* is the time
+//! for which a peer that owes a response sends none.
 //!
 //! No fixed timeout suits every network. A gap that indicates a death on an idle network is common
 //! on a congested link, where every false alarm costs registry traffic and adds to the congestion.
@@ -29,8 +30,8 @@ pub(crate) struct SilenceEstimator {
     window_start: Option<Instant>,
     /// The second longest gap among all peers.
     second_longest_gap: Duration,
-    /// Peers that timed out as silent, with their last sign of life. Another one would show that
-    /// they were alive.
+    /// Peers that timed out as silent, with their last sign of life. A further sign of life would
+    /// show that they were alive.
     timed_out: BTreeMap<NodeId, Instant>,
 }
 
@@ -48,7 +49,7 @@ impl SilenceEstimator {
         }
         let known = self.recent.get(&peer).copied().unwrap_or_default();
         // Short gaps are normal. A very long one means a stalled peer rather than congestion, and
-        // its requests have moved elsewhere.
+        // the requests to it have gone to other peers.
         if gap < times::PULSE || gap > times::GONE || gap <= known || self.recent.len() >= PEERS_MAX
         {
             return rotated;

@@ -2,18 +2,19 @@
 //!
 //! Object stores and CDNs limit the rate of each connection, while a link has the same rate for any
 //! number of them. A download begins with few runs, and then adds some. Their rates show which
-//! limit applies, usually within two responses. A node decides by them about its own runs
-//! (`concurrency`), and a home about the runs of its task.
+//! limit applies, usually within two responses. A node uses these rates to set the number of its
+//! own runs (`concurrency`). A home uses them to set the number of runs of its task.
 
 use std::time::Duration;
 
 /// From this speedup on, the upstream limits each connection.
 ///
-/// A link cannot give as much. The first runs have the link to themselves while the next ones wait
-/// for their responses, so they reach at least half of the link's rate.
+/// If the link is the limit, the speedup stays below this. The first runs have the link to
+/// themselves while the next ones wait for their responses, so those first runs reach at least half
+/// of the link's rate.
 const SIGNIFICANT: f64 = 2.0;
 
-/// No response arrives sooner. The limit keeps a rate finite.
+/// No response arrives sooner. This lower bound keeps a rate finite.
 const ELAPSED_MIN: Duration = Duration::from_millis(1);
 
 /// Returns the rate of a run that has delivered `pieces` within `elapsed` since its request.

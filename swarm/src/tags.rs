@@ -2,13 +2,14 @@
 //! currently resolving the tag.
 //!
 //! The home of a tag keeps this cache for the cluster, so that only one member asks the registry.
-//! Agents of earlier releases also use it in an outage. Entries are keyed by hashes of the tag
-//! ([`TagId`]) and of the accepted media types ([`AcceptHash`]). A registry may choose its response
-//! by those types, so different kinds of client never share an entry.
+//! Agents of earlier releases also use it while the registry is down. Entries are keyed by hashes
+//! of the tag ([`TagId`]) and of the accepted media types ([`AcceptHash`]). A registry may choose
+//! its response by those types, so different kinds of client never share an entry.
 //!
-//! A tag's entry grants no access. Grants have entries of their own ([`TagId::grants`]), with one
-//! variant per set of credentials. Each caller specifies the maximum age that it accepts, and
-//! supplies the time.
+//! A tag's entry grants no access. A *grant* is the registry's confirmation that given credentials
+//! may read the tag. Grants have entries of their own ([`TagId::grants`]), with one variant per set
+//! of credentials. A *variant* is the part of an entry that belongs to one `AcceptHash`. Each
+//! caller specifies the maximum age that it accepts, and supplies the time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use crate::hash::add_field;
 use crate::lru::LruMap;
 use crate::times;
 
-/// The maximum age of an entry. It is the longest `tag_ttl`.
+/// The maximum age of an entry. It is the highest value of the setting `tag_ttl`.
 pub const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Limit on tags. At the limit, the least recently used one is evicted and must be resolved again.
@@ -170,7 +171,8 @@ pub enum TagUpdate {
         /// The time since the registry request.
         age: Duration,
     },
-    /// The designated member got no usable response. The other members ask for themselves.
+    /// The member that was told to ask the registry got no usable response. The other members ask
+    /// for themselves.
     Failed {
         /// The media types of the request.
         accepts: AcceptHash,
@@ -197,7 +199,7 @@ struct TagEntry {
 struct TagVariant {
     cached: Option<CachedManifest>,
     fetcher: Option<TagFetcher>,
-    /// When the last fetcher reported a failure.
+    /// When the last member that was sent to the registry reported a failure.
     failed_at: Option<Instant>,
 }
 
@@ -232,8 +234,8 @@ impl TagCache {
     /// sent to the registry has [`times::GONE`] to report back before another is sent.
     ///
     /// For [`times::GONE`] after a failure, no member has to wait for another. The usual failure is
-    /// a challenge, which each client must get for itself, and members that asked one after another
-    /// would add up their round trips.
+    /// a 401 with a challenge, which each client must get for itself. Members that asked one after
+    /// another would add up their round trips.
     pub fn look_up(
         &mut self,
         from: NodeId,

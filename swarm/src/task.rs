@@ -17,7 +17,8 @@
 //! - [`neighbour`] holds the state of one peer, and [`pick`] chooses the piece to request from it.
 //! - `imports` tracks the pieces that this node brings into its zone.
 //! - `stripes` divides the blob among the neighbours that have all of it.
-//! - [`origin`] paces the runs from the upstream, and hedges a slow one with a second request.
+//! - [`origin`] controls the runs (range requests) to the upstream, and hedges a slow one with a
+//!   second request.
 //! - `upstream_trial` switches to the upstream if that is far faster than the peers. `trial_state`
 //!   holds its state.
 //! - `pieces` tracks held and wanted pieces, and `unannounced` collects the new ones that
@@ -28,7 +29,12 @@
 //!   pieces that a peer offers but does not deliver.
 //! - `alarm` schedules the next wake-up.
 //!
-//! The downloader never sees bytes. The caller reports a piece after verifying and storing it.
+//! The downloader never sees bytes. The caller tells it about a piece after verifying and storing
+//! it.
+//!
+//! A *reader* is a response that is being streamed to a local client. A *turn* is a peer's
+//! permission to request one *batch* of consecutive pieces now. A *sign of life* is any packet from
+//! a member.
 
 pub mod action;
 mod alarm;
@@ -116,7 +122,8 @@ struct Readers {
     window: Option<u32>,
     /// The index of the first piece beyond that window, while the window applies.
     window_end: Option<u32>,
-    /// Whether the upstream may refuse any request after the next one.
+    /// Whether the upstream may refuse any request after the next one, for example because a token
+    /// expires.
     may_be_last: bool,
 }
 
@@ -267,7 +274,8 @@ impl Downloader {
         response: &RegisterResponse,
         now: Instant,
     ) {
-        // The home has leased only the runs that the Register listed, and knows no later one.
+        // The home has leased only the runs that the Register listed, and knows no run that began
+        // after the Register was sent.
         let began_since = |sent| self.upstream.began_since(sent);
         if self
             .link
@@ -323,8 +331,8 @@ impl Downloader {
                 self.connect_to(&neighbours, now);
                 // The bounds keep a faulty home from causing a busy loop or stalling the pull.
                 let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);
-                // If the last request could not ask for a lease and one is allowed now, ask
-                // immediately.
+                // If the node's limit on runs kept the last call from asking for a lease, and now
+                // allows one, ask immediately.
                 let at_once = self.link.pull_calls.throttled && self.may_fetch_more();
                 self.link.pull_at(if at_once { now } else { now + delay });
             }
@@ -575,8 +583,8 @@ impl Downloader {
     /// Reports to the home that `peer` has failed to deliver `pieces`.
     fn blame(&mut self, peer: NodeId, pieces: Vec<PieceRange>, kind: ErrorKind) {
         // An unreachable home cannot receive a complaint about itself. A home that lacks a piece it
-        // offered must receive one, though. Only the home can correct its list of holders, and
-        // until then it would not lease the piece.
+        // offered must receive a complaint, though. Only the home can correct its list of holders,
+        // and until it does, it would not lease the piece.
         let reachable = |home: &NodeId| {
             *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent)
         };

@@ -1,10 +1,10 @@
 //! The shared timeouts and intervals of the swarm. They form a scale, and each rule picks the step
 //! that fits it.
 //!
-//! Each is at least 1.5 times the previous one. A sign of life is therefore sent before a member
-//! counts as silent, a silent member is abandoned before it counts as gone, and a backoff ends
-//! before its cause is forgotten. Rules define their own durations only if something outside the
-//! swarm dictates them.
+//! Each is at least 1.5 times the previous one. A *sign of life* (any packet) is therefore sent
+//! before a member counts as silent, a silent member is abandoned before it counts as gone, and a
+//! backoff ends before its cause is forgotten. Rules define their own durations only if something
+//! outside the swarm dictates them.
 
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ pub const SIGN_OF_LIFE: Duration = Duration::from_millis(300);
 pub const SILENCE: Duration = Duration::from_millis(500);
 
 /// The initial backoff after a member fails. It doubles with each consecutive failure. It is
-/// unrelated to the pauses that upstreams ask for.
+/// unrelated to the pauses that upstreams ask for. Other rules use it wherever they need about a
+/// second.
 pub const PAUSE: Duration = Duration::from_secs(1);
 
 /// A member that is silent for this long has stalled or died. All work in progress with it is
@@ -45,7 +46,8 @@ pub const STALE: Duration = Duration::from_secs(10);
 /// members.
 pub const FORGET_AFTER: Duration = Duration::from_secs(30);
 
-/// The upper limit on any backoff, whatever has caused it.
+/// The upper limit on any backoff, and not only on those that begin at `PAUSE`, whatever has caused
+/// it.
 pub const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// How long a registry may take to start a response. Registries that first fetch a large layer from

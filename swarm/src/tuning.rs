@@ -3,6 +3,10 @@
 //!
 //! Memory limits and values that other members rely on are constants next to the code that uses
 //! them.
+//!
+//! A *run* is one range request to the upstream, and its *fetcher* is the member that sends it. A
+//! *reader* is a response that is being streamed to a client. A *turn* is a sender's offer to
+//! upload one batch of pieces now.
 
 use std::time::Duration;
 
@@ -14,7 +18,7 @@ use crate::times;
 pub(crate) const SAMPLES: usize = 16;
 
 /// The number of pieces that a sender may serve to other peers before a reader's piece. On slow
-/// links this takes longer than [`Tuning::withheld`].
+/// links, serving that many takes longer than [`Tuning::withheld`].
 pub(crate) const PIECES_BEFORE: u32 = 8;
 
 /// A slow response, or the peers, are replaced only by an alternative that is this many times as
@@ -50,8 +54,8 @@ pub struct Tuning {
     pub spreading: Duration,
 
     // === the home: zones ===
-    /// The members of a zone that import pieces from other zones at the same time. With half as
-    /// many, a slow one holds up more of the blob.
+    /// The number of members of a zone that import pieces from other zones at the same time. With
+    /// half as many, a slow one holds up more of the blob.
     pub importers: usize,
 
     // === the downloader and its home ===
@@ -68,8 +72,8 @@ pub struct Tuning {
     /// Concurrent runs of a node at one upstream, unless a reader is waiting or more runs raise the
     /// throughput. Without this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
-    /// A run hands on as many pieces at once as it delivers in this time. Each handover wakes
-    /// several threads and neighbours. This delays a piece once, and not at every hop.
+    /// A run stores and announces as many pieces at once as it delivers in this time. Each such
+    /// step wakes several threads and neighbours. This delays a piece once, and not at every hop.
     pub run_batch_time: Duration,
 
     // === the downloader and its neighbours ===

@@ -1,8 +1,9 @@
 //! The upload scheduler. It limits concurrent uploads, orders turns and suggests a piece with each
 //! turn.
 //!
-//! A peer queues for a task and picks a piece only when its turn comes. By then it knows what it
-//! still lacks, and no piece waits for a busy link while it is available elsewhere.
+//! A *turn* is this node's offer to a peer to upload one batch of pieces now. A peer queues for a
+//! task and picks a piece only when its turn comes. By then it knows what it still lacks, and no
+//! piece waits for a busy link while it is available elsewhere.
 //!
 //! Tasks are served round-robin. Within a task, the peer with the fewest pieces goes first.
 //! Ordering by need across all tasks would let an image's last layers, which have barely started,
@@ -29,7 +30,8 @@ use slots::UploadSlots;
 /// requested while one is being sent, so the link never idles for a round trip.
 pub const TURNS_AHEAD: usize = 1;
 
-/// Limit on queued peers per task: all neighbours, plus some that the home has referred.
+/// Limit on queued peers per task: all neighbours, plus some that the home has sent to this node as
+/// a holder.
 pub const QUEUE_PER_TASK: usize = 64;
 
 /// Limit on upload counters, one per task and peer. Exceeding it clears all of them.
@@ -77,7 +79,8 @@ pub enum UploadStep {
 pub struct Uploads {
     next_ticket: u64,
     requests: BTreeMap<TurnTicket, UploadRequest>,
-    /// Per task: when it last got a turn. A new task starts at the back of the queue.
+    /// Per task: the value of `turns_offered` when it last got a turn. A new task starts at the
+    /// back of the queue.
     last_turn: BTreeMap<TaskId, u64>,
     /// The number of turns offered so far.
     turns_offered: u64,
@@ -415,8 +418,9 @@ impl Uploads {
 /// The pieces that only this node has, which it suggests in rotation along with turns.
 ///
 /// Peers choose independently. If each took a random rarest piece, many would take the same one: of
-/// thirteen pieces, the last is expected on the forty-first turn. In a simulation with 16 nodes,
-/// suggestions reduce the time from 1.091 to 1.062 times the shortest that the links allow.
+/// thirteen pieces, the last is expected to be taken only on the forty-first turn. In a simulation
+/// with 16 nodes, suggestions reduce the time from 1.091 to 1.062 times the shortest that the links
+/// allow.
 #[derive(Debug, Default)]
 pub struct UnsharedPieces {
     /// How often each piece was suggested.
@@ -470,7 +474,7 @@ impl UnsharedPieces {
 /// Suggestion state for a task that this node is not pulling.
 #[derive(Debug)]
 struct Suggestions {
-    /// Pieces that no peer has taken in the current round.
+    /// Pieces that no peer has taken in the current round. A new round begins when none is left.
     remaining: Bitmap,
     /// Whether every piece has been taken at least once.
     all_served: bool,
@@ -487,7 +491,8 @@ impl Suggestions {
         }
         self.batch_size = self.batch_size.max(batch.count);
         let chosen = batch.first;
-        // A peer may prefer the first piece although it lacks the suggested one.
+        // A peer may prefer the blob's first piece although it lacks the suggested one. That choice
+        // skips nothing.
         if let Some(suggested) = suggested
             && chosen.0 > 0
         {

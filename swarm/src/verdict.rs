@@ -1,8 +1,10 @@
-//! The verdict on an upstream, which decides whether the cluster may serve stale responses.
+//! The verdict on an upstream, which decides whether the cluster may serve stale responses. A
+//! *stale response* is built from what the upstream has served earlier.
 //!
-//! A client can provoke failures, so its own [`Attempts`] show at most that the upstream limits
-//! that client. Only the agent's probes, in [`UpstreamHealth`], show that the upstream is down for
-//! everybody.
+//! A client can provoke failures, so its own [`Attempts`] show at most that the upstream *limits*
+//! that client: it fails the client and serves others. A *probe* is the agent's own request, sent
+//! only to see whether the upstream responds. Only probes, in [`UpstreamHealth`], show that the
+//! upstream is down for everybody.
 //!
 //! The `timeout` in this module is how long an upstream may be silent before it counts as down. It
 //! is shorter than the client's own timeout.
@@ -34,7 +36,8 @@ const REPEAT_AFTER: Duration = Duration::from_secs(5);
 /// make dozens of requests in a row.
 const GRACE: Duration = Duration::from_millis(25);
 
-/// If the stale response may be out of date, that wait is the timeout divided by this.
+/// If the stale response may be out of date, the wait for an upstream that hangs is the timeout
+/// divided by this, instead of `GRACE`.
 const STALE_GRACE_DIVISOR: u32 = 8;
 
 /// The longest interval between two probes of an upstream that nobody asks for.
@@ -107,7 +110,8 @@ pub struct UpstreamHealth {
     suspected_at: Option<Instant>,
     responded_at: Option<Instant>,
     probed_at: Option<Instant>,
-    /// The start of the current run of frequent probes. Sparse probes say little about the present.
+    /// The start of the current series of frequent probes. Sparse probes say little about the
+    /// present.
     probing_since: Option<Instant>,
     streak: Option<Streak>,
     /// When the newest probe that has failed was sent.
@@ -163,8 +167,8 @@ impl UpstreamHealth {
         }
     }
 
-    /// Records that the upstream has responded to a probe in its own protocol, or has served a
-    /// client.
+    /// Records that the upstream has responded to a probe itself, unlike a gateway whose back end
+    /// is down, or has served a client.
     pub fn on_response(&mut self, now: Instant) {
         *self = Self {
             responded_at: Some(now),
@@ -195,7 +199,7 @@ impl UpstreamHealth {
             .is_some_and(|since| now >= since + RETRY_INTERVAL)
     }
 
-    /// Returns the start of the current run of frequent probes, if that is still going on.
+    /// Returns the start of the current series of frequent probes, if that is still going on.
     fn probing_since(&self, now: Instant) -> Option<Instant> {
         let is_going_on = now < self.probed_at? + 2 * RETRY_INTERVAL;
         if is_going_on {
@@ -230,7 +234,8 @@ impl ClientLimit {
     }
 }
 
-/// The attempts of one request on one route.
+/// The attempts of one request on one *route*: directly to the upstream, or through a pull-through
+/// cache.
 #[derive(Clone, Copy, Debug)]
 pub struct Attempts {
     /// How long the upstream may be silent, which is less than the client would wait.

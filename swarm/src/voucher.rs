@@ -1,4 +1,6 @@
-//! Vouchers: one signature for the proofs of a batch.
+//! Vouchers: one signature for the proofs of a batch. A *proof* is the signature over a piece's
+//! hash by the member that fetched it from the upstream. A *batch* is the consecutive pieces that a
+//! peer sends together.
 //!
 //! A member that has checked some pieces itself signs a [`Claim`] about each, all at once. Its
 //! voucher travels on with the pieces, so later members verify that one signature, and take no
@@ -20,7 +22,8 @@ pub struct Claim([u8; 32]);
 impl Claim {
     /// Builds the claim that `proof` has a valid signature. With `boundary_states`, it also claims
     /// that the bytes which take SHA-256 from the first state to the second match the proof. A
-    /// receiver that has checked those states can then skip the BLAKE3 hash.
+    /// receiver that has checked those states can then skip the BLAKE3 hash of the piece, which is
+    /// the digest in the proof.
     #[must_use]
     pub fn new(
         task: &TaskId,
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_is_bound_to_its_place_its_proof_and_its_borders() {
+    fn a_claim_is_bound_to_its_piece_its_proof_and_its_boundary_states() {
         let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
         let claims = (0..8).map(|changed| {
             let [task, piece, digest, secret, signature, start, end] =

@@ -4,6 +4,10 @@
 //! A request can name only a digest and pieces, a tag's hash, or an image. It never carries a URL,
 //! path or address (S2 and S11 in docs/dev/requirements.md). Messages are encoded with postcard,
 //! and new variants are only ever appended. docs/dev/wire.md describes the framing.
+//!
+//! In a *session*, two neighbours tell each other which pieces they have. A *turn* is a sender's
+//! offer to upload pieces now. The `hold` list is the configured list of images and models that a
+//! node must always have.
 
 use std::time::Duration;
 
@@ -48,7 +52,7 @@ pub enum Open {
     /// An operator's command. The response is a [`CommandReply`], possibly after some `Working`
     /// frames.
     Command(Command),
-    /// Requests the receiver's human-readable name. The response is an [`Introduction`].
+    /// Requests the receiver's human-readable name and zone. The response is an [`Introduction`].
     Introduce,
     /// A request about images by name follows. The agent's `images` crate defines it.
     Images,
@@ -65,8 +69,8 @@ pub enum Open {
         pieces: PieceRange,
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
-        /// If set, asks for [`Shortcuts`], with or without midstates. The turn must
-        /// [allow it](crate::upload::TurnTicket::allows_shortcuts).
+        /// If set, asks for [`Shortcuts`], and says whether they should include midstates. The turn
+        /// must [allow it](crate::upload::TurnTicket::allows_shortcuts).
         midstates: Added<bool>,
     },
     /// Asks whether the receiver holds a task. The response is [`SearchFrame`]s, ending in `Done`.
@@ -78,8 +82,8 @@ pub enum Open {
     },
     /// Requests the receiver's health and traffic. The response is a [`NodeReport`].
     Report,
-    /// Reads the note (a short text) that the receiver keeps under this id, as its home. With a
-    /// text, replaces the note first. The response is a [`Note`].
+    /// Reads the note (a short text) that the receiver keeps under this id, because it is the id's
+    /// home. With a text, replaces the note first. The response is a [`Note`].
     Note(TaskId, Option<Vec<u8>>),
     /// Asks for the receiver's progress with these entries of the `hold` list. The response is a
     /// [`HoldReport`].
@@ -100,7 +104,7 @@ pub type Note = (Vec<u8>, std::time::Duration);
 pub struct HoldQuery {
     /// A hash of the entry's name and content. All zeros match no entry.
     pub entry: [u8; 32],
-    /// The entry's selector of nodes.
+    /// The entry's selector, which says which nodes must have the entry.
     pub nodes: String,
     /// If set, the entry counts as ready only after a check of its upstream that began at most this
     /// long ago.
@@ -134,7 +138,7 @@ pub enum HoldState {
     Ready {
         /// A model's commit.
         commit: Option<String>,
-        /// Why the last check of the entry's upstream has failed.
+        /// Why the last check of the entry's upstream has failed, if it has.
         problem: Option<String>,
     },
     /// The last attempt has failed for this reason.
@@ -200,7 +204,8 @@ pub enum DamageNotice {
         /// No such client has received the bytes from this offset on.
         reach: u64,
     },
-    /// To the homes of a task: must a client's request for the rest of it be refused?
+    /// To the homes of a task: must a client's request for the rest of it be refused, because the
+    /// client may have received wrong bytes before?
     Resumes {
         /// The task.
         task: TaskId,
@@ -414,10 +419,12 @@ pub enum PieceReply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortcuts {
     /// The piece's midstates, if they were requested and are known: SHA-256's state before each
-    /// eighth of the piece, rounded down to blocks, in the byte order of a digest. For a part, they
-    /// are states of the whole file's hash.
+    /// eighth of the piece, rounded down to blocks, in the byte order of a digest. They let the
+    /// receiver hash the eighths in parallel. If the task is one part of a large file, they are
+    /// states of the whole file's hash.
     pub midstates: Option<Box<[[u8; 32]; 8]>>,
-    /// Vouchers for any pieces of the batch. A batch has no more vouchers than pieces.
+    /// Vouchers for any pieces of the batch, each of which replaces the checks of several
+    /// signatures. A batch has no more vouchers than pieces.
     pub vouchers: Vec<Voucher>,
 }
 

@@ -1,5 +1,5 @@
 //! The conformance suite for [`Tracker`] implementations. It checks observable effects only. Both
-//! the in-memory tracker and the gossip tracker, over real sockets, pass it.
+//! the in-memory tracker and the agent's tracker, which calls homes over real sockets, pass it.
 //!
 //! The suite is `async` and runs on the caller's executor.
 
@@ -18,7 +18,8 @@ pub struct Subjects<T> {
     pub home: NodeId,
 }
 
-/// Runs the whole suite. `salt` separates the tasks of several runs on one cluster.
+/// Runs the whole suite. `salt` separates the tasks if the suite is run several times on one
+/// cluster.
 ///
 /// # Errors
 /// Returns a description of the violated guarantee.

@@ -14,7 +14,7 @@ use crate::task::{Geometry, TaskId};
 pub struct GossipEvent {
     /// The member that published the event.
     pub author: NodeId,
-    /// The author's boot epoch.
+    /// The author's epoch when it started. An epoch grows with each start of an agent.
     pub epoch: u64,
     /// Counts the author's events within the epoch.
     pub sequence: u64,

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 /// Deprecated: the earlier path of [`crate::Added`].
 pub use crate::added::Added;
 
-/// An opaque registry identifier. Members only need to know whether they use the same registry.
+/// An opaque registry identifier. Members only need to know whether they use the same registry. A
+/// tag may also stand for a registry together with one of its users, since a rate limit may apply
+/// to that user alone.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -24,7 +26,8 @@ impl RegistryTag {
     }
 }
 
-/// A registry's request to back off (429 or 503 with `Retry-After`).
+/// A time for which members should not contact a registry. Either the registry has asked for it
+/// (429 or 503 with `Retry-After`), or it is still preparing its response to one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
     /// The registry.

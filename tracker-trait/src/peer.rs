@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A member of the cluster: the first 16 bytes of the BLAKE3 hash of its public key.
 ///
 /// An agent generates a new id at each start. A restarted node is therefore a new member, with no
-/// obligations from its previous run.
+/// obligations from before the restart.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; Self::BYTES]);
 

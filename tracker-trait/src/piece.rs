@@ -11,7 +11,7 @@ use crate::peer::NodeId;
 pub struct PieceIndex(pub u32);
 
 /// A run of consecutive pieces. In a message, an empty run names no pieces, and instead encodes a
-/// [`Mark`](crate::Mark).
+/// flag, such as a [`Mark`](crate::Mark).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PieceRange {
     /// The first piece.
@@ -135,7 +135,8 @@ impl fmt::Debug for PieceDigest {
     }
 }
 
-/// The member that fetched a piece from the registry and signed its proof.
+/// The public key of a member that has signed something, such as a gossip event or the proof of a
+/// piece that it fetched from the registry.
 ///
 /// Anyone with the cluster's secret can check from `tag` alone that the key belongs to a member. A
 /// proof therefore stays valid after its signer has left, and can be checked before gossip has

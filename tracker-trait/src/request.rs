@@ -1,4 +1,7 @@
 //! Requests from a downloader to a task's home, and the home's responses.
+//!
+//! A *run* is a range of consecutive pieces. The *registry* is the task's upstream, of whatever
+//! kind. A *reader* is a response that is being streamed to a client.
 
 use std::time::Duration;
 
@@ -51,7 +54,7 @@ impl Mark {
     const KINDS: usize = 3;
 }
 
-/// Registers the caller as a downloader or holder of a task.
+/// Registers the caller as a member that downloads a task, or already has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterRequest {
     /// The task.
@@ -61,8 +64,8 @@ pub struct RegisterRequest {
     /// The pieces that the caller already holds, if any.
     pub have: Option<Bitmap>,
     /// Whether the caller has or had another home for this task. That home's leases may still be
-    /// active. A home that first learns of the task this way waits for the holders of those leases
-    /// to register, and meanwhile leases only pieces that a reader is waiting for.
+    /// active. A home that first learns of the task this way waits for the members that have those
+    /// leases to register, and meanwhile leases only pieces that a reader is waiting for.
     pub moved: bool,
     /// The outstanding pieces that the caller is fetching from the registry, under another home's
     /// leases or without one. At most [`Self::RUNS_MAX`] runs. May carry a [`Mark`].
@@ -220,14 +223,15 @@ pub enum LeaseState {
     Over,
 }
 
-/// Withdraws the caller from a task.
+/// Withdraws the caller from a task. The name comes from Dragonfly v1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceDownRequest {
     /// The task.
     pub task: TaskId,
 }
 
-/// Reports a peer that has failed to deliver pieces to the caller.
+/// Reports a peer that has failed to deliver pieces to the caller. The name comes from Dragonfly
+/// v1, where a *client* is a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientErrorRequest {
     /// The task.
@@ -240,7 +244,8 @@ pub struct ClientErrorRequest {
     pub kind: ErrorKind,
 }
 
-/// The kinds of peer failure. The first two come from Dragonfly v1.
+/// The kinds of peer failure. The first two come from Dragonfly v1, the system whose calls these
+/// follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ErrorKind {
     /// The peer lacks a piece that it offered (v1: `FILE_NOT_EXIST`).

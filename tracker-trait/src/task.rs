@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 use crate::digest::{self, Digest, DigestError};
 use crate::piece::{Bitmap, PieceIndex, PieceSize};
 
-/// Prefix of the id of a file without a digest. Members exchange only digests, so the id has the
-/// form of a SHA-512. No content hashes to this prefix by chance.
+/// Prefix of the id of a file without a digest. Messages name a task only by a digest, so the id
+/// has the form of a SHA-512. No content hashes to this prefix by chance.
 const FILE_MARK: [u8; 32] = *b"darter: a file without a digest.";
 
 /// Prefix of a file id in text form.
 const FILE_PREFIX: &str = "file:";
 
-/// Prefix of the id of a claimed blob ([`TaskId::claimed`]). A hash of the upstream and the SHA-256
-/// follow, so every member can verify the bytes.
+/// Prefix of the id of a claimed blob ([`TaskId::claimed`]). A hash of the upstream follows, and
+/// then the blob's SHA-256, with which every member can verify the bytes.
 const CLAIM_MARK: [u8; 16] = *b"darter: a claim.";
 
 /// Separates the digest from the upstream in the text form of a claimed blob's id.
@@ -63,7 +63,8 @@ impl TaskId {
         Self(Digest::Sha512(name))
     }
 
-    /// The task's name on the wire and on disk.
+    /// The task's name on the wire and on disk. It is the digest of the content only for a plain
+    /// blob (see `content`).
     #[must_use]
     pub const fn digest(&self) -> &Digest {
         &self.0
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_blob_has_one_task_per_source() {
+    fn a_claimed_blob_has_one_task_per_upstream() {
         let digest = Digest::Sha256([7; 32]);
         let [one, other] = [1, 2].map(|source| TaskId::claimed([7; 32], [source; 16]));
         assert!(one != other && one != TaskId::blob(digest));

@@ -1,5 +1,5 @@
 //! Detects fetchers that withhold a piece that only they hold, deliberately or because their disk
-//! hangs.
+//! hangs. A *fetcher* is the member that got the piece from the upstream, under a lease.
 
 use std::time::Instant;
 
@@ -21,8 +21,8 @@ impl Swarm {
         now: Instant,
     ) {
         let Some(piece) = request.urgent else { return };
-        // A member lists its urgent piece as lacking if the only neighbour that offers it does not
-        // deliver.
+        // The urgent piece is one that a reader has waited too long for. A member also lists it as
+        // lacking if the only neighbour that offers it does not deliver.
         let is_overdue = request.lacking.iter().any(|run| run.contains(piece));
         let Some(since) = self.record_overdue(requester, piece, is_overdue, now) else {
             return;
@@ -31,8 +31,8 @@ impl Swarm {
             return;
         };
         // A member that had registered before the fetch has wanted the piece since then. For a
-        // later member, the wait counts from its first report, by which time its reader has already
-        // waited for `SILENCE`.
+        // later member, the wait counts from its first call that lists the piece as lacking, by
+        // which time its reader has already waited for `SILENCE`.
         let timeout = self.withhold_timeout();
         let has_waited =
             self.was_registered(requester, fetched_at) || now + times::SILENCE >= since + timeout;

@@ -1,4 +1,6 @@
-//! Anti-entropy: two members compare digests of their views and exchange the differences.
+//! Anti-entropy: two members compare digests of their views and exchange the differences. A *view*
+//! is the list of members that one member knows. A *digest* here is a list of checksums over a
+//! view, and is unrelated to the digest of a blob.
 //!
 //! SWIM sends each update to random members a fixed number of times. A member that misses all of
 //! them stays out of date, especially when many start at once. A comparison finds any difference,
@@ -41,8 +43,9 @@ const BUCKETS_MIN: usize = 16;
 const BUCKETS_MAX: usize = 128;
 const MEMBERS_PER_BUCKET: usize = 16;
 
-/// Limit on member datagrams per digest, at about 28 members each. It bounds the cost of a small
-/// request. The next comparison sends the rest.
+/// Limit on the member lists that are sent in response to one digest, each in its own datagram and
+/// at about 28 members each. It bounds the cost of a small request. The next comparison sends the
+/// rest.
 pub(super) const LISTS_MAX: usize = 3;
 
 /// The number of buckets for a cluster of this size.

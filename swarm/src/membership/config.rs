@@ -25,7 +25,7 @@ const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(14).unwrap();
 /// Time to refute a suspicion: 25 gossip rounds.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a dead member is remembered and receives announcements. Longer partitions heal through
-/// discovery.
+/// announcements to the bootstrap addresses (`schedule`).
 const DOWN_RETENTION: Duration = Duration::from_secs(15 * 60);
 /// Interval and fan-out of announcements to dead members, which heal partitions.
 const ANNOUNCE_TO_DOWN: PeriodicParams = PeriodicParams {
@@ -55,10 +55,11 @@ pub(super) fn config() -> Config {
         remove_down_after: Some(DOWN_RETENTION),
         max_packet_size: PACKET_BYTES_MAX,
         // Partitions never heal without this, because neither side would learn that the other
-        // considers it dead. `is_refuted` prevents the needless rejoins that it causes.
+        // considers it dead. `Membership::is_refuted` prevents the needless rejoins that this
+        // setting causes.
         notify_down_members: true,
-        // `compare` replaces this. It finds the actual differences, whereas an announcement returns
-        // 28 random members.
+        // The module `compare` replaces periodic announcements. A comparison finds the actual
+        // differences, whereas an announcement returns 28 random members.
         periodic_announce: None,
         periodic_announce_to_down_members: Some(ANNOUNCE_TO_DOWN),
         periodic_gossip: Some(GOSSIP),

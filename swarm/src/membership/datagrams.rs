@@ -1,4 +1,5 @@
-//! Seals outgoing gossip datagrams and opens incoming ones.
+//! Seals (encrypts and authenticates) outgoing gossip datagrams, and opens (checks and decrypts)
+//! incoming ones.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -67,7 +68,7 @@ impl Datagrams {
     }
 
     /// Repeats the requests whose responses are overdue. They are sealed anew, since the first copy
-    /// may have arrived.
+    /// may have arrived, and an identical one would be dropped as a replay.
     pub(super) fn repeat_requests(&mut self, now: Instant) {
         while let Some((to, transport, plaintext)) = self.fallback.pop_unanswered(now) {
             self.send_by(transport, to, &plaintext);

@@ -1,9 +1,9 @@
 //! Protects live members from repeated false reports of their death.
 //!
 //! SWIM accepts a death from any member. A live member learns of it and rejoins under a new epoch,
-//! but a persistent liar could keep it, or all members, out. A restarted agent has a new id, so an
-//! id that returns was never dead. The next report of its death therefore takes effect only after a
-//! delay.
+//! but a persistent liar could keep that member, or all members, out of the cluster. A restarted
+//! agent has a new id, so an id that returns was never dead. The next report of its death therefore
+//! takes effect only after a delay.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,7 +16,8 @@ use crate::lru::LruMap;
 /// epoch within a second, and that spreads within another.
 const DEATH_GRACE: Duration = Duration::from_secs(3);
 
-/// Limit on remembered lost members. The death of an evicted one is accepted immediately.
+/// Limit on remembered *lost* members, which are those that have been reported dead at some time.
+/// The death of an evicted one is accepted immediately.
 const LOST_MAX: usize = 4096;
 
 /// The members that have been reported dead, and the reports that are delayed.

@@ -1,4 +1,5 @@
-//! Schedules a departing member's announcements. They are repeated because datagrams get lost.
+//! Schedules the messages in which a member announces that it leaves the cluster. They are repeated
+//! because datagrams get lost.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,9 @@
 //! Chooses between UDP and TCP for each message, so that gossip works where UDP is dropped.
 //!
-//! A request always tries UDP first, and is repeated over TCP if no response arrives. Any other
-//! message uses the transport on which its receiver's last message arrived. TCP is therefore unused
-//! while UDP works, and is dropped again once UDP recovers.
+//! A *request* is a SWIM message that expects a response. It always tries UDP first, and is
+//! repeated over TCP if no response arrives. Any other message uses the transport on which its
+//! receiver's last message arrived. TCP is therefore unused while UDP works, and falls out of use
+//! again once UDP recovers.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

@@ -1,8 +1,9 @@
 //! Member identities, in SWIM's wire form and in the form that the rest of the agent uses.
 //!
-//! A [`SwimIdentity`] takes about 35 bytes in postcard. The number that fit in a packet determines
-//! how fast a cluster converges, so names and zone labels are exchanged only when peers first talk.
-//! Gossip trusts any holder of the secret. A member proves its key when peers connect.
+//! A [`SwimIdentity`] takes about 35 bytes in postcard. The number of identities that fit in a
+//! packet determines how fast a cluster converges, so names and zone labels are exchanged only when
+//! peers first talk. Gossip trusts any holder of the secret. A member proves its key when peers
+//! connect.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,11 +20,12 @@ pub struct Member {
     pub gossip: SocketAddr,
     /// Its address for peer connections, on the same host as `gossip`.
     pub peer: SocketAddr,
-    /// Resolves conflicts over a gossip address. The higher epoch wins.
+    /// A number that grows when the agent starts or rejoins. If two identities claim one gossip
+    /// address, the higher epoch wins.
     pub epoch: u64,
     /// Its role.
     pub role: Role,
-    /// Its zone number. 0 means no zone.
+    /// A number that stands for its zone's label. 0 means no zone.
     pub zone: u16,
 }
 
@@ -66,7 +68,7 @@ impl SwimIdentity {
 
     /// An anonymous identity for announcing to `gossip` when the member there is unknown.
     pub(super) fn anonymous(gossip: SocketAddr) -> Self {
-        // Finding a key with this hash is infeasible.
+        // The id is all zeros. No member has it, since an id is the hash of a public key.
         let ip = gossip.ip().to_canonical();
         let node = NodeId::from_bytes([0; NodeId::BYTES]);
         Self {

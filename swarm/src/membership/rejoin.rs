@@ -1,19 +1,21 @@
 //! Chooses and schedules a new epoch after this member is declared dead or its address is claimed.
 //!
 //! A death is final in SWIM, so a member that was wrongly declared dead must return under a new
-//! identity.
+//! identity. It keeps its id and raises its *epoch*, the number that orders the identities at one
+//! address.
 
 use std::time::{Duration, Instant};
 
 /// Minimum interval between epoch changes, however often peers trigger them.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive changes after which the step size doubles. By then, some member must remember this
-/// address with a much higher epoch, as after a clock was set back. Its message with that epoch was
-/// lost, or its version sends none.
+/// Consecutive changes after which the step, by which the epoch grows, doubles with each change. By
+/// then, some member must remember this address with a much higher epoch, as after a clock was set
+/// back. That member's message with the epoch was lost, or its release of darter sends no such
+/// message.
 const DOUBLING_THRESHOLD: u32 = 3;
 /// A series of changes ends after this long without one.
 const STREAK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The step is at most 2 to this power, a little over a century in seconds.
+/// The step is at most 2 to this power, which is a little over a century if epochs count seconds.
 const STEP_BITS_MAX: u32 = 32;
 
 /// The pending epoch change and the recent ones.

@@ -1,10 +1,13 @@
-//! Verifies, deduplicates and forwards custom gossip events.
+//! Verifies, deduplicates and forwards darter's events about tasks, which foca gossips as custom
+//! broadcasts.
 //!
 //! An event is encoded as a version byte followed by the signed event in postcard. Unknown
-//! encodings are dropped rather than forwarded, since their signature cannot be checked. Each
-//! author has three registers per task: progress (Start, Progress and Remove replace each other),
-//! length and Recover. The last writer by (epoch, sequence) wins. Stale events are dropped before
-//! the costly signature check.
+//! encodings are dropped rather than forwarded, since their signature cannot be checked.
+//!
+//! A *register* is a value that each newer event overwrites. Each author has three per task:
+//! `Holding` (Start, Progress and Remove replace each other), `Length` and `Recover`. The event
+//! with the highest (epoch, sequence) wins. Stale events are dropped before the costly signature
+//! check.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -94,7 +97,7 @@ fn decode(bytes: &[u8]) -> Option<SignedEvent> {
 /// Limit on events per datagram. 1200 bytes hold eight of the smallest.
 const ACCEPTED_MAX: usize = 32;
 
-/// foca's broadcast handler. Accepted events go into a channel that the owner drains after every
+/// foca's broadcast handler. Accepted events go into a channel that `Membership` drains after every
 /// call.
 pub(super) struct Relay {
     keys: Arc<ClusterKeys>,

@@ -1,7 +1,7 @@
 //! The replay window of one salt, which identifies one start of one sender ([`super::seal`]).
 //!
-//! A counter is accepted once, and only while it is less than [`WINDOW`] below the highest one
-//! seen.
+//! Each datagram carries a counter. A counter is accepted once, and only while it is less than
+//! [`WINDOW`] below the highest one seen.
 
 /// The window size, which bounds how far datagrams may be reordered. Older counters are rejected
 /// because they may be replays.

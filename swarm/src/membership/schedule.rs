@@ -1,9 +1,10 @@
 //! Schedules announcements and view comparisons.
 //!
-//! A lone member frequently announces itself to *seeds*, the bootstrap addresses. After joining, it
-//! compares its view with random members, often for a few seconds and then occasionally. It also
-//! keeps contacting seeds occasionally, so that partitions heal. Discovery supplies the seeds, and
-//! foca handles the responses.
+//! An *announcement* is SWIM's request to join. A lone member frequently announces itself to
+//! *seeds*, which here are the bootstrap addresses and not the agents with the role `Seed`. After
+//! joining, it compares its view (its list of members) with those of random members, often for a
+//! few seconds and then occasionally. It also keeps contacting seeds occasionally, so that
+//! partitions heal. Discovery supplies the seeds, and foca handles the responses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

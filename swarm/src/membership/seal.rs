@@ -1,4 +1,5 @@
-//! Authenticated encryption and replay protection for gossip datagrams.
+//! Authenticated encryption and replay protection for gossip datagrams. To *seal* a datagram is to
+//! encrypt and authenticate it, and to *open* it is the reverse.
 //!
 //! ```text
 //! version 1 | kind 1 | key id 4 | salt 16 | counter 8 | AES-256-GCM ciphertext | tag 16
@@ -9,10 +10,10 @@
 //! nonce and as the position in the receiver's replay window.
 //!
 //! A datagram with an unknown salt may be a replay from an earlier start of its sender, so the
-//! sender must first answer a challenge. The receiver holds its datagrams, asks it to seal a fresh
-//! nonce under the same salt, and delivers them once it does. Answering requires no trust in the
-//! challenger, so two members that challenge each other both succeed. A lost challenge is resent
-//! when the next datagram arrives.
+//! sender must first answer a challenge. The receiver holds back the datagrams, and asks the sender
+//! to seal a fresh nonce under the same salt. When that answer arrives, the salt is *proven* and
+//! the datagrams are delivered. Answering requires no trust in the challenger, so two members that
+//! challenge each other both succeed. A lost challenge is resent when the next datagram arrives.
 //!
 //! The caller provides sockets, time and randomness. Source addresses prove nothing and are not
 //! used.
@@ -37,15 +38,16 @@ pub const PLAINTEXT_BYTES_MAX: usize = DATAGRAM_BYTES_MAX - OVERHEAD_BYTES;
 /// Limit on replay windows, at about 1 KiB each. It allows for 2000 members that have all restarted
 /// once. At the limit, the least recently seen salt is evicted and would be challenged again.
 const KNOWN_SALTS_MAX: usize = 4096;
-/// Limit on pending challenges, enough for 1000 members that cold-start through one seed. The
-/// oldest is evicted.
+/// Limit on pending challenges, enough for 1000 members that start at once and join through one
+/// bootstrap address. The oldest is evicted.
 const PENDING_SALTS_MAX: usize = 1024;
 /// Limit on datagrams held per unknown salt, as many as a newcomer sends in one round trip. Further
 /// ones are dropped, since SWIM retransmits. With the limit above, the total is 4.6 MiB.
 const HELD_PER_SALT_MAX: usize = 4;
 /// Minimum interval before an unanswered challenge is resent.
 const CHALLENGE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a challenge stays valid and datagrams are held. A probe is stale after that.
+/// How long a challenge stays valid and datagrams are held. A SWIM probe that was held for longer
+/// would be of no use.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
 const VERSION: u8 = 1;
@@ -54,8 +56,7 @@ const SALT_BYTES: usize = 16;
 const NONCE_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
 
-/// The reason for dropping a datagram. Only counters have changed, and the sender need not be
-/// notified.
+/// The reason for dropping a datagram. Its content is ignored, and the sender need not be notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DropReason {
     /// The size, version or kind is invalid, or the body does not match the kind.
@@ -326,7 +327,7 @@ impl Opener {
         }
     }
 
-    /// Holds an authentic datagram that may be a recording, and challenges its sender.
+    /// Holds an authentic datagram that may be a replay, and challenges its sender.
     fn hold(
         &mut self,
         now: Instant,
@@ -389,7 +390,7 @@ impl Opener {
     }
 
     /// Accepts a salt that has sealed our nonce. The window starts at the answer, which is newer
-    /// than any recording.
+    /// than any datagram that an attacker could have recorded.
     fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
         let expected = self.pending.peek(&header.sender).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext

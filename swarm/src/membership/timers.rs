@@ -14,7 +14,8 @@ use super::limits::MEMBERS_MAX;
 /// when newcomers need the space.
 const REMOVAL_TIMERS_LIMIT: usize = 4 * MEMBERS_MAX;
 
-/// A queue of timers: a few per period, one per suspect, and one per death.
+/// A queue of timers: a few per probe period, one per member that is suspected to be dead, and one
+/// per death.
 #[derive(Default)]
 pub(super) struct Timers {
     heap: BinaryHeap<Reverse<(Instant, Timer<SwimIdentity>, u64)>>,

@@ -1,4 +1,8 @@
 //! The receiving side of a node: sessions with neighbours, their turns and their pieces.
+//!
+//! A *session* is the stream on which two neighbours tell each other which pieces they have. Each
+//! side begins it with an *offer*, which lists its pieces. A *turn* is a neighbour's permission to
+//! request one *batch* of consecutive pieces now.
 
 use std::time::Instant;
 
@@ -131,7 +135,7 @@ impl Node {
         self.run_actions([at], now);
     }
 
-    /// Handles a neighbour that offers no turn.
+    /// Handles a request for a turn that the neighbour has refused, or that has failed.
     pub fn handle_no_turn(
         &mut self,
         from: NodeId,

@@ -1,4 +1,5 @@
-//! The node as a home: it answers calls, searches for holders, and informs other homes.
+//! The node as a home: it answers calls, searches for holders, and informs other homes. A *search*
+//! asks all members whether they hold a task (`search`).
 
 use std::time::Instant;
 
@@ -39,8 +40,8 @@ impl Node {
         now: Instant,
     ) -> Option<Reply> {
         self.mark_active(now);
-        // Answer the member's delayed calls first. A Register that ran after this call would add it
-        // again.
+        // Answer the member's delayed calls first. This call withdraws the member from the task,
+        // and a Register that ran after it would add the member again.
         if let Call::ServiceDown(request) = &call {
             self.answer_delayed(
                 |call| (call.from, call.task) == (from, request.task),
@@ -50,8 +51,9 @@ impl Node {
         }
         if let Some((task, geometry)) = self.home.wanted_by(&call) {
             self.search(from, task, geometry, view, now);
-            // The caller is already fetching, so its lease does not wait for the search. The search
-            // is still needed, because the caller may have started without a lease.
+            // The member is already fetching, so its lease does not wait for the search. The search
+            // is still needed, because the member may have started without a lease, and so without
+            // a search.
             if matches!(&call, Call::Register(request) if !request.runs.is_empty()) {
                 self.home.searches.record_fetch(task, now);
             }
@@ -195,9 +197,10 @@ impl Node {
         }
     }
 
-    /// Supplies the home with signs of life, and returns whether it waits for any member.
+    /// Tells the home which members have sent packets. Returns whether the home watches any member,
+    /// or a call is still delayed.
     pub(super) fn pulse_home(&mut self, view: &dyn NodeView, now: Instant) -> bool {
-        // A caller that waited longer would conclude that this home is silent.
+        // A member whose call waited longer would conclude that this home is silent.
         self.answer_delayed(|call| now >= call.since + times::PULSE, view, now);
         self.home.searches.expire(now);
         let HomeRole { home, packets, .. } = &mut self.home;

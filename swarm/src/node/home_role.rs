@@ -44,7 +44,7 @@ impl HomeRole {
         }
     }
 
-    /// Returns the task and its layout if the caller is looking for pieces.
+    /// Returns the task and its piece layout if the sender of `call` is looking for pieces.
     pub(super) fn wanted_by(&self, call: &Call) -> Option<(TaskId, Geometry)> {
         match call {
             Call::Register(request) if !request.have.as_ref().is_some_and(Bitmap::is_full) => {

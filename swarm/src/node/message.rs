@@ -6,7 +6,7 @@ use crate::task::Action;
 use crate::upload::TurnTicket;
 use crate::wire::{Call, Offer, Reply};
 
-/// Identifies a call or an offer, and its response.
+/// Identifies a call to a home or an offer of a session, and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestNumber(pub u64);
 
@@ -21,7 +21,7 @@ pub enum NodeMessage {
     Call(RequestNumber, Box<Call>),
     /// The response to a call.
     Reply(RequestNumber, Box<Reply>),
-    /// Opens a session.
+    /// Opens a session, in which two neighbours tell each other which pieces they have.
     Offer(RequestNumber, Box<Offer>),
     /// The response to an offer.
     Offered(RequestNumber, Box<SessionAnswer>),
@@ -30,7 +30,8 @@ pub enum NodeMessage {
         /// Whether the sender still serves the pieces that it offered.
         serving: bool,
     },
-    /// Requests a turn. Carries the number of pieces that the requester holds.
+    /// Requests a turn, which is the permission to take one batch of pieces. Carries the number of
+    /// pieces that the requester holds.
     Ask(u32),
     /// Offers a turn. May suggest a piece that only the sender has.
     Turn(TurnTicket, Option<PieceIndex>),
@@ -69,7 +70,7 @@ pub enum NodeOutput {
         /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Gossip the quarters of a task that this node holds.
+    /// Gossip how much of a task this node holds, in quarters (0 to 4).
     Announce(TaskId, Geometry, u8),
     /// Ask the members for the holders of a task, and report to `Node::handle_search_progress`.
     Search {
@@ -80,7 +81,7 @@ pub enum NodeOutput {
     },
     /// A member has told this home that it holds all of a task.
     Completed(TaskId, Geometry),
-    /// An action that concerns the upstream. Report its result to the task with
+    /// An action that concerns the upstream. Pass its result to the task's downloader with
     /// `Node::with_downloader`.
     Registry(TaskId, Action),
     /// Send pieces, then call `Node::handle_uploaded` or `Node::handle_upload_failed`.

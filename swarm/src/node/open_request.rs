@@ -1,4 +1,4 @@
-//! A call or an offer that awaits its response.
+//! A call to a home, or an offer of a session to a peer, that awaits its response.
 
 use std::time::Instant;
 
@@ -10,7 +10,8 @@ pub(super) struct OpenRequest {
     pub(super) to: NodeId,
     pub(super) kind: RequestKind,
     pub(super) sent_at: Instant,
-    /// The recipient's packet count when the request was sent.
+    /// The recipient's packet count (the packets received from it so far) when the request was
+    /// sent.
     pub(super) packets_at_send: u64,
     /// The time of the next check for signs of life.
     pub(super) check_at: Instant,
@@ -21,7 +22,7 @@ pub(super) struct OpenRequest {
 /// The purpose of a request, which decides where its response goes.
 #[derive(Debug)]
 pub(super) enum RequestKind {
-    /// A pull's call, with the lease that it reports on.
+    /// A pull's call. If it is a `ReportPiece` that names a lease, this has the lease.
     Pull(TaskId, Option<LeaseId>),
     /// A pull's offer of a session.
     Session(TaskId),

@@ -21,8 +21,9 @@ use crate::task::{Action, Downloader, Fallback};
 use crate::upload::UnsharedPieces;
 use crate::wire::Call;
 
-/// Pulls whose homes are recomputed at a time. Each ranks all members, and other events wait
-/// meanwhile. The remaining pulls follow with the next pulses.
+/// Limit on the pulls whose lists of homes are recomputed at a time. Each list ranks all members,
+/// and other events wait meanwhile. The remaining pulls follow with the node's next periodic ticks
+/// (pulses).
 pub(super) const RANKINGS_MAX: usize = 16;
 
 /// The parameters of a new pull.
@@ -40,7 +41,8 @@ pub struct PullStart {
     pub alone: bool,
     /// Whether the pull is [scattered](crate::scatter).
     pub is_scattered: bool,
-    /// The length of the whole file, if the task is one of its parts.
+    /// The length of the whole file, if the task is one *part* of a large file, which is shared as
+    /// a task of its own.
     pub file_length: Option<u64>,
     /// The pull's upstream. The pulls of one upstream share a limit on their runs.
     pub upstream: RegistryTag,
@@ -87,15 +89,16 @@ pub(super) struct ActivePull {
     pub(super) unshared: UnsharedPieces,
     /// The downloader's next deadline.
     pub(super) wake_at: Instant,
-    /// The time of the first membership change that its homes do not reflect.
+    /// The time of the first membership change that the pull's list of homes does not reflect.
     pub(super) homes_stale_since: Option<Instant>,
     /// Packet counts of the members that owe a response.
     packets: PacketCounts,
     pub(super) upstream: RegistryTag,
     pub(super) credentials: RegistryTag,
-    /// The number of runs that the other pulls were last told about.
+    /// The number of this pull's runs that the other pulls were last told about.
     pub(super) runs: usize,
-    /// Whether the pull has no homes because the node is isolated. It still accepts sessions.
+    /// Whether the pull has no homes because the node is isolated, which means that it reaches no
+    /// peer (`isolation`). It still accepts sessions.
     isolated: bool,
     /// The home that this pull alone uses, if it keeps no pieces (`node::transient`).
     pub(super) private_home: Option<Box<Home>>,
@@ -302,7 +305,7 @@ impl Node {
         self.outputs.push_back(NodeOutput::Registry(task, action));
     }
 
-    /// Updates the homes that have been stale for longest.
+    /// Recomputes the lists of homes that have been out of date for longest.
     pub(super) fn refresh_homes(&mut self, view: &dyn NodeView, now: Instant) {
         let pulls = self.pulls.iter().enumerate();
         let by_age: BTreeSet<(Instant, usize)> = pulls
@@ -444,8 +447,8 @@ impl Node {
                 self.send(peer, task, NodeMessage::Offer(number, offer));
             }
             Action::RequestTurn { peer } => {
-                // An uploader first serves the peer that holds least, and an importer asks for a
-                // whole zone that lacks the piece.
+                // An uploader first serves the peer that holds least. A node that imports a piece
+                // asks on behalf of a whole zone that lacks it, so the node claims to hold nothing.
                 let downloader = &active.pull.task;
                 let is_import = downloader.imports_from(peer);
                 let holds = if is_import {

@@ -18,7 +18,8 @@ pub struct Reachability {
 }
 
 impl Reachability {
-    /// Returns the homes for `me` to try, best first. An isolated node has none.
+    /// Returns the homes for `me` to try, best first. An isolated node, which reaches no peer, has
+    /// none.
     #[must_use]
     pub fn homes(
         &self,

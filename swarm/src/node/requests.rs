@@ -1,4 +1,5 @@
-//! This node's unanswered calls and offers, and their timeouts.
+//! This node's unanswered *requests*, and their timeouts. A request is a call to a home, or an
+//! offer of a session to a peer. The *caller* is the code that drives the node.
 
 use std::time::Instant;
 
@@ -38,7 +39,8 @@ impl Node {
         let Some(OpenRequest { to, kind, .. }) = self.requests.remove(&number) else {
             return;
         };
-        // Neither the success nor the failure of an update affects which homes this node uses.
+        // Neither the success nor the failure of an update to another home affects which homes this
+        // node uses.
         if !matches!(kind, RequestKind::HomeUpdate) {
             self.home_responded(to);
         }
@@ -65,8 +67,8 @@ impl Node {
         self.deliver_reply(number, request.to, request.kind, failure, now);
     }
 
-    /// Handles a caller that no longer waits for its reply. A home that has been silent until now
-    /// counts as failed, so that the next caller does not wait for it too.
+    /// Handles a call from `expect_reply` whose reply is no longer awaited. A home that has been
+    /// silent until now counts as failed, so that the next call does not wait for it too.
     pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
         if let Some(request) = self.requests.remove(&number)
             && now >= request.sent_at + times::SILENCE
@@ -150,7 +152,7 @@ impl Node {
     ) -> RequestNumber {
         self.mark_active(now);
         self.last_request.0 += 1;
-        // A session may need two handshakes.
+        // An offer of a session gets more time, because it may need two handshakes.
         let timeout = match kind {
             RequestKind::Session(_) => times::TIMEOUT,
             _ => times::GONE,

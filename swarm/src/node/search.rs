@@ -1,8 +1,8 @@
 //! Decides when a home asks all members for the holders of a task, and how long it waits for them.
 //!
-//! A home knows only the members that have registered with it, so it searches before it has a piece
-//! fetched from the registry. The code that drives the node asks the members, and reports each
-//! [`SearchProgress`].
+//! A home knows only the members that have registered with it, so it searches before it lets a
+//! member fetch a piece from the registry. The code that drives the node asks the members, and
+//! reports each [`SearchProgress`].
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use crate::wire::Holder;
 /// Limit on concurrent searches. Beyond it, a task is fetched without one.
 const RUNNING_MAX: usize = 1024;
 
-/// The lowest expected rate at which a member verifies a blob of its runtime, in bytes per second.
+/// The lowest expected rate at which a member verifies a blob in its container runtime's store, in
+/// bytes per second.
 const READ_RATE_MIN: u64 = 32 << 20;
 
 /// The progress of a search.
@@ -25,7 +26,8 @@ const READ_RATE_MIN: u64 = 32 << 20;
 pub enum SearchProgress {
     /// A member holds pieces.
     Holder(Holder),
-    /// A member is verifying its runtime's copy.
+    /// A member is verifying its container runtime's copy of the blob, which it can serve
+    /// afterwards.
     Verifying,
     /// All members have answered, except those that failed to answer an earlier search.
     Settled,
@@ -55,17 +57,17 @@ struct RunningSearch {
     awaited_until: Instant,
     /// Until this time, leases wait for a member that is verifying its runtime's copy.
     verifying_until: Instant,
-    /// Whether the registry has failed meanwhile. Only a late answer can then supply the blob, so
-    /// the wait is longer.
+    /// Whether the registry has failed meanwhile. Only a holder that answers the search late can
+    /// then supply the blob, so the wait is longer.
     has_failed: bool,
 }
 
 #[derive(Debug)]
 struct RecentSearch {
-    /// The result counts until this time.
+    /// Until this time, the result is trusted and no new search begins.
     valid_until: Instant,
-    /// A member is fetching the task until at least this time. A search preceded its lease, so none
-    /// is needed meanwhile.
+    /// A member is fetching the task until at least this time. A search preceded its lease, so no
+    /// further search is needed meanwhile.
     fetched_until: Instant,
     /// The number of consecutive searches. Each result stays valid twice as long as the one before,
     /// which bounds the cost of a task that stays unavailable.

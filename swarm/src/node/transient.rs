@@ -15,8 +15,9 @@ use crate::home::Home;
 use crate::wire::{Call, Holder};
 
 impl Node {
-    /// Makes a pull transient, and returns whether it has. It does not if its neighbours need it,
-    /// which is when more of them download the blob than hold it, or if it depends on another zone.
+    /// Makes a pull transient, and returns whether that has happened. The pull stays as it is if
+    /// its neighbours need it, which is when more of them download the blob than hold it. It also
+    /// stays if it depends on another zone, or already uses no peers.
     ///
     /// `choose_window` is called last. It returns how many pieces to fetch ahead of the reader, or
     /// `None` to keep the pull as it is.
@@ -30,7 +31,8 @@ impl Node {
             return false;
         };
         let pull = &self.pulls[at].pull;
-        // A private home cannot assign imports, and would lease those pieces from the upstream.
+        // A private home cannot send the pull to holders in other zones, and would have those
+        // pieces fetched from the upstream.
         let needs_imports = pull.task.has_exporters() && pull.holders() == 0;
         if pull.is_alone() || needs_imports || pull.pulling_neighbours() > pull.holders() {
             return false;

@@ -1,4 +1,7 @@
 //! The sending side of a node: its peers' turns and the pieces sent on them.
+//!
+//! A *turn* is this node's offer to a peer to upload one batch of pieces now. A *slot* is a place
+//! among the concurrent uploads. A peer's *packet count* is the number of packets received from it.
 
 use std::time::{Duration, Instant};
 
@@ -72,7 +75,7 @@ impl Node {
     /// [`NodeMessage::Turn`] with the returned ticket follows.
     ///
     /// # Errors
-    /// This node has no part of the task, or its queue is full.
+    /// This node neither pulls nor stores the task, or its queue is full.
     pub fn handle_turn_request(
         &mut self,
         from: NodeId,
@@ -316,7 +319,8 @@ impl Node {
         }
     }
 
-    /// Returns the piece to suggest with a turn. During a pull, no other member has that piece.
+    /// Returns the piece to suggest with a turn. During a pull, no neighbour is known to have that
+    /// piece.
     fn suggest_piece(
         &mut self,
         task: &TaskId,

@@ -1,8 +1,11 @@
 //! Shares a node's runs at each upstream between its pulls.
 //!
-//! Each upstream has a *controller* ([`Concurrency`]) that sets the number of runs. The first
-//! credentials that an upstream rate-limits get a controller of their own, so that they do not slow
-//! down other users.
+//! Each upstream has a *controller* ([`Concurrency`]) that sets the number of concurrent runs
+//! (range requests). The first credentials that an upstream rate-limits get a controller of their
+//! own, so that they do not slow down other users.
+//!
+//! A *trial* is a short run that measures whether the upstream is far faster than the peers
+//! (`task::upstream_trial`). If it is, the upstream has *won*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;

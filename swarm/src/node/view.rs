@@ -1,4 +1,4 @@
-//! The facts that a node looks up instead of keeping them: gossip, packet counts and the cache.
+//! The state that a node looks up instead of keeping it: gossip, packet counts and the cache.
 
 use darter_tracker::{Bitmap, Geometry, NodeId, TaskId};
 
@@ -11,7 +11,8 @@ pub trait NodeView {
     fn is_member(&self, node: NodeId) -> bool;
 
     /// The live members in their order as homes of `task` ([`crate::rendezvous::order`]). The list
-    /// may end after the members that can matter.
+    /// may be cut off after the members that a node would call as a home, or send a home's updates
+    /// to.
     fn ranked(&self, task: &TaskId) -> Vec<NodeId>;
 
     /// The number of packets received from `node`, including acknowledgements.

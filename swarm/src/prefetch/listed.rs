@@ -11,12 +11,12 @@ use super::{
 };
 use crate::times;
 
-/// Limit on *guesses*: prefetched layers below a client's lowest request, which it may already
-/// have. Together they stay within [`AHEAD_BYTES_MAX`].
+/// Limit on *guesses*: prefetched layers that come before the first layer that the client has
+/// requested. The client may already have them. Together they stay within [`AHEAD_BYTES_MAX`].
 const GUESSES_MAX: usize = 2;
 
-/// Limit on the layers of a manifest that one poll looks up in the cluster. Docker builds no image
-/// with more.
+/// Limit on the layers of a manifest for which one poll checks whether other members pull them.
+/// Docker builds no image with more.
 const LOOKUPS_MAX: usize = 128;
 
 /// A manifest served to one client.

@@ -8,7 +8,7 @@ use darter_tracker::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReaderId(pub u64);
 
-/// Identifies one ranged response from the registry.
+/// Identifies a run: one range request to the upstream, and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RunId(pub u64);
 
@@ -43,13 +43,14 @@ pub enum Action {
         /// The request.
         request: ClientErrorRequest,
     },
-    /// Open a session, then call `handle_neighbour_up` or `handle_unreachable`.
+    /// Open a session, in which both sides tell each other their pieces. Then call
+    /// `handle_neighbour_up` or `handle_unreachable`.
     Connect {
         /// The peer.
         peer: NodeId,
     },
-    /// Request a turn, then call `handle_turn`, which returns the piece to take, or
-    /// `handle_turn_failed`.
+    /// Request a turn, which is the permission to take pieces from the peer. Then call
+    /// `handle_turn`, which returns the piece to take, or `handle_turn_failed`.
     RequestTurn {
         /// The peer.
         peer: NodeId,
@@ -93,7 +94,7 @@ pub enum Action {
         /// The response.
         run: RunId,
     },
-    /// Count a fallback to the registry.
+    /// Count a fallback to the registry in the metrics.
     CountFallback(Fallback),
 }
 

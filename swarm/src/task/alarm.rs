@@ -57,7 +57,8 @@ impl Alarm {
         wake
     }
 
-    /// The end of the grace period after a late wake-up, during which silence is not judged.
+    /// The end of the grace period after a late wake-up, during which a silent peer does not count
+    /// as failed.
     pub(super) fn grace(&self, now: Instant) -> Option<Instant> {
         self.monitor.grace(now)
     }

@@ -1,9 +1,11 @@
-//! Decides when a waiting reader's piece is fetched from the registry.
+//! Decides when a waiting reader's piece is fetched from the registry. A *reader* is a response
+//! that is being streamed to a client.
 //!
 //! Every wait for a peer has a time limit. After that, the reader's next piece comes from the
 //! registry: under an *urgent* lease, which the home grants regardless of its limits on runs, or
-//! without a lease if no home responds. Waiting for a lease that is making progress is not a stall.
-//! The home signals that case with `PullPieceResponse::Wait`.
+//! without a lease if no home responds. A wait for a piece that another member is fetching, and
+//! making progress with, needs no fallback. The home signals that case with
+//! `PullPieceResponse::Wait`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -29,8 +31,8 @@ pub enum ReaderNeed {
 impl Downloader {
     /// Handles pieces that `senders` have delivered to this node's other pulls. If this pull waits
     /// for one of these senders, or for a download slot, it is only queued and no peer is at fault.
-    /// Its stall timers restart, or the layers of one image would make the node blame healthy
-    /// peers.
+    /// The timers of its readers' waits restart, or the layers of one image would make the node
+    /// blame healthy peers.
     pub(crate) fn handle_other_deliveries(
         &mut self,
         mut senders: impl Iterator<Item = NodeId>,
@@ -168,8 +170,8 @@ impl Downloader {
         }
     }
 
-    /// Drops the peers that keep a reader waiting for `piece`. Their offers count again once the
-    /// home lists them.
+    /// Cancels the requests to the peers that keep a reader waiting for `piece`, and forgets the
+    /// pieces that they offer. Those count again once the home lists the peers as holders.
     fn drop_stalled_peers(&mut self, piece: PieceIndex, now: Instant) {
         for peer in self.stalled_peers(piece, now) {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
@@ -189,8 +191,9 @@ impl Downloader {
             self.requeue(failed);
             let offered = self.forget_offers(peer);
             if self.link.registered_home() == Some(peer) {
-                // A home is never told that it is unreachable itself (see `blame`). Report the
-                // pieces as missing, so that it stops listing itself for them and leases them.
+                // The peer is also the home, and a home is never told that it is unreachable itself
+                // (see `blame`). Report the pieces as missing, so that it stops listing itself for
+                // them and leases them.
                 let missing = offered
                     .into_iter()
                     .filter(|piece| !self.pieces.held().contains(*piece));

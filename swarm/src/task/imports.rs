@@ -1,5 +1,5 @@
 //! The downloader's part in *imports*: the pieces that it takes from another zone, for all of its
-//! own zone. The home assigns them.
+//! own zone. The home assigns them. The member that sends them is their *exporter*.
 
 use std::time::Instant;
 
@@ -20,8 +20,8 @@ impl Downloader {
             .is_some_and(|neighbour| neighbour.is_exporter)
     }
 
-    /// Whether the home has named a member of another zone. This node has no session with it, so it
-    /// does not know all the pieces that it can get from there.
+    /// Whether the home has named a member of another zone. This node has no session with it, so
+    /// this node does not know all the pieces that it can get from there.
     #[must_use]
     pub fn has_exporters(&self) -> bool {
         self.neighbours
@@ -30,7 +30,7 @@ impl Downloader {
     }
 
     /// Opens sessions with the exporters while the home is silent and assigns no imports. Traffic
-    /// between zones is then the lesser evil than every node fetching from the upstream.
+    /// between zones then costs less than every node fetching from the upstream.
     pub(super) fn drive_imports(&mut self, now: Instant) {
         if !self.has_zones || !self.link.is_silent(&self.timeouts, now) {
             return;

@@ -5,6 +5,9 @@
 //! moves to the next. Higher-ranked homes are retried periodically, and the first to respond
 //! becomes current again. Runs in progress are registered with the new home
 //! ([`RegisterRequest::runs`]), so they are not fetched twice.
+//!
+//! A *report* in this module is a `ReportPiece` call, which tells the home about new pieces, and
+//! renews or releases a lease. A *sign of life* is any packet from the home.
 
 mod calls;
 
@@ -25,9 +28,9 @@ use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::silence::SilenceEstimator;
 use crate::{batch, run_length, scatter, times};
 
-/// Limit on the total size of the batches that a node's runs from one upstream are reading. Each run
-/// holds its current batch in memory, so large batches allow fewer runs. A partial read
-/// may have this much for itself.
+/// Limit on the total size of the batches that a node's runs from one upstream are reading. Each
+/// run holds its current batch in memory, so large batches allow fewer runs. A partial read, whose
+/// readers want only some pieces, may exceed this, because each of its readers may have a run.
 const RUNS_BYTES_MAX: u32 = 48 << 20;
 
 /// The state of the calls to the homes.
@@ -40,7 +43,7 @@ pub(super) struct HomeLink {
     /// Whether the current home has answered a Register.
     registered: bool,
     /// Whether any home has ever answered a Register. Later homes are told so, because leases of
-    /// that home may still be active.
+    /// the earlier home may still be active.
     has_ever_registered: bool,
     /// The Register state of each home that was tried.
     register_states: BTreeMap<NodeId, RegisterState>,
@@ -134,8 +137,8 @@ impl HomeLink {
         if at > self.current {
             return false;
         }
-        // The home stalled and does not know the newer runs, so switching would stop them. Register
-        // again.
+        // A higher-ranked home has answered late. It does not know the runs that began after the
+        // Register, so switching to it would stop them. It gets another Register instead.
         if at < self.current && sent_at.is_some_and(began_since) {
             return false;
         }
@@ -277,7 +280,7 @@ impl HomeLink {
     }
 
     /// When to fail over unless the home shows a sign of life. Failover is cheap: the runs continue
-    /// under the next home, and a response from this home reverts it.
+    /// under the next home, and a response from this home makes it current again.
     fn failover_at(&self, timeouts: &SilenceEstimator) -> Option<Instant> {
         Some(self.waiting_since()? + timeouts.timeout(self.home()?, times::SILENCE))
     }
@@ -388,8 +391,8 @@ impl Downloader {
     }
 
     /// Handles a membership change. A pull keeps the home it is registered with as long as that is
-    /// a member, since that home knows the leases and holders. The exception is the last of
-    /// `homes`, which may be this node as its own last resort.
+    /// a member, since that home knows the leases and holders. The exception is a home that comes
+    /// last in `homes`, since that may be this node as its own last resort.
     pub(crate) fn handle_members(
         &mut self,
         mut homes: Vec<NodeId>,
@@ -523,8 +526,8 @@ impl Downloader {
         resumes
     }
 
-    /// Whether this is a prefetch from an upstream that limits requests. It must leave the few that
-    /// are allowed to the blobs that clients read.
+    /// Whether this is a prefetch from an upstream that rate-limits this node. A prefetch must
+    /// leave the few requests that are allowed to the blobs that clients read.
     pub(super) fn is_prefetch_suspended(&self) -> bool {
         self.readers.background && self.upstream.advice.is_limiting
     }
@@ -558,7 +561,8 @@ impl Downloader {
         if let Some(lacking) = self.request_trial(now) {
             return self.send_pull(home, lacking, None, true, now);
         }
-        // An urgent piece does not wait for the next scheduled request.
+        // A piece that a reader has waited too long for is *urgent*, and does not wait for the next
+        // scheduled request.
         let urgent = self.urgent_piece(now);
         let due = if std::mem::take(&mut self.link.pull_calls.is_outdated) {
             now
@@ -660,8 +664,9 @@ impl Downloader {
         if is_partial {
             Mark::Only.put(&mut lacking);
         } else if self.readers.window.is_some() {
-            // A pull that fetches only a window ahead of its readers wants all pieces only if it
-            // needs one response for the rest of the blob (see `move_window`).
+            // This pull normally fetches only a window ahead of its readers, but now wants all
+            // pieces. That means that it needs one response for the rest of the blob (see
+            // `move_window`).
             Mark::Last.put(&mut lacking);
         }
         self.send_pull(home, lacking, urgent, can_fetch, now);

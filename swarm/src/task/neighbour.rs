@@ -1,4 +1,8 @@
 //! A downloader's state for one peer.
+//!
+//! A *session* is the stream on which the peer *offers* pieces, which means that it says that it
+//! has them. A *turn* is the peer's permission to request one batch of pieces now. A *sign of life*
+//! is any packet from the peer.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -49,7 +53,7 @@ pub struct Neighbour {
     backoff_until: Option<Instant>,
     /// Failures since the last delivery. Each doubles the backoff.
     failures: u32,
-    /// The times that the peer was busy since the last delivery.
+    /// The number of times that the peer was busy since the last delivery.
     refusals: u32,
     /// The last observed sign of life.
     last_seen: Option<Instant>,
@@ -118,8 +122,8 @@ impl Neighbour {
         self.extend_backoff(now + self.failure_backoff().max(times::GONE));
     }
 
-    /// Extends the backoff to `until`. It never shortens one, so a peer that lied is not retried
-    /// sooner because it was also busy.
+    /// Extends the backoff to `until`. It never shortens one, so a peer that has sent wrong bytes
+    /// is not retried sooner because it was also busy.
     fn extend_backoff(&mut self, until: Instant) {
         self.backoff_until = self.backoff_until.max(Some(until));
     }
@@ -146,7 +150,7 @@ impl Neighbour {
         self.offered.common(wanted)
     }
 
-    /// Whether the peer is connected and lacks `piece`.
+    /// Whether a session is open or being opened, and the peer does not offer `piece`.
     #[must_use]
     pub fn lacks(&self, piece: PieceIndex) -> bool {
         self.is_open_or_opening && !self.offered.contains(piece)

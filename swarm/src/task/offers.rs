@@ -1,4 +1,5 @@
-//! Tracks neighbours and the pieces that they offer.
+//! Tracks neighbours and the pieces that they offer. A neighbour *offers* the pieces that it says
+//! it has. It says so in a *session*, which is a stream between the two.
 
 use std::time::Instant;
 
@@ -16,8 +17,8 @@ impl Downloader {
         if has.pieces() != self.geometry.pieces() {
             return;
         }
-        // A simultaneous open creates two sessions. Keep the first one's updates, which may be
-        // newer than the second one's offer.
+        // If both sides open a session at the same time, there are two. The peer's known pieces are
+        // then kept, because the first session's updates may be newer than `has`.
         if self
             .neighbours
             .get(&peer)
@@ -104,9 +105,12 @@ impl Downloader {
     /// thus requested even if its announcement was lost. If the peer lacks it, the home is notified
     /// and stops listing that peer.
     ///
-    /// An exporter gets no session, so this node knows only the pieces that it is to import.
+    /// An *exporter*, which is a holder in another zone, gets no session. So this node knows only
+    /// those of its pieces that the home has told it to import.
     pub(crate) fn add_sources(&mut self, sources: &[PieceSource], now: Instant) {
-        // A mark without pieces has taken the place of the reply that this node asked for.
+        // The home has only said that another zone pulls the task (`import_mark::without_pieces`).
+        // That took the place of the reply that this node asked for, so the node asks again at
+        // once.
         if matches!(sources, [mark] if mark.pieces.count == 0) {
             self.link.pull_calls.is_outdated = true;
         }

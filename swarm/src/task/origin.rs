@@ -3,7 +3,12 @@
 //! responses, `hedge` replaces slow ones, and `tail` speeds up a long one.
 //!
 //! A run is read on *credit*: the caller reads only the pieces that [`Action::ReadBatch`] allows.
-//! The task can thus pause a response, and bounds the pieces that wait in memory for the disk.
+//! The task can thus stop reading a response for a while, and bounds the pieces that wait in memory
+//! for the disk.
+//!
+//! A *report* is a `ReportPiece` call, which renews or releases a run's lease. The *registry* is
+//! the upstream, of whatever kind. It is *preparing* a response if it is unusually slow to begin
+//! it.
 
 mod events;
 mod hedge;
@@ -31,8 +36,8 @@ use crate::times;
 /// responded quickly, [`times::LONGEST_WAIT`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limit on the batches of a run that may be read but have not been reported. Each has at least
-/// one piece.
+/// Limit on the batches of a run that the caller may read but has not yet passed to
+/// `handle_origin_pieces`. Each has at least one piece.
 pub const CREDITS_MAX: u32 = READ_AHEAD_PIECES;
 
 /// Limit on concurrent runs for partial reads. It is one less than a Register can list, because one
@@ -58,12 +63,12 @@ pub(super) struct UpstreamRuns {
     pub(super) sample: UpstreamSample,
     /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
     pub(super) may_replace: bool,
-    /// Whether a long run may get tail runs.
+    /// Whether a long run may get tail runs, which are further requests for its last pieces.
     may_fetch_tails: bool,
     /// Whether a tail run has failed. The file has probably changed, so no further one starts.
     has_failed_tail: bool,
-    /// The *pace*, in pieces per [`times::TIMEOUT`], of the last run that has finished or was
-    /// hedged.
+    /// The rate of the last run that has finished or was hedged, in pieces per [`times::TIMEOUT`].
+    /// A rate in that unit is called a *pace*.
     usual_pace: Option<u32>,
     /// The number of waiting readers in a partial read. Each would have a request of its own
     /// without the agent, so each may have a run.
@@ -140,7 +145,7 @@ impl UpstreamRuns {
         actions
     }
 
-    /// Starts a run of only `pieces` within `span`.
+    /// Starts a *scattered* run, which fetches only `pieces` within `span`.
     pub(super) fn start_scattered(
         &mut self,
         lease: Option<(NodeId, LeaseId)>,
@@ -188,8 +193,9 @@ impl UpstreamRuns {
         self.runs.values().any(Run::is_whole)
     }
 
-    /// Records that the registry has not started to respond to a run. If it has served part of the
-    /// blob quickly, it has the blob, and the normal timeout applies.
+    /// Records that the registry has not started to respond to a run. If the registry has served
+    /// part of the blob quickly, it has the blob. The run then does not count as preparing, and
+    /// times out after `FIRST_BYTE_TIMEOUT`.
     pub(super) fn record_preparing(&mut self, run: RunId, now: Instant) {
         if let Some(state) = self.runs.get_mut(&run)
             && !self.is_prompt
@@ -367,8 +373,8 @@ impl UpstreamRuns {
     pub(super) fn pause(&mut self, pause: Option<Pause>, now: Instant) {
         if let Some(pause) = pause {
             self.policy.wait_until(now + pause.left.min(times::STALE));
-            // A fetcher that awaits a response reports a short pause again and again. The wait must
-            // not count as a stall of this pull.
+            // A member whose registry is preparing a response reports a short pause to the home
+            // again and again (see `next_report`). The wait must not count as a stall of this pull.
             if pause.left <= times::GONE {
                 self.preparing_elsewhere_at = Some(now);
             }
@@ -388,9 +394,9 @@ impl UpstreamRuns {
             .collect()
     }
 
-    /// Moves the runs to a new home's `leases` and truncates them to match. Runs without a lease
-    /// stop. Leases for runs that have already ended are released, or the home would wait for them
-    /// to expire.
+    /// Moves the runs to a new home's `leases` and truncates them to match. Runs for which that
+    /// home has granted no lease stop. Leases for runs that have already ended are released, or the
+    /// home would wait for them to expire.
     pub(super) fn rebind(&mut self, home: NodeId, leases: &[Lease]) -> Vec<Action> {
         // A former home's leases need not be released.
         self.releases.clear();
@@ -528,8 +534,9 @@ impl UpstreamRuns {
         self.policy.may_request(now) && self.runs.len() < runs_max
     }
 
-    /// Applies the reported state of a lease. A run may have a new lease by now, from a home that
-    /// this node left and returned to. The state of the old lease does not affect it.
+    /// Applies the state of a lease that a home has returned. A run may have a new lease by now,
+    /// from a home that this node left and returned to. The state of the old lease does not affect
+    /// that run.
     pub(super) fn apply_lease_state(
         &mut self,
         lease: (NodeId, LeaseId),
@@ -541,7 +548,7 @@ impl UpstreamRuns {
         let mut runs = self.runs.iter();
         let (&run, state) = runs.find(|(_, run)| run.lease == Some(lease))?;
         // The home may lease the blob to another member, but this response continues. Without
-        // ranges, a new one would start at the first byte and could stall at the same place.
+        // ranges, a new response would start at the first byte and could stall at the same place.
         if state.is_whole() && state.response == ResponseState::Streaming {
             return None;
         }
@@ -591,7 +598,8 @@ impl UpstreamRuns {
             let left = paused_until
                 .map(|until| until.saturating_duration_since(now))
                 .filter(|left| !left.is_zero());
-            // The caller fills in the registry.
+            // The code that sends the call fills in the registry's tag, which this crate does not
+            // know.
             let pause = left.map(|left| Pause {
                 registry: RegistryTag::default(),
                 left,
@@ -606,8 +614,8 @@ impl UpstreamRuns {
             let needs_renewal = now >= run.reported_at + times::SIGN_OF_LIFE;
             run.lease.is_some_and(|(to, _)| to == home) && (run.unreported || needs_renewal)
         };
-        // A report renews one lease, and takes a round trip. The runs take turns, so that none
-        // expires.
+        // A report renews one lease, and takes a round trip. The run that was reported longest ago
+        // goes first, so that no lease expires.
         let due = self.runs.values_mut().filter(is_due);
         let run = due.min_by_key(|run| run.reported_at)?;
         let is_alive = now.saturating_duration_since(run.last_active) < times::SIGN_OF_LIFE * 2
@@ -656,7 +664,8 @@ pub(super) struct RunReport {
     /// `None` if the run has made no progress that would renew the lease.
     pub(super) lease: Option<LeaseId>,
     pub(super) release: bool,
-    /// The backoff that the registry asked for.
+    /// How long other members should send the registry no request. The registry has asked for a
+    /// backoff, or is still preparing this run's response.
     pub(super) pause: Option<Pause>,
 }
 

@@ -1,5 +1,6 @@
 //! Decides which pieces are fetched: all, the ranges that readers request, or a window ahead of the
-//! readers.
+//! readers. A *reader* is a response that is being streamed to a client. A pull has a window if the
+//! disk is too slow to keep its pieces (`node::transient`).
 
 use std::time::Instant;
 
@@ -29,7 +30,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Sets whether the upstream may refuse any request after the next one. Call this regularly.
+    /// Sets whether the upstream may refuse any request after the next one, for example because a
+    /// token expires. Call this regularly.
     pub fn set_next_request_may_be_last(&mut self, may_be_last: bool, now: Instant) {
         self.readers.may_be_last = may_be_last;
         self.move_window(now);

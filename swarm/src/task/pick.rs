@@ -1,5 +1,5 @@
-//! Chooses the peers to ask for turns, and the piece to take on each turn. Pieces are preferred in
-//! this order:
+//! Chooses the peers to ask for turns, and the piece to take on each turn. A *turn* is a peer's
+//! permission to request one batch of pieces now. Pieces are preferred in this order:
 //!
 //! 1. From one of a few holders of the whole blob, a piece that only they have (`stripes`).
 //!    Otherwise several holders would send the same pieces.
@@ -10,9 +10,10 @@
 //! 5. The rarest piece, so that neighbours have something to exchange. Ties are broken at random,
 //!    or in reading order if all neighbours have the piece.
 //!
-//! Every neighbour with a wanted piece is asked for a turn. After a turn finds no free download
-//! slot, only two neighbours are asked for each slot that frees up. The piece is chosen only when
-//! the turn arrives, so no piece waits for a busy neighbour while another could serve it.
+//! Every neighbour with a wanted piece is asked for a turn. A *download slot* is a place among the
+//! node's concurrent downloads. After a turn finds no free slot, only two neighbours are asked for
+//! each slot that frees up. The piece is chosen only when the turn arrives, so no piece waits for a
+//! busy neighbour while another could serve it.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -35,8 +36,8 @@ pub(super) struct TurnRequests {
     /// Whether requests are suspended for lack of a download slot.
     pub(super) is_waiting_for_slot: bool,
     /// The number of turn requests that have failed since the last `Downloader::advance`. A task
-    /// that waits for a slot asks as many other peers instead, or the slots that it was offered
-    /// would stay unused.
+    /// that waits for a slot asks the same number of other peers instead. Otherwise the slots that
+    /// it was offered would stay unused.
     pub(super) unanswered: usize,
 }
 
@@ -232,8 +233,8 @@ impl Downloader {
         !eligible_peers.is_empty()
     }
 
-    /// Returns the eligible peers in random order, starting with those that this node imports from,
-    /// and then those that have a piece a reader is waiting for.
+    /// Returns the eligible peers in random order, starting with those in other zones that this
+    /// node imports from (`imports`), and then those that have a piece a reader is waiting for.
     fn peers_by_priority(&mut self, now: Instant) -> Vec<NodeId> {
         let wanted = self.wanted();
         let due = |waiting: &&WaitingReader| {
@@ -365,7 +366,8 @@ impl Downloader {
         };
         let suggested = suggested.filter(exclusive);
         // The suggestion beats a reader's piece, except for the blob's first piece. No client can
-        // start without that, and its holder has nothing else yet when it arrives.
+        // start without the first piece, and its holder has no other piece yet when the first one
+        // arrives there.
         let awaited = self
             .first_awaited_piece(peer, &wanted, self.tuning.reader_priority_delay, now)
             .filter(|piece| suggested.is_none() || piece.0 == 0);

@@ -1,4 +1,5 @@
-//! Times how long readers wait for pieces that a peer offers but does not deliver.
+//! Times how long readers wait for pieces that a peer offers but does not deliver. A *reader* is a
+//! response that is being streamed to a client.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -59,9 +59,10 @@ impl Downloader {
                 .iter()
                 .filter(|piece| self.pieces.offer_count(*piece) == stripes)
         };
-        // The holder of another stripe, or the member that took a piece, may fail to deliver it. A
-        // reader therefore takes its piece from any stripe after half the stall timeout, before it
-        // would blame all holders. It takes the blob's first piece much sooner.
+        // The holder of another stripe, or the member that took a piece from that holder, may fail
+        // to deliver the piece. A reader therefore takes its piece from any stripe after half the
+        // longest wait for an offered piece (`stall`). After the whole wait, this node would blame
+        // all holders. It takes the blob's first piece much sooner.
         let wait_min = self.stalled.timeout(&self.tuning) / 2;
         let first_is_stuck =
             |piece: &PieceIndex| piece.0 == 0 && self.pieces.offer_count(*piece) > stripes;

@@ -1,4 +1,5 @@
-//! The state of an upstream trial. `upstream_trial` has its rules.
+//! The state of an *upstream trial*: a short run that measures whether the upstream is far faster
+//! than the peers. `upstream_trial` has its rules.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Fetches pieces from the upstream although peers offer them, if it is far faster than they are.
-//! Without this, a slow holder would make a pull slower than it is without darter.
+//! Fetches pieces from the upstream although peers offer them, if the upstream is far faster than
+//! they are. Without this, a slow holder would make a pull slower than it is without darter.
 //!
 //! Only a request shows the upstream's rate. So a pull whose peers are slow asks its home for a
 //! short *trial* run. The upstream *wins* a trial if it is [`FAR_FASTER`] times as fast as the
@@ -54,7 +54,8 @@ impl Downloader {
         }
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
         let piece_time = Duration::from_secs_f64(piece_bytes / rate.max(1) as f64);
-        // An exporter shows only the few pieces that are assigned to this node.
+        // Of a holder in another zone, this node knows only the few pieces that it is to import. So
+        // all wanted pieces count as offered then.
         let has_exporters = self.has_exporters();
         let offered = self
             .wanted()
@@ -167,7 +168,8 @@ impl Downloader {
         if !run.contains(piece) {
             return;
         }
-        // The clock starts at the first piece, because its time includes setting up the connection.
+        // The clock starts when the first piece has arrived, because the time until then includes
+        // setting up the connection.
         let began = began.unwrap_or(now);
         let peers_time = trial.piece_time * (run.count - 1);
         let pieces_max = (RUN_BYTES_MAX / u64::from(self.geometry.piece_size().bytes())) as u32;

@@ -1,5 +1,5 @@
-//! Adapts the number of upload slots: enough to fill the uplink, and fewer if it is slower than the
-//! downlink.
+//! Adapts the number of upload slots, which is the number of concurrent uploads: enough to fill the
+//! uplink, and fewer if it is slower than the downlink.
 //!
 //! On a slow uplink, more concurrent uploads make each one slower. The queue at that link also
 //! delays this node's requests and acknowledgements, which hurts its downloads. In the lab, two of
@@ -8,10 +8,11 @@
 //! to 1.13.
 //!
 //! In a large swarm, members upload about as much as they download. A member that uploads half as
-//! much with all slots busy has too many slots. With a smaller shortfall, it tries half the slots
-//! and keeps that number if the upload rate holds. The download rate alone is no guide, since a
-//! congested uplink has been seen to cut it to a third. One more slot is tried periodically (a
-//! *probe*, in this module), because with few slots the receivers may be the bottleneck.
+//! much as it downloads, with all slots busy, has too many slots. With a smaller shortfall, it
+//! tries half the slots and keeps that number if the upload rate holds. The download rate alone is
+//! no guide, since a congested uplink has been seen to cut it to a third. One more slot is tried
+//! periodically (a *probe*, in this module), because with few slots the receivers may be the
+//! bottleneck.
 
 use std::time::Duration;
 
@@ -141,7 +142,7 @@ impl UploadSlots {
             return;
         }
         let proportional = ((self.max as f64 * share).round() as usize).clamp(self.min, self.max);
-        // Skip this if more slots have proved faster.
+        // Jump to the number that is proportional to `share`, unless more slots have proved faster.
         if proportional * 2 <= self.allowed && !self.probe_up {
             return self.set(proportional, share);
         }

@@ -1,9 +1,9 @@
 //! Complaints about members that failed a peer or lacked a piece they were listed for.
 //!
 //! A single complaint affects only the complainant, or a few pieces. The home acts for all members
-//! once two have complained. The accused member is then *banned*: the home names it to nobody. A
-//! member's *distrusted* set consists of the banned members, those that it has complained about,
-//! and itself.
+//! once two have complained. The accused member is then *banned*: the home names it to nobody as a
+//! holder or a neighbour. A member's *distrusted* set consists of the banned members, those that it
+//! has complained about, and itself.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -14,16 +14,17 @@ use super::Swarm;
 use crate::home::introductions::DEGREE_MAX;
 use crate::times;
 
-/// A member with this many distinct complainants is not offered to any member for
-/// [`times::FORGET_AFTER`]. One complaint is not enough.
+/// A member with this many distinct complainants is banned for [`times::FORGET_AFTER`]. One
+/// complaint is not enough.
 const BLAME_QUORUM: usize = 2;
 
 /// Limit on complaints kept per member, enough for all its neighbours. The latest are kept.
 const COMPLAINTS_MAX: usize = DEGREE_MAX;
 
-/// One report is enough to remove a piece from its holder's bitmap, which allows it to be fetched
-/// again. To bound the cost of false reports, this is done for only one in this many of a blob's
-/// pieces, plus one. Further reports count as complaints against the holder.
+/// One report that a holder lacks a piece is enough to remove the piece from that holder's bitmap.
+/// The piece can then be fetched from the upstream again. To bound the cost of false reports, this
+/// is done for only one in this many of a blob's pieces, plus one. Further reports count as
+/// complaints against the holder.
 const WITHDRAWN_DIVISOR: u32 = 16;
 
 /// One member's complaint about another.
@@ -31,8 +32,8 @@ const WITHDRAWN_DIVISOR: u32 = 16;
 pub(super) struct Complaint {
     at: Instant,
     /// Whether this is a first, brief silence. The member may only have stalled, so the complaint
-    /// counts for the complainant alone while this home still sees it alive. On a busy host, a
-    /// healthy fetcher can be silent to several peers for a second.
+    /// counts for the complainant alone while this home still sees the accused member alive. On a
+    /// busy host, a healthy fetcher can be silent to several peers for a second.
     silent: bool,
 }
 
@@ -62,8 +63,8 @@ impl Swarm {
             pieces = ?request.pieces,
             "a member reported a peer failure"
         );
-        // One corrupt piece is no reason to avoid the holder of all the others. The holder reports
-        // the piece when it has it again.
+        // One corrupt piece is no reason to avoid the holder of all the others. The holder tells
+        // the home when it has the piece again.
         let lacks_pieces = request.kind == ErrorKind::NotFound && !request.pieces.is_empty();
         if lacks_pieces && self.withdraw(request.peer, &request.pieces) {
             return Ok(());
@@ -138,9 +139,9 @@ impl Swarm {
         true
     }
 
-    /// Returns the members not to offer to `requester`: itself, those that failed it, and those
-    /// that failed several members. The set is small, so subtracting it from a piece's holder count
-    /// is cheaper than scanning a thousand members.
+    /// Returns the members not to name to `requester`: itself, those that failed it, and the banned
+    /// ones. The set is small, so subtracting it from a piece's holder count is cheaper than
+    /// scanning a thousand members.
     pub(super) fn distrusted(&self, requester: NodeId, now: Instant) -> BTreeSet<NodeId> {
         let failed_requester = |node: &&NodeId| {
             let complaint = self
@@ -157,7 +158,7 @@ impl Swarm {
             .collect()
     }
 
-    /// Returns the members that are never offered because they failed several others.
+    /// Returns the members that are named to nobody, because they failed several others.
     pub(in crate::home) fn banned(&self, now: Instant) -> BTreeSet<NodeId> {
         if self.suspects.is_empty() {
             return BTreeSet::new();

@@ -2,12 +2,14 @@
 //!
 //! Members may disagree about the membership, for example after a join or when a partition heals.
 //! Each of their homes would then have the whole blob fetched. To prevent this, an active home
-//! sends updates to the next members in rank, since members that do not know it use one of those as
-//! their home. Two such *rival* homes exchange their held and leased pieces, which are their
-//! *claims*, and some member ids. Neither leases a piece that the other claims.
+//! sends updates to the members that rank next as homes of the task (`rendezvous`). A member that
+//! does not know this home uses one of those instead. Two such *rival* homes exchange their held
+//! and leased pieces, which are their *claims*, and some member ids. Neither leases a piece that
+//! the other claims.
 //!
-//! Another home's claim can only delay a lease. It counts once per piece, for [`times::STALE`]. The
-//! members that it lists are added to this home's introductions and replace none.
+//! Another home's claim can only delay a lease. A claim counts once per piece, for
+//! [`times::STALE`]. The members that a rival lists are added to this home's introductions and
+//! replace none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -20,8 +22,8 @@ use crate::rendezvous;
 use crate::times;
 use crate::wire::HomeUpdate;
 
-/// The members of one other home that a member is introduced to. With only one, it would stall
-/// whenever that neighbour is slow.
+/// The number of members of one other home that a member is introduced to. With only one, the
+/// member would stall whenever that neighbour is slow.
 const FOREIGN_PER_HOME: usize = 4;
 
 /// Limit on the members of all other homes that a member is introduced to.
@@ -45,10 +47,10 @@ pub(super) struct Bridge {
     /// When `ranked` was computed.
     ranked_at: Option<Instant>,
     rivals: BTreeMap<NodeId, RivalHome>,
-    /// When each piece was first ceded to another home.
+    /// When another home first claimed each piece.
     claimed_at: Vec<Option<Instant>>,
     /// Whether this home has already deferred to a higher-ranked one, by leasing only the pieces
-    /// that readers wait for during [`times::GONE`].
+    /// that readers wait for. That restriction lasts for [`times::GONE`].
     deferred: bool,
     /// The first member to list in the next update.
     next_member: Option<NodeId>,
@@ -133,7 +135,7 @@ impl Bridge {
     }
 
     /// Returns the members that are due an update, and records it as sent. A rival that has just
-    /// sent its own update has received one in response.
+    /// sent its own update is not due, because it has received one in response.
     fn take_due(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (node, sent) in &mut self.ranked {
@@ -305,7 +307,7 @@ impl Swarm {
     }
 
     /// Cedes to another home the pieces that its members hold or are fetching. `claims` includes
-    /// `held`.
+    /// `held`. `direct` is false if a third home has relayed the claims.
     fn cede_to(
         &mut self,
         home: NodeId,
@@ -332,7 +334,7 @@ impl Swarm {
             // Defer only once. Otherwise fabricated homes could block leasing indefinitely.
             if !bridge.deferred {
                 bridge.deferred = true;
-                // By then, members that wrongly left that home have returned to it.
+                // By then, members that wrongly left the higher-ranked home have returned to it.
                 self.deferred_until = Some(now + times::GONE);
             }
             // Any overlapping lease here was granted before the homes knew of each other.

@@ -1,8 +1,8 @@
 //! Chooses the *exporter* of a piece: the holder in another zone from which a member imports it.
 //!
 //! If the blob comes from a few caches, their uplinks are the bottleneck. So while fewer members
-//! than there are zones hold the whole blob, they are *spared*: a piece that they send to one
-//! member anyway is imported from that member.
+//! than there are zones hold the whole blob, these holders are *spared*. If they send a piece to
+//! one member anyway, other zones import it from that member.
 
 use darter_tracker::{Bitmap, NodeId, PieceIndex};
 use rand::Rng;
@@ -16,7 +16,7 @@ use crate::home::introductions::Zone;
 /// more holders, or dozens of zones would queue at the piece's fetcher.
 const IMPORTS_PER_HOLDER: usize = 2;
 
-/// The members from which one caller may import.
+/// The members from which one member, the caller of a `PullPiece`, may import.
 pub(super) struct Exporters<'a> {
     swarm: &'a Swarm,
     call: &'a ZoneRequest<'a>,
@@ -29,13 +29,14 @@ pub(super) struct Exporters<'a> {
 #[derive(Clone, Copy)]
 struct SparedHolders {
     count: usize,
-    /// Whether a member is pulling in the zone of one of them, and so takes every piece from it.
+    /// Whether a member is pulling in the zone of a spared holder, and so takes every piece from
+    /// that holder.
     serve_own_zone: bool,
 }
 
 impl<'a> Exporters<'a> {
-    /// Finds the members of other zones that hold any of `wanted`, and that the caller trusts. This
-    /// visits every member.
+    /// Finds the members of other zones that hold any of `wanted`, and that are not distrusted by
+    /// the caller (`blame`). This visits every member.
     pub(super) fn find(swarm: &'a Swarm, call: &'a ZoneRequest<'a>, wanted: &Bitmap) -> Self {
         let mut holders = Vec::new();
         let mut complete_zones = Vec::new();
@@ -115,7 +116,8 @@ impl<'a> Exporters<'a> {
         let Some(spared) = self.spared else {
             return false;
         };
-        // The fetchers of a rollout share the load already.
+        // A piece that was fetched from the upstream under a lease spreads from its fetcher. The
+        // fetchers of a task share the load already, so nobody is spared.
         if self.swarm.fetched_at(piece).is_some() {
             return false;
         }

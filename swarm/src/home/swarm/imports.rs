@@ -1,8 +1,11 @@
 //! Decides which member *imports* a piece: takes it from another zone, for all of its own zone.
 //!
 //! Neighbours share a zone, so a piece crosses zones only if the home names a holder there. The
-//! home does that for one member per zone and piece. The members that a caller distrusts count
-//! neither as holders nor as importers, so it imports a piece again if its own zone fails it.
+//! home does that for one member per zone and piece.
+//!
+//! The *caller* is the member whose `PullPiece` call is being answered. The members that it
+//! distrusts (`blame`) count neither as holders nor as importers. So the caller imports a piece
+//! again if its own zone fails to deliver that piece.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -18,13 +21,14 @@ use crate::{batch, import_mark, times};
 
 /// A member may be importing one piece, plus this many for each that has arrived since its last
 /// call. That window follows the member's rate, so a slow member holds up few pieces. With half of
-/// this, it does not fill a link of 25 Gb/s.
+/// this value, a member does not fill a link of 25 Gb/s.
 const WINDOW_GROWTH: usize = 4;
 
 /// Limit on the pieces that a member is importing. Further pieces wait, or go to other members.
 const WINDOW_MAX: usize = 1024;
 
-/// Limit on the runs that one response assigns. Each takes two entries, because of its mark.
+/// Limit on the runs that one response assigns. Each takes two entries of the response: its range,
+/// and the empty range that marks it as an import (`import_mark`).
 const RUNS_MAX: usize = SOURCES_MAX / 2;
 
 /// The state of a zone's imports, as it concerns one caller.
@@ -40,7 +44,8 @@ struct ImportStatus {
     late_exporters: BTreeSet<NodeId>,
     /// The zone's other members that are importing.
     other_importers: BTreeSet<NodeId>,
-    /// Whether the zone may import from spared holders (`exporters`).
+    /// Whether a reader in the zone has recently waited for a piece that only spared holders had
+    /// (`exporters`). The zone may then import from those holders.
     is_starved: bool,
 }
 
@@ -50,9 +55,10 @@ struct Candidates {
     urgent: Option<PieceIndex>,
     /// The other unassigned pieces that the caller may import.
     unassigned: Bitmap,
-    /// How many of those fit into the caller's window.
+    /// How many of the `unassigned` pieces fit into the caller's window.
     room: usize,
-    /// Whether a reader waits for each of them.
+    /// Whether the caller wants only the pieces that it lists, so that a reader waits for each
+    /// piece in `unassigned`.
     is_partial_read: bool,
 }
 
@@ -125,7 +131,8 @@ impl Swarm {
         }
 
         let mut exporters = Exporters::find(self, call, &wanted);
-        // The member that should pass the piece on may be slow, or may not want it.
+        // A reader waits for a piece that only spared holders have. The member that should take the
+        // piece from them and pass it on may be slow, or may not want it.
         let starves = candidates
             .urgent
             .is_some_and(|piece| exporters.is_held_back(piece));
@@ -213,19 +220,22 @@ impl Swarm {
         Some(mark)
     }
 
-    /// Returns a holder in another zone for a member whose own zone is so slow that it asks for an
-    /// upstream trial. The holder has no import mark, so the member takes any piece from it.
+    /// Returns a holder in another zone for a member whose own zone is so slow that it asks to try
+    /// the upstream instead (`upstream_trial`). The response does not mark the holder as an
+    /// exporter (`import_mark`), so the member takes any piece from it.
     pub(super) fn bypass_slow_zone(
         &mut self,
         call: &ZoneRequest<'_>,
         rng: &mut impl Rng,
     ) -> Option<PieceSource> {
         let piece = upstream_trial::requested_run(&call.request.lacking)?.first;
-        // In a rollout from the upstream, slow peers only show that it or all links are slow.
+        // If the piece was fetched from the upstream under a lease, slow peers only show that the
+        // upstream or all links are slow.
         if self.fetched_at(piece).is_some() || !call.local.contains(piece) {
             return None;
         }
-        // If the member asks again soon, the other zone is no faster, and it gets its trial.
+        // If the member asks again soon, the other zone is no faster, and the member gets its
+        // trial.
         let bypassed_at = self.members.get(&call.from)?.zone_bypassed_at;
         if bypassed_at.is_some_and(|at| call.now < at + times::STALE) {
             return None;
@@ -256,7 +266,8 @@ fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus 
         }
         let is_late = call.now >= import.named_at + times::SILENCE;
         if call.local.contains(*piece) {
-            // The import stays until its importer has called, whose window it widens.
+            // An import that has arrived stays recorded until its importer calls, because it widens
+            // that member's window (`WINDOW_GROWTH`).
             status.arrived += usize::from(is_own && !is_late);
             return !is_own;
         }
@@ -308,8 +319,8 @@ fn choose_sources(
     rng: &mut impl Rng,
 ) -> Vec<PieceSource> {
     let mut sources: Vec<PieceSource> = Vec::new();
-    // Returns whether the piece has found an exporter. A late one is better than none only for a
-    // piece that a reader waits for.
+    // Returns whether the piece has found an exporter. A late exporter is better than none only for
+    // a piece that a reader waits for.
     let mut add = |piece: PieceIndex, is_awaited: bool| {
         if sources.len() >= RUNS_MAX {
             return false;

@@ -1,4 +1,8 @@
 //! Chooses the run to lease to a member, and the retry delay for a member that gets none.
+//!
+//! A *run* is a range of pieces that its *fetcher* gets from the upstream with one request. A
+//! member is *banned* if the home names it to nobody, because others have complained about it
+//! (`blame`).
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,11 +15,11 @@ use super::Swarm;
 use crate::home::lease::{RUNS_ALONE_MAX, run_length};
 use crate::{run_length, scatter, times};
 
-/// A member keeps up with the upstream if it holds this share of the fetched pieces. The others
-/// may still be on their way to it.
+/// A member keeps up with the upstream if it holds this share of the fetched pieces. The other
+/// pieces may still be on their way to it.
 const MOST_PIECES_SHARE: f64 = 0.75;
 
-/// One member's request for a lease, with the facts that decide about it.
+/// One member's request for a lease, with the state that decides about it.
 struct LeaseRequest<'a> {
     swarm: &'a Swarm,
     geometry: Geometry,
@@ -25,15 +29,18 @@ struct LeaseRequest<'a> {
     distrusted: &'a BTreeSet<NodeId>,
     /// The members that no one can get pieces from.
     banned: BTreeSet<NodeId>,
-    /// The fetcher of each lease that is stuck at a registry other than that of `from`.
+    /// The fetcher of each lease that has long waited for a response from a registry other than
+    /// that of `from`. The registry of `from` may work, so these leases do not hold it up.
     stuck: Vec<NodeId>,
     /// The run length in pieces that `from` has asked for, or 0.
     asked_length: u32,
-    /// Whether leases of another home may be active.
+    /// Whether another home of the task may have active leases, so that this home grants only
+    /// single pieces that readers wait for.
     is_deferring: bool,
     /// Whether `from` wants only the pieces that it lists as lacking.
     is_partial_read: bool,
-    /// Whether the upstream may refuse any request of `from` after the next one.
+    /// Whether the upstream may refuse any request of `from` after the next one, for example
+    /// because a token expires.
     is_last_request: bool,
     cluster_size: usize,
     now: Instant,
@@ -144,8 +151,9 @@ impl LeaseRequest<'_> {
     fn is_at_limit(&self) -> bool {
         let leases = &self.swarm.leases;
         let (total_max, member_max) = self.swarm.runs_max(self.from);
-        // A member that asks for long runs has measured a distant upstream. It gets one extra
-        // lease, so that members which have not measured it cannot crowd it out.
+        // A member that asks for long runs has measured a high latency to the upstream
+        // (`run_length`). It gets one extra lease, so that members which have not measured the
+        // latency cannot crowd it out.
         let usual_length = self.usual_length(self.geometry.pieces());
         let total_max = total_max + usize::from(self.asked_length > usual_length);
         let is_task_full = leases.run_count() - self.stuck.len() >= total_max
@@ -165,7 +173,8 @@ impl LeaseRequest<'_> {
         if self.is_last_request {
             return free;
         }
-        // If the upstream limits each connection, long runs must leave pieces for all the others.
+        // If the upstream limits each connection, long runs must leave pieces for all the other
+        // fetchers.
         let asked_max = if self.swarm.leases.gains_from_more_runs() {
             self.geometry.pieces() / self.swarm.tuning.fetchers_max as u32
         } else {
@@ -241,9 +250,10 @@ impl Swarm {
             .or_else(|| lease_request.regular_run())
     }
 
-    /// Returns the start of `run` that `from` may fetch as an upstream trial, although members hold
-    /// it. One member at a time may do that, and only for pieces that have not been fetched since
-    /// it registered. So a rollout costs the upstream at most one copy.
+    /// Returns the start of `run` that `from` may fetch although members hold it, to measure
+    /// whether the upstream is faster than they are (`upstream_trial`). One member at a time may do
+    /// that, and only for pieces that have not been fetched since that member registered. So
+    /// members that pull at the same time cost the upstream at most one copy.
     pub(super) fn grant_trial(
         &mut self,
         from: NodeId,
@@ -308,8 +318,8 @@ impl Swarm {
         f64::from(held) >= MOST_PIECES_SHARE * fetched.count() as f64
     }
 
-    /// Leases all pieces without a holder to `node`, whose registry serves the blob only whole.
-    /// Returns `None` if another member has such a lease.
+    /// Leases all pieces of `runs` that have no holder to `node`, whose registry serves the blob
+    /// only whole. Returns `None` if another member has such a lease.
     pub(super) fn lease_whole(
         &mut self,
         node: NodeId,

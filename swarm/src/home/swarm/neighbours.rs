@@ -11,8 +11,8 @@ use crate::times;
 
 impl Swarm {
     /// Introduces `from` to more members and returns them. Periodically returns all its neighbours,
-    /// in case it has lost one. Members that failed it or several others are excluded, because it
-    /// would request pieces from them.
+    /// in case it has lost one. Members that have failed `from` or several others are excluded,
+    /// because `from` would request pieces from them.
     pub(super) fn introduce(
         &mut self,
         from: NodeId,
@@ -20,7 +20,8 @@ impl Swarm {
         rng: &mut impl Rng,
     ) -> Vec<NodeId> {
         let distrusted = self.distrusted(from, now);
-        // Members that start at the same time register shortly and fill the remaining slots.
+        // A member that has only just registered with a large swarm gets fewer neighbours. Members
+        // that start at the same time register shortly, and are then introduced to it.
         let registered_at = self
             .members
             .get(&from)

@@ -7,7 +7,8 @@ use super::{MemberState, Swarm};
 use crate::home::introductions::Zone;
 
 impl Swarm {
-    /// Adds `node` to the members of `zone`, and ends its imports. Its pieces must not be counted.
+    /// Adds `node` to the members of `zone`, and ends its imports. Its pieces must not be in any
+    /// zone's holder counts at this point.
     pub(super) fn place(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
         let member = self.members.entry(node).or_default();
         self.zones.remove(node, member.zone);

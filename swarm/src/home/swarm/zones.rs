@@ -8,7 +8,7 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PullPieceRequest};
 
 use crate::home::introductions::Zone;
 
-/// The zones that have a member of the task. Members without a zone form one.
+/// The zones that have a member of the task. Members without a zone form a zone together.
 #[derive(Debug, Default)]
 pub(super) struct Zones(BTreeMap<Zone, ZoneState>);
 
@@ -20,7 +20,8 @@ pub(super) struct ZoneState {
     holder_counts: Vec<u32>,
     /// The pieces that are on their way into the zone.
     pub(super) imports: BTreeMap<PieceIndex, Import>,
-    /// When a reader in the zone last waited too long for another zone to pass a piece on.
+    /// When a reader in the zone last waited too long for a piece that only spared holders had
+    /// (`exporters`).
     pub(super) starved_at: Option<Instant>,
 }
 
@@ -36,7 +37,8 @@ pub(super) struct Import {
     pub(super) expires_at: Instant,
 }
 
-/// A PullPiece, with the pieces that the caller can get without leaving its zone.
+/// A member's `PullPiece` call to the home, with the pieces that the caller can get without leaving
+/// its zone.
 pub(super) struct ZoneRequest<'a> {
     pub(super) from: NodeId,
     pub(super) request: &'a PullPieceRequest,
@@ -55,7 +57,8 @@ impl Zones {
         self.0.entry(zone).or_default().members.insert(node);
     }
 
-    /// Removes a member and its imports. Its pieces must have been forgotten.
+    /// Removes a member and its imports. Its pieces must already have been removed with
+    /// `remove_holder`.
     pub(super) fn remove(&mut self, node: NodeId, zone: Zone) {
         let Some(state) = self.0.get_mut(&zone) else {
             return;

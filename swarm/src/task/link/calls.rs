@@ -12,7 +12,8 @@ pub(in crate::task) struct PullPieceCalls {
     pub(in crate::task) sent_at: Option<Instant>,
     /// Whether the pending call may return a lease.
     pub(in crate::task) may_lease: bool,
-    /// The piece that the last call has named as urgent.
+    /// The piece that the last call has named as *urgent*, because a reader has waited too long for
+    /// it.
     pub(in crate::task) urgent: Option<PieceIndex>,
     /// Urgent pieces for which the home has listed peers, with the time.
     sources_listed_at: BTreeMap<PieceIndex, Instant>,
@@ -22,8 +23,9 @@ pub(in crate::task) struct PullPieceCalls {
     pub(in crate::task) next_at: Instant,
     /// Whether only the node's limit on runs stops this task from requesting a lease.
     pub(in crate::task) throttled: bool,
-    /// Whether the wanted pieces of a partial read have changed since the last call, or an import
-    /// has arrived. The next call is then due at once, whatever delay the home has asked for.
+    /// Whether the wanted pieces of a partial read have changed since the last call, or a piece has
+    /// arrived from another zone (`imports`). The next call is then due at once, whatever delay the
+    /// home has asked for.
     pub(in crate::task) is_outdated: bool,
     /// The runs that the last call of a scattered pull has listed.
     pub(in crate::task) scattered: Vec<PieceRange>,
@@ -55,7 +57,8 @@ impl PullPieceCalls {
         }
     }
 
-    /// Records the time if the holders that the home has listed cover the urgent piece.
+    /// Records the current time for the urgent piece, if `sources` lists a holder of it. Forgets
+    /// the times that are older than `max_age`.
     pub(in crate::task) fn record_sources(
         &mut self,
         sources: &[PieceSource],

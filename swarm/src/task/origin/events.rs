@@ -47,7 +47,9 @@ impl Downloader {
             self.upstream.record_failure(run, error_class, false, now);
             return self.advance(now);
         }
-        // Peers still supply a trial's pieces, so its failure must not count towards giving up.
+        // A trial run only measures whether the upstream is faster than the peers
+        // (`upstream_trial`). Peers still supply its pieces, so its failure must not count towards
+        // giving up.
         if self.is_trial(run) {
             self.trial = TrialState::BackingOff(now + times::PAUSE_MAX);
             self.has_won_trial = Some(false);
@@ -69,8 +71,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Handles a pause of the upstream that another member has reported for the credentials of this
-    /// node's client.
+    /// Handles a pause (a backoff that the upstream has asked for) that another member has reported
+    /// for the credentials of this node's client.
     pub fn handle_origin_paused(&mut self, pause: std::time::Duration, now: Instant) {
         self.upstream.policy.on_pause(pause, now);
     }

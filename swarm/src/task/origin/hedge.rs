@@ -1,5 +1,5 @@
 //! Hedges a slow response with a second request for its remaining pieces. Without this, one bad
-//! connection would set the pace for every member that waits for those pieces.
+//! connection would slow down every member that waits for those pieces.
 //!
 //! The slow response continues until the new one delivers, because the upstream may refuse a second
 //! request. That happens if a signed URL has expired or the file has changed.
@@ -46,7 +46,8 @@ impl Downloader {
             let Some(run) = self.upstream.runs.get_mut(&id) else {
                 continue;
             };
-            // The pace is in pieces per measurement, so `count / pace` measurements remain.
+            // The pace is the number of pieces that arrived during this measurement, which lasted
+            // about `times::TIMEOUT`. So `count / pace` measurements remain.
             let pace = run.next - run.measured_from;
             run.measured_since = now;
             run.measured_from = run.next;

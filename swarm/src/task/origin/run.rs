@@ -1,4 +1,4 @@
-//! The state of one run.
+//! The state of one run: consecutive pieces that are fetched from the upstream with one request.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,14 +18,16 @@ pub(super) struct Run {
     /// The lease and the home that granted it. `None` if the run started without one.
     pub(super) lease: Option<(NodeId, LeaseId)>,
     pub(super) pieces: PieceRange,
-    /// The outstanding pieces of a scattered run, which has credit for all of them.
+    /// The outstanding pieces of a scattered run, which consists of many short ranges (`scatter`).
+    /// Such a run may read all of them at once.
     pub(super) scattered: Option<BTreeSet<PieceIndex>>,
     pub(super) purpose: Purpose,
     /// The next piece to arrive.
     pub(super) next: u32,
-    /// Pieces that may be read but have not arrived.
+    /// The number of pieces that `Action::ReadBatch` has allowed to be read, and that have not
+    /// arrived.
     pub(super) credit: u32,
-    /// Whether pieces have arrived since the last report.
+    /// Whether pieces have arrived since the last report to the home.
     pub(super) unreported: bool,
     pub(super) reported_at: Instant,
     pub(super) started_at: Instant,
@@ -33,11 +35,12 @@ pub(super) struct Run {
     pub(super) first_piece_at: Option<Instant>,
     /// When its latest piece arrived, or it started.
     pub(super) last_piece_at: Instant,
-    /// The start of the current measurement of the run's pace.
+    /// The start of the current measurement of the run's rate, which decides whether it is hedged
+    /// (`hedge`).
     pub(super) measured_since: Instant,
     /// The value of `next` at that time.
     pub(super) measured_from: u32,
-    /// When the run last received bytes, started or was paused.
+    /// When the run last received bytes, started, or was held back for lack of a lease.
     pub(super) last_active: Instant,
     pub(super) response: ResponseState,
     pub(super) extent: ResponseExtent,
@@ -48,7 +51,8 @@ pub(super) struct Run {
 pub(super) enum Purpose {
     /// No other run of this node fetches its pieces.
     Regular,
-    /// It hedges this slow run, and takes over that run's lease once its own bytes arrive.
+    /// It is a second request for the rest of this slow run, and takes over that run's lease once
+    /// its own bytes arrive.
     Hedge(RunId),
     /// It fetches the last pieces of a long run (`tail`).
     Tail,
@@ -70,7 +74,7 @@ pub(super) enum ResponseState {
 pub(super) enum ResponseExtent {
     /// The response ends with the run.
     Exact,
-    /// The run was truncated, so the response must be stopped.
+    /// A new home's lease covers only the start of the run, so the response must be stopped.
     Longer,
     /// The registry ignores ranges and sends the whole blob.
     WholeBlob,
@@ -80,7 +84,8 @@ impl Run {
     /// The timeout for silence from the registry.
     pub(super) fn timeout(&self) -> Duration {
         match self.response {
-            // Another response would begin at the first byte again.
+            // This registry ignores ranges, so another response would begin at the first byte
+            // again. A longer wait is cheaper.
             ResponseState::Streaming if self.is_whole() => STALL_TIMEOUT,
             ResponseState::Streaming => times::TIMEOUT,
             ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE_TIMEOUT,

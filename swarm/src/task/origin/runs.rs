@@ -1,4 +1,4 @@
-//! Starts, continues and ends runs.
+//! Starts, continues and ends runs, which are the range requests to the upstream.
 
 use std::time::Instant;
 
@@ -101,13 +101,15 @@ impl Downloader {
                 && run.next + run.credit < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
-                // A run without a lease continues only while no home responds. This holds
-                // regardless of readers, since its pieces are not requested from any peer.
+                // A run without a lease continues only while no home responds. Until then it
+                // continues even if no reader waits, since its pieces are not requested from any
+                // peer.
                 if run.lease.is_none() && !run.is_redundant() && !home_silent {
                     run.last_active = now;
                     break;
                 }
-                // A batch ends with its aligned group, so that a peer can take it on one turn.
+                // A batch ends at a multiple of `size`, as the batches between peers do (`batch`).
+                // A peer can then take it with one request.
                 let first = run.next + run.credit;
                 let count = (size - first % size).min(run.pieces.end() - first);
                 run.credit += count;
@@ -140,7 +142,8 @@ impl Downloader {
             .take(UnsharedPieces::PIECES_MAX)
     }
 
-    /// Stops a trial that is slower than the peers, since a reader may soon need its pieces.
+    /// Stops a trial run (`upstream_trial`) that is slower than the peers, since a reader may soon
+    /// need its pieces.
     fn drop_lost_trial(&mut self, now: Instant) {
         let Some(last) = self.take_lost_trial(now) else {
             return;

@@ -2,10 +2,11 @@
 //!
 //! A file without a digest may be replaced at any time, and only a response that has begun survives
 //! that. So one run covers all of such a file. If the upstream limits each connection, that run
-//! alone would be slow. Tail runs therefore work from its end towards its position, and the task is
-//! complete when they meet. If one of them fails, the long run still delivers every piece.
+//! alone would be slow. Tail runs therefore work backwards from the file's end towards the long
+//! run's position, and the task is complete when they meet. If one of them fails, the long run
+//! still delivers every piece.
 //!
-//! The price is what the upstream has sent of the long response beyond that point.
+//! The price is what the upstream has sent of the long response beyond the point where they meet.
 
 use std::time::Instant;
 
