@@ -1,7 +1,9 @@
 //! The admin port: the web page, health checks, metrics, traffic figures and process information.
 //!
-//! It listens on loopback by default (S19). It is read-only except for preheats, removing tasks,
-//! forgetting tags and releasing images. `access` decides which clients may use it.
+//! It listens on loopback by default (security rule S19). It is read-only except for four actions.
+//! A *preheat* downloads content to chosen nodes before any client asks for it. The others remove a
+//! task from the cache, forget a cached tag, and *release* an image, so that nodes no longer keep
+//! it. `access` decides which clients may use it.
 //!
 //! `server` has the table of routes, except those of `page` and of the preheats (`preheats`,
 //! `jobs`). `state` holds the parts of the agent that they use, and `response` builds responses.

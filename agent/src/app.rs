@@ -1,12 +1,16 @@
 //! The composition root: starts the agent's components, and stops or replaces them in order.
 //!
+//! In a reload or a hot restart, a new agent, the *successor*, takes over from the running one. The
+//! replaced agent is then *retired*, and only finishes its clients' transfers. `hold` is the
+//! configuration's list of images and models that nodes must always have.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | [`launch`] | starts the first agent of the process |
 //! | `service` | the main loop: reacts to signals, changed files and successors |
 //! | `start`, [`wiring`] | build the components; derive their settings from the configuration |
 //! | `running` | stops a running agent, or replaces it |
-//! | `inheritance` | the sockets and the key that a successor gets |
+//! | `inheritance` | the sockets and the encryption key that a successor gets |
 //! | [`hot_restart`] | the protocol that passes the inheritance to another process |
 //! | `back_channel` | connects retired agents to the current one |
 //! | `fd_passing` | sends file descriptors over a Unix socket |

@@ -6,7 +6,8 @@
 //! | `/metrics`, unless `admin.public_metrics` is false | any client | any client |
 //! | everything else | local clients | clients with the token |
 //!
-//! A web page that rebinds its own name to this host is not a local client (see [`HostNames`]).
+//! A web page that uses DNS rebinding to point its own name at this host is not a local client (see
+//! [`HostNames`]).
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,8 +20,8 @@ use darter_proxy::clients::is_loopback;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 
-/// The health checks whose response reveals nothing. Probes send no credentials, and the kubelet
-/// kills an agent that refuses them.
+/// The health checks whose response reveals nothing. The kubelet's probes send no credentials, and
+/// the kubelet kills an agent that refuses them.
 const PUBLIC_PATHS: [&str; 4] = ["/livez", "/readyz", "/_ping", super::jobs::HEALTH];
 
 const METRICS: &str = "/metrics";

@@ -12,10 +12,11 @@ use darter_runtimes::ca_copies;
 pub struct Certificates {
     /// The validity period of each certificate in the configuration.
     periods: Vec<Validity>,
-    /// The validity periods of the runtimes' copies of the agent's CA, where they differ from the
-    /// current CA.
+    /// The validity periods of the container runtimes' copies of the agent's CA, where they differ
+    /// from the current CA. The agent uses that CA (`hijack.cert`) to intercept its clients' TLS.
     outdated: Vec<Validity>,
-    /// The problem of the hosts for which the agent's CA may not sign.
+    /// The cause and the remedy, if the agent's CA may not sign for some hosts whose TLS is to be
+    /// intercepted.
     uncovered: Option<String>,
 }
 

@@ -20,9 +20,10 @@ use crate::hold::{self, EntryView};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum NodeCondition {
-    /// A member or a discovered address that does not answer.
+    /// A member that does not answer, or an address that discovery has found and at which no member
+    /// is known.
     Silent,
-    /// One of its checks fails.
+    /// One of its health checks fails.
     Failing,
     /// The node runs an earlier release, which sends no report.
     #[serde(rename = "earlier")]
@@ -36,7 +37,7 @@ pub(crate) enum NodeCondition {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NodeView {
     pub(crate) state: NodeCondition,
-    /// The gossip address. An agent without a secret has none.
+    /// The gossip address. An agent without the cluster's secret has none.
     pub(crate) gossip: Option<SocketAddr>,
     #[serde(flatten)]
     pub(crate) report: NodeReport,
@@ -92,8 +93,8 @@ impl AdminState {
     pub fn report(&self) -> NodeReport {
         let mut health = NodeHealth::collect(self);
         if let Some(peers) = &mut health.peers {
-            // After a hot restart, the successor and its first peer do not learn of each other at
-            // the same moment. So being alone is only reported once it has lasted.
+            // After a hot restart, the new agent and its first peer do not learn of each other at
+            // the same moment. So the node reports that it is alone only after `HOT_RESTART_MAX`.
             peers
                 .alone
                 .take_if(|alone| clock::since(alone.since) < HOT_RESTART_MAX);
@@ -115,8 +116,9 @@ impl AdminState {
     }
 
     /// Returns the bytes that this node has received from peers beyond what its own clients needed.
-    /// Only a seed or a node with pinned blobs downloads such copies. No registry would have sent
-    /// them, so they do not count as saved traffic.
+    /// Only two kinds of node download such copies: a seed, which stores blobs for the other
+    /// members, and a node with blobs that are pinned against eviction. Without darter, no registry
+    /// would have sent them, so they do not count as saved traffic.
     pub(super) fn bytes_for_other_nodes(&self) -> u64 {
         let role = self
             .gossip
@@ -133,13 +135,14 @@ impl AdminState {
         metrics.peer_received_bytes.get().saturating_sub(used)
     }
 
-    /// Asks all members about the entries of `hold`. The query may have these parameters:
+    /// Asks all members about the entries of `hold`, the configuration's list of images and models
+    /// that nodes must always have. The query may have these parameters:
     ///
     /// - `age_max_ms=N`: members first check the upstream of each entry, unless they have done so
     ///   within that time.
     /// - `name=NAME`: that check applies only to these entries.
-    /// - `config=HASH`: no entry counts as ready before this agent has applied the file with that
-    ///   hash.
+    /// - `config=HASH`: no entry counts as ready before this agent has applied the configuration
+    ///   file with that hash.
     pub(super) async fn hold_entries(&self, query: Option<&str>) -> Vec<EntryView> {
         let pairs = Vec::from_iter(form_urlencoded::parse(query.unwrap_or_default().as_bytes()));
         let values = |key: &'static str| {

@@ -1,5 +1,6 @@
-//! Records failed starts, reloads and hot restarts. After such a failure, the agent runs in a
-//! degraded state, and not as its operator has asked.
+//! Records failed starts, reloads and hot restarts. In a reload or a hot restart, a new agent, the
+//! *successor*, takes over from the running one. After such a failure, the agent runs in a degraded
+//! state, and not as its operator has asked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -24,8 +24,8 @@ use super::members;
 use super::runtime::{self, RuntimeStatus};
 use super::state::AdminState;
 
-/// Token servers and package mirrors send less than this. A tunnel that carries more probably
-/// carries layers.
+/// A client's `CONNECT` tunnel that carries this much probably carries layers. Token services and
+/// package mirrors send less.
 pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
 /// The start of the message with which the check `tunnels` passes although it has found
@@ -43,7 +43,8 @@ const MISS_WINDOW: Duration = Duration::from_secs(60 * 60);
 /// How long the runtime may take to pull a layer from a registry on this host.
 const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
 
-/// The most hosts whose missed requests the check `requests` lists.
+/// The most entries that the check `requests` lists. Each stands for the requests to one host that
+/// failed or bypassed the swarm for one reason.
 const HOSTS_MAX: usize = 3;
 
 /// The names of the checks that are listed only while they fail.
@@ -52,7 +53,8 @@ const HOLD_CHECK: &str = "hold";
 const RUNTIME_CHECK: &str = "runtime";
 const CREDENTIAL_PROVIDER_CHECK: &str = "credential_provider";
 
-/// The check that is listed only while a certificate expires soon, or lacks a host.
+/// The check that is listed only while a certificate expires soon, or the agent's CA may not sign
+/// for a host in `hijack.hosts`.
 const CERTIFICATES_CHECK: &str = "certificates";
 
 /// The longest message that is sent to another member.
@@ -71,21 +73,24 @@ pub(super) struct NodeHealth {
     pub(super) draining: Option<usize>,
     /// The name of the cluster.
     pub(super) cluster: String,
-    /// `None` without a secret.
+    /// `None` if the agent lacks the cluster's secret, and so has no peers.
     pub(super) peers: Option<PeerHealth>,
     pub(super) cache: store::CacheHealth,
-    /// `None` unless a certificate expires soon, or lacks a host.
+    /// `None` unless a certificate expires soon, or the agent's CA may not sign for a host in
+    /// `hijack.hosts`.
     pub(super) certificates: Option<CheckResult>,
-    /// The bytes received from each host through blind tunnels.
+    /// The bytes received from each host through blind tunnels, which are `CONNECT` tunnels that
+    /// the agent relays without intercepting their TLS.
     pub(super) tunnels: BTreeMap<String, u64>,
-    /// The trusted registries, whose images the operator expects to be shared.
+    /// The trusted registries, which are those that the configuration lists. The operator expects
+    /// their images to be shared.
     pub(super) registries: Vec<HostPort>,
-    /// The entries of `hijack.hosts`.
+    /// The entries of `hijack.hosts`, which are the hosts whose TLS the agent intercepts.
     pub(super) hijack_hosts: Vec<HostPattern>,
     /// The registries that have refused a client on a mirror port, which is a port of the agent
     /// that serves one registry to CRI-O or podman. Such a client then bypasses the agent.
     pub(super) refusing: Vec<String>,
-    /// The mirror ports for which CRI-O has a login.
+    /// The mirror ports for which CRI-O has credentials.
     pub(super) mirrors_with_login: Vec<SocketAddr>,
     /// A sentence that names the runtimes that have used this agent, or `None` if none has.
     pub(super) runtime_summary: Option<String>,
@@ -100,12 +105,13 @@ pub(super) struct NodeHealth {
     pub(super) runtime: Option<String>,
     /// Requests that failed or that the swarm should have served, newest first.
     pub(super) missed: Vec<MissRecord>,
-    /// Why containerd's images cannot be listed, or why a kept image is on too few nodes or not
-    /// available offline.
+    /// Why containerd's images cannot be listed, or why a kept image is on too few nodes or could
+    /// not be served during an outage.
     pub(super) images: Option<String>,
-    /// Why entries of `hold` that select this node cannot be fetched.
+    /// Why entries of `hold` that select this node cannot be fetched. `hold` is the configuration's
+    /// list of images and models that nodes must always have.
     pub(super) hold: Option<String>,
-    /// Why the node's credential providers give the agent no password.
+    /// Why the kubelet's credential providers give the agent no password.
     pub(super) credential_provider: Option<String>,
 }
 
@@ -119,7 +125,7 @@ pub(super) struct PeerHealth {
     /// Whether this node has no peers, and receives gossip from agents with another secret or
     /// cluster name.
     pub(super) receives_foreign_gossip: bool,
-    /// Discovered addresses that are not members.
+    /// The addresses that discovery has found, and at which no member is known.
     pub(super) silent: Vec<SocketAddr>,
     /// Whether no peer could be reached for pieces.
     pub(super) isolated: bool,
@@ -173,8 +179,9 @@ impl NodeHealth {
             RuntimeStatus::Configured(at) => (None, Some(at)),
             RuntimeStatus::Problems(text) => (Some(text), None),
         };
-        // A registry that is not trusted and that the agent refuses to contact is on this host.
-        // Sharing its images would gain nothing.
+        // The agent refuses to contact a loopback address unless the configuration lists its host.
+        // So an unlisted registry that it has refused is taken to be on this host. Sharing its
+        // images would gain nothing.
         let is_local = |miss: &MissRecord| {
             miss.item.is_unconfigured_host && miss.reason == MissReason::Refused
         };
@@ -299,8 +306,9 @@ impl NodeHealth {
         ] {
             lines.extend(problem.clone().map(|problem| (name, Err(problem))));
         }
-        // In pass-through mode, only the proxy's line stays. The other checks would judge a
-        // configuration that is not the operator's.
+        // An agent whose configuration is unusable runs on a fallback configuration, and only
+        // forwards requests (pass-through mode). Only the proxy's line stays then, because the
+        // other checks would judge the fallback.
         let is_passing_through = self
             .degradations
             .iter()
@@ -543,7 +551,8 @@ impl NodeHealth {
             None if self.is_runtime_configured => {
                 "the container runtime has pulled nothing since this agent started".to_owned()
             }
-            // This fails nothing, because a seed or a node for models needs no runtime.
+            // The check still passes, because a node that only stores blobs for others (a seed) or
+            // serves models needs no runtime.
             None => format!(
                 "{CLIENTS_NOTE}: no container runtime of this host has used this agent. {}",
                 advice::connect_a_runtime()
@@ -613,7 +622,7 @@ impl NodeHealth {
     }
 
     /// Returns whether a tunnel's `HOST:PORT` is that of a trusted registry, or another port of a
-    /// host that `hijack.hosts` names without one.
+    /// host that `hijack.hosts` names without a port.
     fn should_be_shared(&self, authority: &str) -> bool {
         Server::https(authority).is_ok_and(|server| {
             let address = server.address();

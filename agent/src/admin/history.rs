@@ -1,7 +1,8 @@
 //! The byte counts and the recent pulls that users see. They continue over restarts and upgrades.
 //!
-//! An agent reads its predecessors' figures from a file in the cache directory, and adds its own.
-//! The metrics are not part of this: Prometheus expects a counter to start at zero.
+//! An agent reads the figures of this node's earlier agents, its *predecessors*, from a file in the
+//! cache directory, and adds its own. The metrics are not part of this: Prometheus expects a
+//! counter to start at zero.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -55,7 +56,7 @@ pub struct History {
 pub(super) struct Traffic {
     pub(super) from_registries: u64,
     pub(super) from_peers: u64,
-    /// The bytes from each peer, by its peer address.
+    /// The bytes from each peer, by the address at which that peer serves pieces.
     pub(super) by_peer: BTreeMap<SocketAddr, u64>,
     /// The part of `from_peers` that came from other zones.
     pub(super) from_other_zones: u64,
@@ -63,7 +64,7 @@ pub(super) struct Traffic {
     /// The bytes that clients got without the swarm.
     pub(super) bypassed: u64,
     /// The part of `from_peers` that the node has downloaded only to serve other nodes. It does not
-    /// count as saved traffic.
+    /// count as traffic that darter has spared the registries.
     #[serde(rename = "spare")]
     pub(super) for_other_nodes: u64,
 }
@@ -170,7 +171,7 @@ impl AdminState {
         let written = spawn_blocking(write).await;
         match written.unwrap_or_else(|error| Err(error.into())) {
             Ok(()) => *saved = history,
-            // The check `cache` reports a disk that fails.
+            // The health check `cache` reports a disk that fails.
             Err(error) => tracing::debug!(%error, "cannot save the history"),
         }
     }

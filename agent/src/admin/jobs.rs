@@ -1,5 +1,6 @@
-//! `/oapi/v1/jobs`, the Dragonfly 2 API. Harbor uses it from 2.12 on, and the Dragonfly v1 API in
-//! older versions.
+//! `/oapi/v1/jobs`, the API for preheats of Dragonfly 2, another peer-to-peer distributor. A
+//! *preheat* downloads content to chosen nodes before any client asks for it. The Harbor registry
+//! uses this API from 2.12 on. Its older versions use the Dragonfly v1 API (see `preheats`).
 
 use std::sync::Arc;
 

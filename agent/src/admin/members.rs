@@ -16,7 +16,7 @@ pub(crate) enum MemberStatus {
     Me,
     /// A peer whose gossip reaches this node.
     Alive,
-    /// A discovered address without a member.
+    /// An address that discovery has found, and at which no member is known.
     Silent,
 }
 
@@ -35,7 +35,8 @@ pub(crate) struct MemberDetails {
     /// The member's `node.name`. Omitted if it has not sent one, as with an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
-    /// The peer address, which identifies the member in other routes and in the log.
+    /// The address at which the member serves pieces. It identifies the member in other routes and
+    /// in the log.
     pub(crate) peer: SocketAddr,
     /// The node ID, as in the log.
     node: String,
@@ -76,7 +77,8 @@ pub(super) fn views(
     .collect()
 }
 
-/// Returns the discovered addresses without a known member.
+/// Returns the `bootstrap_addresses` at which no member is known. Those addresses come from
+/// discovery, and an agent contacts them to join the cluster.
 pub(super) fn silent_addresses<'a>(
     roster: &Roster,
     bootstrap_addresses: &'a BTreeSet<SocketAddr>,
@@ -93,7 +95,7 @@ pub(super) fn silent_addresses<'a>(
         .filter(move |address| !members.contains(address))
 }
 
-/// Returns the entry of a member, with the names that it has sent.
+/// Returns the entry of a member, with the names of its node and its zone if it has sent them.
 fn member_view(
     state: MemberStatus,
     member: &Member,

@@ -1,5 +1,6 @@
 //! `/api/v1/outages`: the upstreams that are down, and the stale responses that this node has
-//! served for them.
+//! served for them. A *stale response* is one that the agent builds from stored facts and cached
+//! content, in place of the upstream's.
 
 use std::fmt;
 use std::time::Duration;
@@ -59,7 +60,8 @@ impl OutagesView {
         }
     }
 
-    /// Returns the views of several nodes as one. An outage has its earliest start.
+    /// Returns the views of several nodes as one. An upstream that several nodes find down is
+    /// listed once, with the earliest start of its outage.
     pub(crate) fn merged<'a>(views: impl Iterator<Item = &'a Self>) -> Self {
         let mut all = Self::default();
         for view in views {
@@ -91,7 +93,8 @@ impl OutagesView {
                 sum.name.clone_from(&next.name);
             }
         }
-        // A response without an age is only a step of a sign-in. The pull may still have failed.
+        // A response without an age is a challenge or a token, and so only a step of a sign-in. It
+        // gets no line, because the pull may still have failed.
         sums.retain(|sum| sum.oldest_seconds.is_some());
         let down = self.sources_down.iter().map(ToString::to_string);
         down.chain(sums.iter().map(ToString::to_string)).collect()

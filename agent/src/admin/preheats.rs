@@ -1,4 +1,6 @@
-//! `/preheats`, the Dragonfly v1 API that Harbor and scripts use.
+//! `/preheats`, the API for preheats of Dragonfly v1, another peer-to-peer distributor. A *preheat*
+//! downloads content to chosen nodes before any client asks for it. The Harbor registry and scripts
+//! use this API.
 
 use std::sync::Arc;
 
@@ -59,7 +61,8 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
 pub(super) async fn read_json<T: DeserializeOwned>(
     request: Request<Incoming>,
 ) -> Result<T, AdminResponse> {
-    // Browsers let any web page send other content types to this host without a preflight.
+    // Requiring JSON keeps web pages from starting a preheat. A browser lets any page send a form
+    // or plain text to this host, but sends JSON only after a CORS preflight.
     let json = request
         .headers()
         .get(CONTENT_TYPE)

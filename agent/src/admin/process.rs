@@ -1,8 +1,9 @@
-//! The process's arguments, environment and version, at the same paths as in Dragonfly v1.
+//! The process's arguments, environment and version, at the same paths as in Dragonfly v1, another
+//! peer-to-peer distributor.
 //!
 //! An environment can contain anything, so values are only shown for variables that cannot hold a
-//! secret. Other variables are listed by name (S16). There is no profiler: v1's `/debug/pprof` came
-//! with Go's standard library.
+//! secret. Other variables are listed by name (security rule S16). There is no profiler:
+//! Dragonfly's `/debug/pprof` came with Go's standard library.
 
 use std::ffi::OsString;
 
@@ -49,7 +50,7 @@ pub(super) const VERSION: BuildInfo = BuildInfo {
     commit: (),
 };
 
-/// Serializes the commit, which the library only learns at run time.
+/// Serializes the commit, which this crate only learns at run time.
 fn commit<S: serde::Serializer>((): &(), to: S) -> Result<S::Ok, S::Error> {
     darter_common::version::commit().serialize(to)
 }
@@ -93,7 +94,7 @@ fn lines(texts: impl Iterator<Item = String>) -> String {
 mod tests {
     use super::*;
 
-    // S16
+    // Security rule S16: secrets do not print.
     #[test]
     fn only_safe_variables_are_shown() {
         let given = [

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// one layer before it asks for the next.
 const PAUSE_MAX_MS: u64 = 30_000;
 
-/// A quicker pull has too few samples to say what it has waited for.
+/// A running pull is sampled at intervals, to record what it is waiting for. A pull that takes less
+/// than this has too few samples to name its main wait.
 const SAMPLED_MS_MIN: u64 = 500;
 
 /// The pull of one image, model or file on one node.
@@ -21,7 +22,8 @@ const SAMPLED_MS_MIN: u64 = 500;
 #[serde(default)]
 pub(crate) struct PullSummary {
     pub(crate) name: String,
-    /// The upstream in a sentence: "the registry" for an image, and the host for anything else.
+    /// The words for the upstream in a sentence: "the registry" for an image, and the host for
+    /// anything else.
     pub(crate) upstream: String,
     /// Whether any layer or file is still being pulled.
     #[serde(rename = "running")]
@@ -52,7 +54,7 @@ struct Group<'a> {
 }
 
 impl PullSummary {
-    /// Sums up pulls that are `running` and pulls that have `ended`. The latter and the result have
+    /// Sums up pulls that are `running` and pulls that have `ended`. `ended` and the result have
     /// the newest first.
     pub(crate) fn group(running: &[EndedPull], ended: &[EndedPull]) -> Vec<Self> {
         let mut groups: Vec<Group<'_>> = Vec::new();
@@ -209,7 +211,8 @@ fn model_name(pull: &EndedPull) -> Option<String> {
 }
 
 fn upstream_name(pull: &EndedPull) -> String {
-    // Only an image has a short name that differs from its full one.
+    // `what` and `name` are the same for a file. For an image, `what` lacks the registry and the
+    // tag.
     match pull.name.split_once('/') {
         Some((host, _)) if pull.what == pull.name => host.to_owned(),
         _ => "the registry".to_owned(),
@@ -226,7 +229,8 @@ fn span(pull: &EndedPull) -> Range<u64> {
     }
     let start = pull.ended_unix_ms.saturating_sub(pull.ms);
     if is_abandoned(pull) {
-        // Such a pull stays open for some seconds, in case its client returns.
+        // A pull that its client has abandoned stays open for some seconds, in case the client
+        // returns. That idle time is left out, so the span covers only the sampled waits.
         return start..start + pull.waited_ms.total_ms().min(pull.ms);
     }
     start..pull.ended_unix_ms
@@ -238,8 +242,8 @@ fn is_abandoned(pull: &EndedPull) -> bool {
 
 /// Returns the error of a layer or file that no later pull has finished.
 fn lasting_error(newest_first: &[&EndedPull]) -> Option<String> {
-    // Even a pull that succeeds abandons some downloads, such as the prefetch of a layer that the
-    // runtime already has.
+    // Even an image pull that succeeds abandons some downloads. For example, the agent starts a
+    // layer when the manifest is requested, and the runtime turns out to have that layer already.
     let has_success = newest_first.iter().any(|pull| pull.error.is_none());
     let mut tasks = BTreeSet::new();
     let latest = newest_first.iter().filter(|pull| tasks.insert(&pull.task));

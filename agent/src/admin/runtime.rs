@@ -1,8 +1,9 @@
-//! The checks `runtime` and `clients`: whether the container runtime pulls through this agent.
+//! The health checks `runtime` and `clients`: whether the container runtime pulls through this
+//! agent.
 //!
-//! The agent cannot reach the runtime or read its files. `darter node configure` and the chart's
-//! init container test it, and save the problems that remain. The agent drops a problem once it has
-//! seen the requests that disprove it.
+//! The agent cannot reach the runtime or read its files. `darter node configure` and the Helm
+//! chart's init container test the runtime, and save the problems that remain in a file in the
+//! cache directory. The agent drops a problem once it has seen the requests that disprove it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -18,7 +19,8 @@ use super::state::AdminState;
 
 const READ_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A status uses the earlier contents of the file if the disk takes longer than this.
+/// A health report uses the earlier contents of the file with the problems if the disk takes longer
+/// than this.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The variables that give the agent a proxy for registries.
@@ -68,13 +70,14 @@ impl AdminState {
         }
     }
 
-    /// Reads the file now, so that a status right after `darter node configure` has its result.
+    /// Reads the file now, so that a health report right after `darter node configure` has its
+    /// result.
     pub(super) async fn refresh_runtime_problems(&self) {
         let _ = timeout(REFRESH_TIMEOUT, self.read_runtime_problems()).await;
     }
 
-    /// Reads the file. Writes it again when a registry has become connected, so that the next agent
-    /// knows that too.
+    /// Reads the file. If a runtime's requests for a registry have disproved a problem, it writes
+    /// the file again without that problem, so that the next agent knows this too.
     async fn read_runtime_problems(&self) {
         let cache = self.store.path().to_owned();
         let requests = self.metrics.runtime_requests.latest();

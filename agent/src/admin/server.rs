@@ -56,7 +56,7 @@ const TASK_PREFIX: &str = "/api/v1/tasks/";
 /// The path prefix for forgetting a tag by image name.
 const TAG_PREFIX: &str = "/api/v1/tags/";
 
-/// The path prefix for releasing a kept image by name.
+/// The path prefix for releasing an image by name, so that nodes no longer keep it.
 const KEPT_IMAGE_PREFIX: &str = "/api/v1/kept/";
 
 impl AdminState {
@@ -121,15 +121,15 @@ impl AdminState {
         if let Err(refusal) = self.access.check(path, request.headers(), client) {
             return refuse(path, refusal);
         }
-        // A client may pipeline a thousand requests. Yield, so that a probe waits for only one
-        // response per client.
+        // A client may pipeline a thousand requests. Yield, so that a kubelet's probe waits for
+        // only one response per client.
         tokio::task::yield_now().await;
         if page::handles(path) {
             page::handle(&request, self)
         } else if preheats::handles(path) {
             preheats::handle(request, &self.preheats).await
         } else if request.method() == Method::DELETE && self.pulls.successor.is_set() {
-            // The cache belongs to the successor now.
+            // A new agent is taking over in a hot restart, and the cache belongs to it now.
             preheats::error_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "the agent is handing over: try again",
@@ -279,7 +279,8 @@ impl AdminState {
         }
     }
 
-    /// Returns the bootstrap addresses from discovery.
+    /// Returns the addresses that discovery has found, which the agent contacts to join the
+    /// cluster.
     pub(super) fn bootstrap_addresses(&self) -> BTreeSet<SocketAddr> {
         self.discovery
             .as_ref()
@@ -300,7 +301,8 @@ impl AdminState {
         )
     }
 
-    /// Reports readiness. Only authorized clients get the details of the verbose report.
+    /// Reports readiness. With the query `verbose`, it adds the health checks, whose details only
+    /// authorized clients get.
     async fn ready(&self, request: &Request<Incoming>, client: AdminClient) -> AdminResponse {
         let (status, word) = if self.readiness.is_set() {
             (StatusCode::OK, "ok")
@@ -353,8 +355,8 @@ impl AdminState {
             "/api/v1/hold" => json(&self.hold_entries(request.uri().query()).await),
             "/api/v1/why" => self.why(request.uri().query()).await,
             "/api/v1/cluster" => json(&self.nodes().await),
-            // A successor's startup probe may reach this agent on the shared port, and must not
-            // succeed here.
+            // The old and the new agent of a hot restart share this port. The startup probe of the
+            // new agent's pod may therefore reach the old one, and must not succeed there.
             "/livez" if request.uri().query() == Some("started") && self.leaving.is_cancelled() => {
                 reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, "leaving\n")
             }

@@ -65,11 +65,12 @@ impl Readiness {
 pub struct AdminState {
     /// The agent's metrics.
     pub metrics: Arc<Metrics>,
-    /// The members and their known holdings; `None` without peers.
+    /// The members, and the tasks that they are known to have. It is `None` without peers, which
+    /// means that the agent lacks the cluster's secret.
     pub gossip: Option<Arc<Gossip>>,
     /// The bootstrap addresses that discovery has found; `None` without peers.
     pub discovery: Option<Seeds>,
-    /// The tracker, which knows whether this node is isolated.
+    /// The tracker, which knows whether this node is isolated: it can reach no peer for pieces.
     pub tracker: Arc<GossipTracker>,
     /// The cache.
     pub store: Arc<Store>,
@@ -77,9 +78,10 @@ pub struct AdminState {
     pub pulls: Arc<Pulls>,
     /// The images of the cluster.
     pub images: Arc<Images>,
-    /// The running and recent preheats.
+    /// The running and recent preheats, which download content before any client asks for it.
     pub preheats: Arc<Preheats>,
-    /// The entries of the configuration's section `hold`, and their states on this node.
+    /// The entries of the configuration's section `hold`, and their states on this node. They are
+    /// the images and models that nodes must always have.
     pub hold: Arc<HoldStatus>,
     /// Sends commands to other members; `None` without peers.
     pub commander: Option<Commander>,
@@ -90,13 +92,15 @@ pub struct AdminState {
     /// The faults in the container runtime's configuration.
     pub runtime_problems: RuntimeProblems,
     /// Whether images are expected to reach the runtime without a pull. It is set if
-    /// `cache.runtime_socket` is configured.
+    /// `cache.runtime_socket` is configured, with which the agent also lists images that were
+    /// imported or built on this node.
     pub expects_imports: bool,
     /// The sizes that decide whether a blob can pass through a smaller cache.
     pub sizes: Sizes,
     /// The trusted registries, which are the keys of the configuration's section `registries`.
     pub registries: Vec<HostPort>,
-    /// The entries of `hijack.hosts`.
+    /// The entries of `hijack.hosts` for which the agent's CA may sign. The agent intercepts the
+    /// TLS of these hosts.
     pub hijack_hosts: Vec<HostPattern>,
     /// The name of this node.
     pub name: String,
@@ -119,9 +123,9 @@ pub struct AdminState {
     /// Whether the agent fails its readiness probe, so that a new pod gets its place; see
     /// `rollout::make_room`.
     pub is_making_room: AtomicBool,
-    /// The traffic and the pulls of this agent's predecessors.
+    /// The traffic and the pulls of this node's earlier agents.
     pub predecessors: Arc<History>,
-    /// The reloads and hot restarts that have failed.
+    /// The starts, reloads and hot restarts that have failed.
     pub degradations: Degradations,
 }
 

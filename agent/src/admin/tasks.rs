@@ -32,7 +32,7 @@ pub(crate) struct TaskView {
     pub(crate) held: u64,
     /// The bytes that the last pull received from other members.
     pub(crate) from_peers: u64,
-    /// The bytes that it received from the registry or the file's upstream.
+    /// The bytes that the last pull received from the registry or the file's upstream.
     pub(crate) from_source: u64,
     /// The time since the last of these bytes arrived.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -95,8 +95,9 @@ pub(super) async fn remove_everywhere(
     let Ok(task) = name.parse::<TaskId>() else {
         return remove(name, pulls).await;
     };
-    // One digest may belong to several tasks; see `is_scoped_copy_of`. A member of an earlier
-    // release removes only the exact task that the command names, so all of them are listed.
+    // One digest may belong to several tasks, because a blob may be shared only among the clients
+    // of one upstream (see `is_scoped_copy_of`). A member of an earlier release removes only the
+    // exact task that the command names, so all of them are listed.
     let known = gossip.progress_by_task().into_keys();
     let known = known.filter(|known| is_scoped_copy_of(known, &task));
     let tasks = known.chain(pulls.tasks_named(task)).collect();
@@ -170,7 +171,8 @@ pub(super) fn find_by_name(name: &str, store: &Store, pulls: &Pulls) -> Option<T
 }
 
 /// Looks up a task. It may be stored whole, as the parts of a large file or layer, or as an
-/// excerpt.
+/// excerpt. Each part is a task of its own. An excerpt is a second task with the blob's bytes in
+/// small pieces, through which peers share short ranges.
 fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     if let Some((geometry, held)) = store.peek(&task) {
         return Some(view(&(task, geometry, held), pulls));

@@ -20,8 +20,8 @@ use super::state::AdminState;
 /// The longest name that can be asked for. The request goes to every member.
 const NAME_BYTES_MAX: usize = 4096;
 
-/// The largest reply to a member, which holds about a hundred pulls. A longer one loses its oldest
-/// records.
+/// The largest reply to a member, which has room for about a hundred pulls. A longer reply loses
+/// its oldest records.
 const REPLY_BYTES_MAX: usize = 32 << 10;
 
 /// The records of all nodes about one name.
@@ -32,7 +32,8 @@ pub(crate) struct WhyView {
     pub(crate) nodes: Vec<NodeActivity>,
     /// The members whose release does not know the request.
     pub(crate) earlier: Vec<String>,
-    /// The members and discovered addresses that have not answered.
+    /// The members that have not answered, and the addresses from discovery at which no member is
+    /// known.
     pub(crate) silent: Vec<String>,
 }
 

@@ -1,5 +1,6 @@
 //! The channel from every retired agent to the current agent, which has the cache. A *retired*
-//! agent has been replaced in a hot restart, and only finishes its clients' transfers.
+//! agent has been replaced in a hot restart, and only finishes its clients' transfers. The agent
+//! that has replaced it is its *successor*.
 //!
 //! The channel is an unnamed socket pair, which each agent passes to its successor. A retired agent
 //! keeps only the sending end. To open a connection, it creates another socket pair and sends one
@@ -114,7 +115,7 @@ async fn receive_fact(connection: UnixStream, facts: Arc<FactStore>) {
 }
 
 /// Counts a retired agent as one running transfer until it closes `connection`, so that this agent
-/// does not stop before it.
+/// does not stop before the retired one.
 async fn count_as_transfer(mut connection: UnixStream, transfers: Transfers) {
     let _transfer = transfers.begin(TransferPurpose::default());
     let closed = transfers
@@ -143,9 +144,9 @@ impl BackChannelSender {
         }
     }
 
-    /// Makes the current agent wait for these `transfers` before it stops, and marks them as
-    /// stopping when it is told to stop. Reconnects if the current agent is replaced too. Never
-    /// returns.
+    /// Makes the current agent wait for these `transfers` before it stops, and marks the transfers
+    /// as stopping when the current agent is told to stop. Reconnects if that agent is replaced
+    /// too. Never returns.
     pub(super) async fn keep_successor_waiting(&self, transfers: &Transfers) {
         while let Ok(mut connection) = self.connect(PRESENCE).await {
             while connection.read_u8().await.is_ok() {

@@ -30,8 +30,9 @@ const REPORTED_BLOBS_MAX: usize = 1000;
 /// does not overload the homes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The maximum random delay, per member, before replying to a home's broadcast. The reply is
-/// skipped once enough holders are known, so only a few of a thousand members reply.
+/// The maximum random delay, per member, before replying to a home's broadcast. It is multiplied by
+/// the number of members. The reply is skipped once enough holders are known, so only a few of a
+/// thousand members reply.
 const REPLY_JITTER_PER_MEMBER: Duration = Duration::from_millis(10);
 
 /// The limit for that delay in a large cluster.
@@ -62,10 +63,10 @@ pub(super) struct BlobReporter {
 }
 
 impl BlobReporter {
-    /// Reports the blobs of an earlier run to their homes, and replies to the queries of homes.
-    /// When members join, it reports the blobs that they are now home of. After an isolation, it
-    /// reports everything again, which also detects whether the node is still cut off. Returns when
-    /// gossip has ended.
+    /// Reports the blobs that were in the cache at the agent's start to their homes, and replies to
+    /// the queries of homes. When members join, it reports the blobs that they are now home of.
+    /// After an isolation, it reports everything again, which also detects whether the node is
+    /// still cut off. Returns when gossip has ended.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         let mut events = self.gossip.events();
@@ -81,9 +82,9 @@ impl BlobReporter {
             let has_left = !reported_to.is_subset(&members);
             reported_to = members;
             if is_first_report || has_left || !joined.is_empty() {
-                // No home searches for a large file, because members ask for its parts instead. So
-                // large files are also reported when a member has left, which may have been their
-                // home.
+                // No home searches for a large file, because members ask for its parts instead,
+                // each of which is a task of its own. So large files are also reported when a
+                // member has left, which may have been their home.
                 let is_selected = |home, is_large_file| {
                     is_first_report || joined.contains(&home) || has_left && is_large_file
                 };
@@ -133,7 +134,7 @@ impl BlobReporter {
             };
             let is_large_file =
                 task.content().is_none() && self.pulls.sizes().is_large(geometry.length());
-            // A running pull has already registered and keeps its home.
+            // A running pull has already registered with its home, and reports to it itself.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
                 self.pulls.announce_stored(home, task, true).await;
                 tokio::time::sleep(REPORT_INTERVAL).await;
@@ -213,7 +214,8 @@ pub(super) async fn wait_for_members(mut roster: watch::Receiver<Arc<Roster>>) {
     let settled = async {
         // An error means that gossip has ended.
         let _ = roster.wait_for(|roster| !roster.members.is_empty()).await;
-        // A join arrives in several datagrams.
+        // A joining node learns the members from several datagrams, so it waits until the list
+        // stops changing.
         while let Ok(Ok(())) = tokio::time::timeout(MEMBERS_SETTLE_TIME, roster.changed()).await {}
     };
     let _ = tokio::time::timeout(SETTLE_MAX, settled).await;

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The agent refuses longer files.
+/// The most bytes of a file that are hashed. The agent refuses longer files anyway.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Two changes within this time may leave a file with the same timestamps.
@@ -19,7 +19,7 @@ type Contents = Vec<Option<blake3::Hash>>;
 /// Polls the files with certificates, keys and secrets for changes.
 pub(super) struct CredentialWatch {
     files: Vec<WatchedFile>,
-    /// The contents that were last reported as a change, or those at the start.
+    /// The contents for which `has_changed` last returned `true`, or those at the start.
     reported: Contents,
     /// The contents at the last poll.
     seen: Contents,

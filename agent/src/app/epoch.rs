@@ -1,5 +1,5 @@
 //! The boot epoch: a number that increases with every start, whatever the clock does. It lets the
-//! cluster prefer a restarted node over its previous run.
+//! cluster prefer a restarted node over the agent that ran on it before.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +21,7 @@ const CLOCK_LAG_MS_MAX: u64 = 1000;
 /// the clock went back.
 ///
 /// Disk errors are only logged. If the clock is behind too, members that know a higher epoch for
-/// this node report it when the node joins.
+/// this node tell it that epoch when it joins.
 pub fn next(dir: &Path) -> u64 {
     let parse = |_, body: &[u8]| str::from_utf8(body).ok()?.trim().parse::<u64>().ok();
     let last = FILE.read(dir, parse).unwrap_or(0);

@@ -1,4 +1,5 @@
-//! Notices when the section `hold` of a mounted ConfigMap has changed.
+//! Notices when the section `hold` of a mounted ConfigMap has changed. That section lists the
+//! images and models that nodes must always have.
 //!
 //! A new list is applied only while the rest of the file is unchanged. Any other change replaces
 //! the pod, and the new list may depend on that change. For example, an entry's token may be meant
@@ -17,8 +18,8 @@ pub(super) struct HoldWatch {
     file: PathBuf,
     /// The file as it was when the agent started.
     at_start: Option<FileWithoutHold>,
-    /// The checksum of this pod's environment variables. A file with another checksum is meant for
-    /// another pod.
+    /// The checksum of this pod's environment variables. The Helm chart writes such a checksum into
+    /// the file too. A file with another checksum is meant for another pod.
     checksum: Option<String>,
     /// The text at the last check.
     seen: Option<String>,

@@ -1,4 +1,5 @@
-//! The protocol of a hot restart, between a running agent and a successor in another process.
+//! The protocol of a hot restart, in which a new agent in another process, the *successor*, takes
+//! over from the running agent.
 //!
 //! | successor | running agent |
 //! |---|---|
@@ -9,12 +10,13 @@
 //! | opens the cache and joins: `Started` | |
 //! | | tells the service manager: `Retired` |
 //! | `Listening`, with its addresses | |
+//!
 //! The *inheritance* is what the successor takes over: the listening sockets, the key for clients'
 //! tokens, and the back channel, over which replaced agents reach the current one.
 //!
 //! The successor may send `Failed` instead of any of its messages. It accepts no client before the
-//! end, so until then it can die without harm. Each message is JSON, preceded by its length as a
-//! big-endian 32-bit number.
+//! end of the protocol, so until then it can die without harm. Each message is JSON, preceded by
+//! its length as a big-endian 32-bit number.
 
 mod socket;
 

@@ -14,7 +14,8 @@ use tokio::time::MissedTickBehavior;
 /// The interval between sweeps for idle or excess blobs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The interval between checks of the free space. The kubelet checks it every ten seconds.
+/// The interval between checks of the free space. It is well below the ten seconds at which the
+/// kubelet checks for disk pressure.
 const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shortest interval between log lines about evictions. The debug log names each blob.

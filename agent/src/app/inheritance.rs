@@ -1,4 +1,5 @@
-//! The listening sockets and the other state that an agent passes to its successor.
+//! The listening sockets and the other state that an agent passes to its successor, the agent that
+//! replaces it in a reload or a hot restart.
 
 use std::fs::DirBuilder;
 use std::io;
@@ -25,8 +26,9 @@ pub(super) struct Inheritance {
     /// order, followed by the admin port.
     pub(super) listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
     pub(super) back_channel: BackChannel,
-    /// A random key for the tokens that clients get from one agent and may present to its
-    /// successor.
+    /// A random key, from which the proxy derives the keys for the encrypted URLs that it gives to
+    /// clients. Without a cluster secret, it also protects the agent's tokens. Clients may present
+    /// such a URL or token to the successor.
     pub(super) key: [u8; 32],
     /// The ports for gossip and peers. Their sockets are not inherited but closed and bound again,
     /// because no client waits at them.
@@ -86,8 +88,8 @@ impl Inheritance {
             let error = ActivationError::UnexpectedAddress { passed, wanted };
             return Err(problem("proxy.listen", error.to_string()));
         }
-        // An agent without a predecessor may start without a usable cache. But an agent that has
-        // one must not be replaced by an agent whose new directory is unusable.
+        // An agent without a predecessor may start without a usable cache. But an agent that has a
+        // cache directory must not be replaced by an agent whose new directory is unusable.
         let dir = &config.cache.dir;
         if *dir != self.cache_dir && self.cache_dir.is_dir() {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);

@@ -1,6 +1,7 @@
 //! Saves the last known members next to the cache. A restarted agent contacts them too, so it
 //! rejoins at once even if discovery is down or lists only this node. The node's current epoch is
-//! saved as well, because it can rise while the agent runs.
+//! saved as well. That number tells the starts of a node apart, and rises while the agent runs if
+//! the members know a higher one.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,7 +29,8 @@ const SAVED_MEMBERS_MAX: usize = 32;
 /// The shortest time between two writes.
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// Loads the members of an earlier run, as one more source of bootstrap addresses.
+/// Loads the members that an earlier agent has saved, as one more source of addresses at which to
+/// join the cluster.
 pub(super) fn load(dir: &Path) -> Option<SeedSource> {
     let addresses: Vec<SeedAddress> = FILE.read(dir, |_, body| {
         let lines = str::from_utf8(body).ok()?.lines().take(SAVED_MEMBERS_MAX);

@@ -1,5 +1,8 @@
 //! Starts the first agent of a process. It starts on its own, or takes over from an agent in
-//! another process. If its configuration is unusable, it may start in pass-through mode instead.
+//! another process. If its configuration is unusable, it may start in pass-through mode instead, in
+//! which it only forwards requests.
+//!
+//! An agent that takes over is the *successor*, and the one that it replaces is its *predecessor*.
 
 use std::path::Path;
 use std::time::Duration;
@@ -42,8 +45,8 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
     let config = load(&args.config);
     let files = config.iter().flat_map(Config::credential_files).collect();
     let credential_watch = CredentialWatch::new(files).await;
-    // A successor with an invalid configuration still needs the directory, to tell the running
-    // agent why it fails.
+    // A successor with an invalid configuration still needs the directory of the socket for hot
+    // restarts, to tell the running agent why it fails.
     let directory = args.handover_dir.clone().or_else(|| match &config {
         _ if !args.take_over => None,
         Ok(config) => Some(config.cache.dir.clone()),
@@ -115,8 +118,8 @@ async fn start_without_predecessor(
     start(setup).await
 }
 
-/// Takes over from the agent that listens in `directory`. If there is none, it starts once its
-/// ports are free. The flag in the result says whether it has taken over.
+/// Takes over from the agent that listens in `directory`. If there is none, the new agent starts
+/// once its ports are free. The flag in the result says whether it has taken over.
 async fn start_as_successor(
     directory: &Path,
     mut setup: anyhow::Result<Setup>,

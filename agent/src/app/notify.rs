@@ -24,7 +24,7 @@ pub enum ServiceState {
     Ready,
     /// The agent received a stop signal.
     Stopping,
-    /// The agent still runs its tasks.
+    /// The agent's tokio runtime still runs its tasks. This feeds systemd's watchdog.
     Alive,
     /// The given process has taken over, and is the service's main process from now on.
     ReplacedBy(Pid),
@@ -74,7 +74,7 @@ fn send(socket: &OsStr, state: ServiceState) -> io::Result<()> {
         _ => SocketAddr::from_pathname(socket)?,
     };
     let socket = UnixDatagram::unbound()?;
-    // A keep-alive message must not block the runtime, and the next one follows soon.
+    // A keep-alive message must not block the tokio runtime, and the next one follows soon.
     socket.set_nonblocking(state == ServiceState::Alive)?;
     socket.send_to_addr(state.message().as_bytes(), &address)?;
     Ok(())

@@ -1,5 +1,5 @@
-//! The fallback configuration of an agent that systemd has started for a socket, but whose own
-//! configuration is unusable.
+//! The fallback configuration of an agent that systemd has started by socket activation, but whose
+//! own configuration is unusable.
 //!
 //! Clients of `HTTPS_PROXY` have no other route, so the agent passes their traffic through. It has
 //! no peers, intercepts no TLS, and leaves the cache as it is.
@@ -48,7 +48,8 @@ pub(super) fn config(file: &Path, activated: &[SocketAddr]) -> anyhow::Result<Co
     }
     if let Some((first, others)) = activated.split_first() {
         config.proxy.listen = *first;
-        // These listeners only pass traffic through, so their remote is never used.
+        // These listeners only pass traffic through, so their `remote`, the registry that a mirror
+        // port stands for, is never used.
         let listener = |&listen| MirrorListener {
             listen,
             remote: http::Uri::from_static("https://invalid"),

@@ -1,11 +1,13 @@
-//! A running agent: how it serves, hands over to a successor, and stops.
+//! A running agent: how it serves, hands over to a successor, and stops. The *successor* is the
+//! agent that replaces this one. The replaced agent is then *retired*, and only finishes its
+//! clients' transfers.
 //!
-//! | task | owner |
+//! | tokio task | owner |
 //! |---|---|
 //! | the proxy, and each client's connection | `AgentTasks::client_tasks` |
 //! | a pull's sessions, pieces and runs | its `PullIo`, which the node's loop owns |
 //! | hashing, disk work and write-back | the store's `StoreContext::jobs` |
-//! | uploads, repair, images, the admin server | `AgentTasks::peer_tasks` |
+//! | uploads, the repair of corrupt pieces, images, the admin server | `AgentTasks::peer_tasks` |
 //! | gossip and the node's loop, which end last | `RunningAgent` |
 //!
 //! Locks guard look-ups, and are not held across an `await`. The exceptions are tokio's own locks,
@@ -106,11 +108,13 @@ pub(super) struct Setup {
     /// The earlier agents of this process that still have clients.
     pub(super) retired: TaskTracker,
     pub(super) pod: PodEnvironment,
-    /// The hash of the mounted file that the entries of `hold` come from.
+    /// The hash of the mounted file that the entries of `hold` come from. `hold` is the
+    /// configuration's list of images and models that nodes must always have.
     pub(super) hold_hash: Option<blake3::Hash>,
     /// Whether those entries are used without their credentials. This is set if Kubernetes has
     /// already updated the file for the next agent pod. That pod's environment may name another
-    /// model hub, and this agent's hub must not get the credentials for it.
+    /// model hub, and this agent's hub must not get the credentials that are meant for the other
+    /// hub.
     pub(super) withholds_credentials: bool,
 }
 
@@ -153,7 +157,7 @@ impl Setup {
 pub struct RunningAgent {
     pub(super) setup: Setup,
     pub(super) inheritance: Inheritance,
-    /// The role of each client listener.
+    /// The kind of each client listener, in the order of the listeners in `inheritance`.
     pub(super) roles: Vec<ListenerKind>,
     pub(super) proxy: Arc<Proxy>,
     pub(super) admin: Arc<AdminState>,
@@ -164,7 +168,7 @@ pub struct RunningAgent {
 pub(super) struct Backend {
     pub(super) id: NodeId,
     pub(super) metrics: Arc<Metrics>,
-    /// `None` without a secret, as is `discovery`.
+    /// `None` without the cluster's secret, as is `discovery`.
     pub(super) peers: Option<PeerNetwork>,
     pub(super) discovery: Option<Discovery>,
     pub(super) tracker: Arc<GossipTracker>,
@@ -230,8 +234,8 @@ impl RunningAgent {
         &self.backend.metrics
     }
 
-    /// Waits briefly until the agent knows the other members. Before that, it would fetch blobs
-    /// from the upstream that they already have.
+    /// Waits briefly until the agent knows the other members. Before that, it would ask the
+    /// upstream for blobs that those members already have.
     pub(super) async fn joined(&self) {
         let _ = timeout(JOIN_WAIT_MAX, self.admin.readiness.wait()).await;
     }
@@ -319,7 +323,7 @@ impl RunningAgent {
     /// successor that then failed.
     ///
     /// # Errors
-    /// Fails if that no longer starts either.
+    /// Fails if an agent with that configuration no longer starts either.
     pub async fn recover(&mut self) -> anyhow::Result<()> {
         if !self.is_released() {
             return Ok(());
@@ -351,9 +355,9 @@ impl RunningAgent {
         self.backend.tasks.stop_peers.is_cancelled()
     }
 
-    /// Gives up the cache and the place in the cluster, and then runs `start`. New clients and
-    /// probes wait in the kernel for the successor. If it takes longer than [`QUEUE_TIME_MAX`],
-    /// this agent accepts them again until `start` has finished.
+    /// Gives up the cache and the place in the cluster, and then runs `start`. New clients and the
+    /// kubelet's probes wait in the kernel for the successor. If it takes longer than
+    /// [`QUEUE_TIME_MAX`], this agent accepts them again until `start` has finished.
     pub(super) async fn release_and_start<T>(&mut self, start: impl Future<Output = T>) -> T {
         self.proxy.transfers.resume();
         let started = CancellationToken::new();
@@ -515,8 +519,8 @@ impl Backend {
         }
     }
 
-    /// Leaves the cluster, ends all background tasks, and releases the ports for members and the
-    /// cache.
+    /// Leaves the cluster, ends all background tasks, and releases the cache and the ports for
+    /// gossip and peers.
     pub(super) async fn close(&mut self) {
         self.leave().await;
         self.tasks.stop_peers.cancel();

@@ -9,7 +9,7 @@ use quinn::{ConnectionError, ReadError, VarInt, WriteError};
 
 use super::identity::{CertificateRefusal, CertifyError};
 
-/// Connection close codes. The peer only logs them.
+/// The codes with which this agent closes a QUIC connection. The peer only logs them.
 pub(super) mod close {
     use super::VarInt;
 

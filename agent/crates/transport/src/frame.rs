@@ -4,7 +4,7 @@
 //! determines whether raw bytes follow, and how many. Lengths are checked before anything is
 //! allocated.
 //!
-//! The meaning of the frames is defined elsewhere.
+//! The callers define the messages that the frames carry, such as those in `darter_swarm::wire`.
 
 use std::net::SocketAddr;
 

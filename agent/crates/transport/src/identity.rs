@@ -2,8 +2,9 @@
 //!
 //! A certificate here is a container, not a chain of trust. Its subject key is the agent's Ed25519
 //! key. An extension holds the agent's epoch and its *membership tag*: a MAC over its key and
-//! epoch, keyed with the cluster's secret. Only the tag is checked; names, dates and the
-//! self-signature are ignored. The TLS handshake proves that the peer holds the private key.
+//! epoch, keyed with the cluster's secret. The *epoch* is a number that grows with each start of an
+//! agent. Only the tag is checked; names, dates and the self-signature are ignored. The TLS
+//! handshake proves that the peer holds the private key.
 
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{NodeId, Signer};
@@ -48,7 +49,7 @@ pub enum CertificateRefusal {
     /// The membership extension is missing or malformed.
     #[error("the certificate has no valid membership extension")]
     NoMembership,
-    /// Its tag was not made with a secret of this cluster for this key and epoch.
+    /// Its membership tag was not made with a secret of this cluster for this key and epoch.
     #[error("the certificate's bearer is not a member of the cluster")]
     NotAMember,
     /// The bearer is a member, but not the one that was dialled. The address has been reassigned.

@@ -1,4 +1,5 @@
-//! A set of tokio tasks that reports each task's key when it ends, even after a panic.
+//! A set of tokio tasks that returns each task's key when the task ends, even after a panic. A
+//! *key* is any value with which the caller labels a task, such as the peer that it dials.
 
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};

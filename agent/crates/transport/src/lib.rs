@@ -68,7 +68,7 @@ use tls::TlsConfigs;
 use tunnelled::TunnelledEndpoint;
 
 /// Streams from all peers that are queued for `accept`. Further streams wait in their connection,
-/// and their senders block once the windows are full.
+/// and their senders block once the flow-control windows are full.
 const ACCEPT_QUEUE: usize = 256;
 /// `open` requests queued for the pool. Further callers wait.
 const OPEN_QUEUE: usize = 256;
@@ -130,7 +130,8 @@ impl Transport {
         )
     }
 
-    /// Like [`Self::bind`], with the TLS configuration and the timeouts that tests replace.
+    /// Like [`Self::bind`], with the TLS configuration and the timeouts as parameters, so that
+    /// tests can replace them.
     fn with_tls(
         listen: SocketAddr,
         mode: TransportMode,
@@ -163,7 +164,8 @@ impl Transport {
                 metrics.clone(),
                 streams.clone(),
                 live_connections.clone(),
-                // A child token, because this pool also cancels it when the last clone is dropped.
+                // A child token, because this pool also cancels its token itself, when the last
+                // clone of the `Transport` is dropped.
                 closing.child_token(),
             );
             let (open_tx, requests) = mpsc::channel(OPEN_QUEUE);
@@ -246,8 +248,9 @@ impl Transport {
         self.open_for(peer, TrafficClass::Bulk).await
     }
 
-    /// Dials `peer` ahead of a piece request, so that the connection is ready in time. Has no
-    /// effect if a connection exists or TCP is blocked.
+    /// Dials `peer` ahead of a piece request, so that the connection is ready in time. It dials
+    /// only TCP. It has no effect in QUIC-only mode, if this agent already has a dialled TCP
+    /// connection to the peer, or if TCP to the peer has recently failed.
     pub fn preconnect_bulk(&self, peer: Peer) {
         let wanted = selection::wants_tcp(self.shared.mode, TrafficClass::Bulk)
             && !self.shared.live_connections.is_reachable_over_tcp(peer.id);
@@ -345,8 +348,8 @@ impl Transport {
         self.shared.closing.cancel();
         let mut pools = self.shared.pools.lock().await;
         for pool in pools.iter_mut() {
-            // An error means that the pool panicked. That is already reported, and nothing is left
-            // to close.
+            // An error means that the pool panicked. The panic hook has already printed that, and
+            // nothing is left to close.
             let _ = pool.await;
         }
         pools.clear();

@@ -1,5 +1,5 @@
-//! One live QUIC connection with its use count, called a *link*, and the index of all connections
-//! by peer.
+//! One live QUIC connection with its use count, called a *link*, and the index of all QUIC and TCP
+//! connections by peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -82,7 +82,8 @@ impl LiveConnections {
             .sum()
     }
 
-    /// Returns the counter of TCP reads for `peer`. It is valid until the peer is removed.
+    /// Returns the counter of TCP reads for `peer`. It is part of `received` until `remove_tcp` or
+    /// `clear_tcp` removes the peer.
     pub(super) fn tcp_read_counter(&self, peer: NodeId) -> Arc<AtomicU64> {
         lock(&self.tcp).entry(peer).or_default().reads.clone()
     }

@@ -1,5 +1,5 @@
-//! The QUIC connection pool. One task owns all connections. It dials, accepts, provides connections
-//! for streams, closes idle ones, and removes dead ones.
+//! The QUIC connection pool. One tokio task owns all connections. It dials, accepts, provides
+//! connections for streams, closes idle ones, and removes dead ones.
 //!
 //! Two members that dial each other at the same time end up with two connections. Both stay usable,
 //! because either side may already have streams on either one. Each side opens new streams on the
@@ -69,8 +69,8 @@ pub(super) struct QuicPool {
     endpoint: Endpoint,
     /// `None` if TCP is disabled.
     tunnelled: Option<TunnelledEndpoint>,
-    /// Whether the last successful dial connected through a TCP tunnel before it did over UDP,
-    /// which suggests that the network drops UDP.
+    /// Whether the last successful dial, to any peer, connected through a TCP tunnel first, which
+    /// suggests that the network drops UDP.
     last_dial_was_tunnelled: bool,
     tls: Arc<TlsConfigs>,
     timing: Timing,
@@ -262,8 +262,8 @@ impl QuicPool {
                 NetError::Full
             }
             Ok(connection) => {
-                // The verifier has already checked this. Check again where the identity is relied
-                // on.
+                // The TLS verifier has already checked the peer's identity. It is checked again
+                // here, because the pool relies on it.
                 connection.close(close::NOT_A_MEMBER, b"stranger");
                 NetError::Protocol
             }
@@ -303,14 +303,17 @@ impl QuicPool {
         if let Ok(error) = ended {
             let remote = link.connection.remote_address();
             debug!(%peer, %remote, %error, "a connection ended");
-            // A peer's rejection arrives only after this side's handshake has completed.
+            // In TLS 1.3, the dialling side's handshake completes before the peer has checked its
+            // certificate. A rejection by the peer therefore shows up here, as the end of a
+            // connection.
             if is_refusal(&error) {
                 self.refusals.record(remote.ip().to_canonical(), &error);
             }
         }
     }
 
-    /// Replies to all callers that wait for `peer`, with a link if there is one.
+    /// Replies to all callers that wait for `peer`, with a connection if there is a usable one, and
+    /// otherwise with `fallback_error`.
     fn reply_to_waiters(&mut self, peer: NodeId, fallback_error: &NetError) {
         let link = self.usable_link(peer).cloned();
         let waiting = self
@@ -373,7 +376,7 @@ impl QuicPool {
         oldest.is_some()
     }
 
-    /// Divides the receive budget among the current connections.
+    /// Divides the fixed total of all receive windows among the current connections.
     fn rebalance_windows(&mut self) {
         let window = quic::receive_window(self.serving.len());
         if window != self.window {

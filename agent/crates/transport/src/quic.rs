@@ -30,8 +30,8 @@ pub(super) struct Timing {
     pub(super) idle: Duration,
     /// The keep-alive interval. Two consecutive keep-alives may be lost before `idle` expires.
     pub(super) keep_alive: Duration,
-    /// How long a connection without streams is kept. It covers the pauses between two layers of
-    /// one pull.
+    /// How long a connection without streams is kept. It covers the gap between the downloads of
+    /// two layers of one image.
     pub(super) unused_timeout: Duration,
 }
 
@@ -57,7 +57,8 @@ const WINDOW_BYTES_MAX: u32 = 8 * 1024 * 1024;
 /// The smallest receive window, which a connection has until it is authenticated: 64 MB/s at a
 /// round trip of 1 ms.
 const WINDOW_BYTES_MIN: u32 = 64 * 1024;
-/// The sum of all receive windows: half of the memory that an agent plans for buffers.
+/// The *receive budget*, which limits the sum of all receive windows: half of the memory that an
+/// agent plans for buffers.
 const RECEIVE_BUDGET_BYTES: u32 = 32 * 1024 * 1024;
 /// Concurrent connections, dialled and accepted. Beyond this, an idle one is closed or the new one
 /// is rejected.

@@ -1,5 +1,6 @@
-//! Counts rejected peers and logs each address at most once a minute. A peer that keeps retrying,
-//! maliciously or with an old secret, must not fill the disk.
+//! Counts the connections on which one side has rejected the other's identity, and logs each remote
+//! address at most once a minute. A peer that keeps retrying, maliciously or with an old secret,
+//! must not fill the disk.
 
 use std::net::IpAddr;
 use std::num::NonZeroUsize;

@@ -3,8 +3,11 @@
 //! TLS over TCP takes a third of QUIC's CPU time on ordinary Ethernet, and no more than QUIC with
 //! jumbo frames (`cargo bench -p darter-agent --bench transport`). TCP is therefore cheaper
 //! whenever it is reachable. QUIC carries small and long-lived streams: one connection serves any
-//! number of calls to homes and sessions with neighbours, and its datagrams show whether a peer is
-//! alive. Where UDP is dropped, those datagrams travel through a TCP tunnel.
+//! number of calls and sessions, and its datagrams show whether a peer is alive. Where UDP is
+//! dropped, those datagrams travel through a TCP tunnel.
+//!
+//! A *call* is a request to a task's home. A *session* is the stream on which two members that
+//! download the same blob tell each other which pieces they have.
 
 use darter_swarm::times;
 use tokio::time::Duration;
@@ -30,11 +33,11 @@ pub(super) enum TrafficClass {
     Bulk,
 }
 
-/// How long a stream waits for a TCP connection before it uses QUIC. The connection then serves the
-/// next stream. This is below the time after which a downloader treats a peer as silent
-/// (`times::SILENCE`), and far above the 2 to 3 ms of a handshake in a data centre. A handshake
-/// takes a tenth of a second when fifty members start at once on busy machines, and a piece over
-/// QUIC costs three times the CPU time.
+/// How long a stream waits for a TCP connection before it uses QUIC. The dial goes on, and its
+/// connection serves a later stream. The wait is below the time after which a downloader treats a
+/// peer as silent (`times::SILENCE`), and far above the 2 to 3 ms of a handshake in a data centre.
+/// The margin is needed because a handshake takes a tenth of a second when fifty members start at
+/// once on busy machines, and a piece over QUIC costs three times the CPU time.
 pub(super) const TCP_DIAL_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns how long a QUIC dial tries only UDP before it also tries a tunnel.
@@ -54,8 +57,9 @@ pub(super) fn udp_wait(last_dial_was_tunnelled: bool) -> Duration {
 /// later streams to that peer use QUIC. This detects a path that passes the handshake but drops all
 /// full packets, as happens if a host's MTU exceeds the network's.
 ///
-/// In automatic mode, TCP carries only pieces, and an uploader sends keep-alives more often than
-/// this. In TCP mode it also carries calls and sessions, which may be silent for up to `idle`.
+/// In automatic mode, TCP carries only pieces, and an uploader sends keep-alives at intervals below
+/// this timeout. In TCP mode it also carries calls and sessions, which may be silent for up to
+/// `idle`.
 pub(super) fn first_byte_timeout(mode: TransportMode, idle: Duration) -> Duration {
     if mode == TransportMode::Auto {
         times::GONE.min(idle)

@@ -10,7 +10,7 @@
 //! - `conn` is one connection. It wraps the data in chunks, whose headers mark the ends of streams.
 //! - `half` has the two directions of a stream.
 //! - `tasks` runs the handshakes, and supervises a connection during and between streams.
-//! - `pool` owns all connections, and `closed` reports peers whose port accepts none.
+//! - `pool` owns all connections, and `closed` finds the peers whose TCP port is closed.
 //! - `tunnel` carries datagrams instead of streams.
 //!
 //! `selection` decides whether a stream uses TCP at all.

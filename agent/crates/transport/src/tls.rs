@@ -187,8 +187,9 @@ impl ServerCertVerifier for MemberVerifier {
         Err(PeerIncompatible::Tls13RequiredForQuic.into())
     }
 
-    /// Verifies the handshake's signature with the same key whose tag was checked. Two parsers
-    /// therefore cannot read different keys from one certificate.
+    /// Verifies the handshake's signature with the key whose membership tag was checked. The key
+    /// comes from `identity::parse_claim` both times. If rustls parsed the certificate itself, a
+    /// crafted one could show the two parsers different keys.
     fn verify_tls13_signature(
         &self,
         message: &[u8],

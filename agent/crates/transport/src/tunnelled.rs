@@ -17,7 +17,8 @@ use tokio::sync::mpsc;
 use crate::peer::canonical;
 use crate::tcp::tunnel::{TunnelDatagram, Tunnels};
 
-/// The endpoint, and its tunnels. A tunnel must be dialled before a connection.
+/// The endpoint, and its tunnels. The caller must dial a tunnel to a peer before it connects to
+/// that peer through the endpoint.
 #[derive(Debug, Clone)]
 pub(crate) struct TunnelledEndpoint {
     pub(crate) endpoint: Endpoint,

@@ -1,5 +1,5 @@
 //! Gives quinn a weak reference to the UDP socket, so that the transport can free the port at once
-//! for the successor in a hot restart.
+//! for the new agent that replaces this one in a hot restart.
 //!
 //! Each connection of quinn 0.11 holds the endpoint's socket, and lives for as long as any of its
 //! streams has a handle:

@@ -1,6 +1,7 @@
 //! Everything that the agent remembers about signing in: one record per registry and credentials.
 //!
-//! An account has up to three parts, and its kind of credentials decides which:
+//! Such a record is an *account*. It has up to three parts, and its kind of credentials decides
+//! which:
 //!
 //! | part | exists for | holds |
 //! |---|---|---|
@@ -8,8 +9,9 @@
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
-//! Each part has its own bound across all accounts. Clients can create any number of sessions, and
-//! must not be able to evict a lockout that way.
+//! Each part has its own bound across all accounts. A *lockout* keeps the agent from sending a
+//! password that the registry has just refused. Clients can create any number of sessions, and must
+//! not be able to evict a lockout that way.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -55,8 +57,8 @@ pub(crate) struct SessionKey {
 /// The progress of the refresh of one expired token.
 #[derive(Default)]
 pub(crate) struct TokenRefresh {
-    /// Completes with the first attempt. The others wait for it, because repeating a wrong password
-    /// can lock its account.
+    /// Completes with the first attempt. The others wait for it, because a registry may lock a user
+    /// who repeats a wrong password.
     pub(crate) first_attempt: OnceCell<()>,
     /// Whether the registry has refused an attempt. No further one is made then.
     pub(crate) is_refused: AtomicBool,
@@ -83,8 +85,8 @@ enum Part {
 }
 
 impl AccountKey {
-    /// Returns the account of a password alone. A client cannot escape its lockout by adding a
-    /// header.
+    /// Returns the key of the account that holds a password's lockout. The key ignores the
+    /// request's other credentials, so that a client cannot escape the lockout by adding a header.
     fn of_password(registry: &Server, password: &Secret) -> Self {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, password.expose().clone())]);
         Self {
@@ -121,7 +123,8 @@ impl Accounts {
         self.with_session(key, |session| session.accepted = None);
     }
 
-    /// Returns the lockout of a stored password. A new one lasts for `duration` after a refusal.
+    /// Returns the lockout of a stored password. If it has to be created, it locks the password out
+    /// for `duration` after each refusal.
     pub(crate) fn lockout(
         &self,
         registry: &Server,

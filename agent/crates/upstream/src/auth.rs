@@ -20,7 +20,8 @@ use crate::certificate::CertificateId;
 pub struct Auth {
     /// Whose credentials the request uses.
     pub credentials: Credentials,
-    /// Whether the operator's `credentials_file` replaces those, for the URLs that the file covers.
+    /// Whether the operator's `credentials_file` replaces `credentials`, for the URLs that the file
+    /// covers.
     pub may_use_credentials_file: bool,
     /// The node's client certificate, if the request may present it.
     pub certificate: Option<CertificateId>,
@@ -35,8 +36,8 @@ pub enum Credentials {
     /// Like [`Self::Forwarded`], for a client with a token. If that token expires during a
     /// download, the agent signs in with this delegation.
     Refreshable(Delegation),
-    /// The client's credentials were removed, because they are meant for another server. Nobody
-    /// signs in.
+    /// The agent has removed the client's credentials, because they are meant for another server.
+    /// Nobody signs in.
     Withheld,
     /// Like [`Self::Withheld`], but the agent gets an anonymous token if a registry asks for one.
     Anonymous,
@@ -59,12 +60,14 @@ pub struct Delegation {
 pub enum Owner {
     /// A client. The token service gets only its password.
     Client,
-    /// A client that has sent all its credentials to the agent's realm. The token service gets the
-    /// others too, such as a gateway's API key.
+    /// A client that has sent all its credentials to the agent's realm, which is the URL at which
+    /// the agent hands out tokens. The registry's token service gets the password and the other
+    /// credentials, such as a gateway's API key.
     ClientWithHeaders,
     /// The node, whose operator has configured the password for the runtime.
     Node,
-    /// The node, whose credential provider has issued a short-lived password.
+    /// The node, with a short-lived password from a credential provider. That is a program which
+    /// the kubelet runs to get a registry's password from the node's cloud.
     CredentialProvider,
 }
 

@@ -1,8 +1,9 @@
 //! The node's client certificates for registries.
 //!
 //! A request that may present one has its [`CertificateId`] in its `Auth`. The ID counts as a
-//! credential like any other: it keeps grants, facts, tokens and connections apart, and a redirect
-//! to another host drops it. Each server sees only the certificate that is configured for it.
+//! credential like any other: requests with different IDs share no grants, facts, tokens or
+//! connections, and a redirect to another host drops the ID. Each server sees only the certificate
+//! that is configured for it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,8 +24,9 @@ pub struct ClientCertificate {
 /// Identifies a client certificate among the credentials of a request. `Debug` does not show it.
 ///
 /// It is a hash that includes the private key, so that no client can compute it. That matters
-/// because the ID is stored as a header (see `stored_form`), which agents of releases without
-/// client certificates would accept from any client.
+/// because the ID is stored as a header (see `stored_form`), and an agent of a release without
+/// client certificates does not remove that header from a client's request. A client that knew the
+/// ID could therefore pass for the node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct CertificateId(blake3::Hash);
 

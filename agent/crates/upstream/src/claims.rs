@@ -1,5 +1,5 @@
-//! Reads what an `Authorization` header says about its client. The agent cannot verify these
-//! claims, so they count only after a registry has accepted the header.
+//! Reads what an `Authorization` header says about its client. The agent cannot verify that, so
+//! they count only after a registry has accepted the header.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -71,7 +71,7 @@ pub fn expires_in(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
 #[must_use]
 pub fn user_name(headers: &HeaderMap) -> Option<String> {
     match user_and_password(headers) {
-        // A name without a password is itself the secret.
+        // A name without a password is itself the secret, so it is not returned.
         Some((name, password)) => (!password.is_empty()).then_some(name),
         None => TokenClaims::from_headers(headers)?.sub,
     }

@@ -1,5 +1,6 @@
-//! The client itself: its settings, and the sending of one request with its timeout and its single
-//! retry. This is the one place where the credentials that the agent holds become a header.
+//! The HTTP client for upstreams (`Upstream`): its settings, and the sending of one request with
+//! its timeout and its single retry. This is the one place where the credentials that the agent
+//! holds become a header.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -46,12 +47,12 @@ use crate::target::{TargetError, UpstreamTarget};
 /// whole content.
 const READ_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The same for any other request, counted from its body's last activity. Committing a large upload
-/// to an object store takes minutes.
+/// How long the response to any other request may take to begin, counted from its body's last
+/// activity. Committing a large upload to an object store takes minutes.
 const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The size of [`Upstream::fetched_at`]. An entry shows that the upstream has granted a request at
-/// that time. The least recently used is evicted, and its grant is then checked with the upstream
+/// that time. The least recently used entry is evicted, and the proxy then has to ask the upstream
 /// again.
 const FETCH_TIMES_MAX: usize = 4096;
 
@@ -75,8 +76,8 @@ pub struct ConnectionPolicy {
 pub struct UpstreamSettings {
     /// How to connect to each registry.
     pub policies: BTreeMap<HostPattern, ConnectionPolicy>,
-    /// Further CAs for single servers. Unlike an entry in `policies`, one here does not allow its
-    /// host a loopback or link-local address.
+    /// Further CAs for single servers. The agent may connect to a host in `policies` at a loopback
+    /// or link-local address. An entry here does not allow that.
     pub extra_authorities: Vec<(HostPort, Vec<CertificateDer<'static>>)>,
     /// This agent's own addresses, which it never connects to.
     pub listeners: Vec<SocketAddr>,
@@ -96,8 +97,8 @@ impl UpstreamSettings {
             .map(|(host, policy)| (host.clone(), policy.authorities.clone()))
             .collect();
         for (host, extra) in &self.extra_authorities {
-            // The lookup takes an entry with a port before one without, so the new entry must
-            // include the CAs of that one.
+            // The lookup takes an entry with a port before one without, so a new entry with a port
+            // must include the CAs of its host's entry without a port.
             let any_port = HostPort {
                 port: None,
                 ..host.clone()
@@ -208,7 +209,8 @@ impl Upstream {
         }
     }
 
-    /// Uses the credentials in `file` for the reads under `via` whose [`Auth`] allows it.
+    /// Uses the credentials in `file` for the GETs and HEADs below `via` whose [`Auth`] allows it.
+    /// `via` is the URL of a pull-through cache.
     pub fn add_credentials_file(&mut self, via: &Uri, file: PathBuf) -> Result<(), UpstreamError> {
         let file = CredentialsFile::new(self.target(via)?, file);
         self.credentials_files.push(file);
@@ -261,8 +263,8 @@ impl Upstream {
         Ok(response)
     }
 
-    /// Opens a connection for a tunnel. As for every request, [`crate::dial::filter`] decides which
-    /// addresses are allowed.
+    /// Opens a connection for a client's `CONNECT` tunnel. As for every request,
+    /// [`crate::dial::filter`] decides which addresses are allowed.
     pub async fn dial(&self, host: &str, port: u16) -> Result<UpstreamStream, UpstreamError> {
         Ok(self.egress.open(host, port, true).await?)
     }
@@ -282,8 +284,9 @@ impl Upstream {
         UpstreamTarget::new(url, &self.insecure)
     }
 
-    /// Returns the private CA of a registry. It usually also signs the certificates of the
-    /// registry's storage and token service.
+    /// Returns the private CA of the registry that has led to `target`, or else the CA that is
+    /// configured for `target` itself. A registry's CA usually also signs the certificates of its
+    /// token service, and of the storage server to which it redirects downloads.
     pub(crate) fn private_ca(&self, target: &UpstreamTarget) -> Option<PrivateCa> {
         let server = &target.server;
         let own = || self.egress.tls.private_ca(server.host(), server.port());

@@ -1,7 +1,7 @@
 //! The hash that tells clients apart by their credentials.
 //!
-//! It keys grants, tokens and connections, and it is part of the names of stored facts and files.
-//! `tests/registry/stored.rs` pins its values.
+//! Cached grants, tokens and connections are looked up by it, and it is part of the names of stored
+//! facts and files. `tests/registry/stored.rs` pins its values.
 
 use std::fmt;
 
@@ -19,8 +19,8 @@ use crate::stored_form;
 pub struct CredentialHash([u8; 32]);
 
 impl CredentialHash {
-    /// Hashes the delegation and the certificate of `auth`, and every header that is not known to
-    /// be harmless, because some upstreams accept keys in custom headers.
+    /// Hashes the delegation and the certificate of `auth`, and every header that could identify
+    /// the client. Unknown headers count, because some upstreams accept API keys in custom headers.
     #[must_use]
     pub fn new(headers: &HeaderMap, auth: &Auth) -> Self {
         Self::of_headers(&stored_form::embed(headers, auth))

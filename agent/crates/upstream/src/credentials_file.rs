@@ -1,7 +1,9 @@
-//! The operator's `credentials_file`: the agent's own password at a pull-through cache (`via`).
+//! The operator's `credentials_file`: the agent's own password at a pull-through cache. That is a
+//! registry which the agent asks in place of the one that the client has named. The setting `via`
+//! has its URL.
 //!
-//! The password replaces the client's `Authorization`, but only for reads under the path of `via`,
-//! and only for clients of the registry API.
+//! The password replaces the client's `Authorization`, but only for GETs and HEADs under the path
+//! of `via`, and only for clients of the registry API.
 
 use std::path::{Path, PathBuf};
 
@@ -63,8 +65,8 @@ impl CredentialsFile {
         Ok(Secret::new(password))
     }
 
-    /// Returns the hash under which its tokens are cached. No client's headers have this hash, and
-    /// it is known without reading the file.
+    /// Returns the hash under which the tokens for this password are cached. No client's headers
+    /// have this hash, and it is known without reading the file.
     pub(crate) fn credential_hash(&self) -> CredentialHash {
         CredentialHash::anonymous().with_query(Some(self.via.uri.path()))
     }
@@ -159,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_covers_only_reads_under_its_path() {
+    fn the_password_covers_only_reads_under_the_path_of_via() {
         let target = |url: &str| UpstreamTarget::new(&url.parse().unwrap(), &[]).unwrap();
         let file = CredentialsFile::new(target("https://cache.example/v2/hub"), PathBuf::new());
         for (url, repository) in [

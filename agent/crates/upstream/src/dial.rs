@@ -1,8 +1,9 @@
 //! The only way to connect to hosts that a client or registry named.
 //!
 //! The dialler resolves a name once, checks each address with [`filter`] and connects to the
-//! checked address. A name therefore cannot be rebound in between. Every redirect is checked again.
-//! A proxy ([`egress`]) resolves names itself, so only their text can be checked.
+//! checked address. A DNS rebinding attack therefore cannot change the address between the check
+//! and the connection. Every redirect is checked again. A proxy ([`egress`]) resolves names itself,
+//! so for a connection through a proxy only the text of the name can be checked.
 //!
 //! Connections to other members do not use this module. Their addresses come from authenticated
 //! gossip, never from a request.
@@ -166,7 +167,8 @@ impl DialError {
         matches!(self, Self::Refused { .. })
     }
 
-    /// Returns the cause in the words that a direct client would show. It names no setting.
+    /// Returns the cause in the words that a client would show if it connected without the agent.
+    /// It names no setting.
     #[must_use]
     pub fn cause(&self) -> String {
         match self {
@@ -201,7 +203,7 @@ impl DialError {
     }
 }
 
-/// Returns a registry's key in the configuration.
+/// Returns the name under which the configuration's section `registries` lists a registry.
 fn config_key(host: &str, port: u16) -> String {
     if port == 443 {
         host.to_owned()
@@ -262,7 +264,8 @@ impl Dialer {
         }
     }
 
-    /// Resolves Services with the DNS that a pod's resolv.conf names. Blocks briefly to read it.
+    /// Resolves Kubernetes Services with the DNS that a pod's resolv.conf names. Blocks briefly to
+    /// read it.
     #[must_use]
     pub fn with_cluster_dns(mut self, resolv_conf: Option<&Path>) -> Self {
         self.resolver = resolv_conf.map(Resolver::with_cluster).unwrap_or_default();
@@ -287,7 +290,8 @@ impl Dialer {
         may_be_local: bool,
     ) -> Result<TcpStream, DialError> {
         let resolved = self.resolver.resolve(host, port).await?;
-        // Whoever owns a Service can point it at any address, including the node's loopback.
+        // Whoever owns a Kubernetes Service can point it at any address, including the node's
+        // loopback.
         let may_be_local = may_be_local && !resolved.is_service;
         let addresses = self.allowed(host, may_be_local, resolved.addresses)?;
         let connected = race(addresses, connect).await;
@@ -418,7 +422,7 @@ mod tests {
         )
     }
 
-    // S2: the filter checks each resolved address, however the host was spelled.
+    // Security rule S2: the filter checks each resolved address, however the host was spelled.
     #[tokio::test]
     async fn loopback_is_refused_unless_configured() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -458,7 +462,8 @@ mod tests {
         );
     }
 
-    // S2: any name is judged by its addresses, and may have both allowed and refused ones.
+    // Security rule S2: any name is judged by its addresses, and may have both allowed and refused
+    // ones.
     #[test]
     fn each_resolved_address_is_checked() {
         let dialer = dialer(&[], &["named.example.org"]);

@@ -13,7 +13,7 @@ use crate::dial::DialError;
 use crate::dial::tls::tls_cause;
 use crate::target::TargetError;
 
-/// The pause if a busy upstream names none.
+/// The pause before a retry, if a busy upstream names none.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 
 /// The longest pause. Registries may ask for hours, but a client must get a response sooner.
@@ -87,7 +87,8 @@ pub enum UpstreamError {
     /// client may follow the redirect itself.
     #[error("it redirected from https to http")]
     Unprotected,
-    /// The bytes of a response differ from its checksum. The last chunk is withheld.
+    /// The bytes of a response differ from the checksum in its `x-amz-checksum-*` header, which S3
+    /// stores send. The last chunk is withheld.
     #[error("the bytes do not match the source's checksum")]
     Mismatch,
     /// The registry ignored the range, or sent a different or encoded one.
@@ -141,10 +142,12 @@ impl UpstreamError {
         }
     }
 
-    /// Returns whether the upstream has neither served nor refused the request.
+    /// Returns whether the error counts as an outage, in which the upstream has neither served nor
+    /// refused the request.
     ///
-    /// A certificate that has expired or is another host's counts, because no client would accept
-    /// it. An unknown CA does not count, because the client may trust a CA that the agent lacks.
+    /// A certificate that has expired or is another host's counts as an outage, because no client
+    /// would accept it. An unknown CA does not count, because the client may trust a CA that the
+    /// agent lacks.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         let is_invalid = |error: &std::io::Error| {

@@ -28,8 +28,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const GENERATED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Upstream {
-    /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if the client has
-    /// too many fetches from the repository in progress.
+    /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if too many fetches
+    /// with the client's credentials are in progress in this repository (see `limit`).
     pub async fn fetch(
         &self,
         request: &UpstreamRequest,
@@ -51,8 +51,9 @@ impl Upstream {
         Ok(self.limits.acquire_fetch(&target, credential).await)
     }
 
-    /// Fetches bytes that a reader is waiting for, without waiting for a slot: the other fetches
-    /// may be throttled on purpose. The number of readers bounds these fetches.
+    /// Fetches bytes that a response to a client is waiting for. It takes no slot, because the
+    /// fetches that hold the slots may be throttled on purpose. The number of such responses bounds
+    /// these fetches.
     pub async fn fetch_urgent(
         &self,
         request: &UpstreamRequest,
@@ -81,7 +82,8 @@ impl Upstream {
         let response = followed.require_success(request).await?;
         check_range_response(&response, &bytes, length)?;
         // A request to a cached redirect target does not reach the upstream, and so does not show
-        // that the client still has access. The grant therefore dates from the redirect.
+        // that the client still has access. The grant, which is the upstream's confirmation of that
+        // access, therefore dates from the redirect.
         let granted_at = redirected_at.unwrap_or_else(Instant::now);
         if self.fetched_at.get(&request.key()) < Some(granted_at) {
             self.fetched_at.insert(request.key(), granted_at);
@@ -156,7 +158,8 @@ impl FollowedResponse {
                     response: Some(Box::new(buffer_response(self.response).await)),
                 }
             }
-            // The agent requests only ranges within the length that the registry reported.
+            // The agent requests only ranges within the length that the registry has stated, so a
+            // 416 means that it does not serve ranges.
             _ if status == StatusCode::RANGE_NOT_SATISFIABLE => UpstreamError::NoRange,
             Some(ErrorClass::Refused) => UpstreamError::Refused {
                 by_registry: self.by_registry,
@@ -362,9 +365,9 @@ mod tests {
         }
     }
 
-    // S17
+    // Security rule S17: credentials appear in no log.
     #[test]
-    fn an_origin_prints_no_secret() {
+    fn a_request_prints_no_secret() {
         let headers = [
             "authorization",
             "cookie",
@@ -380,8 +383,8 @@ mod tests {
         let url = "https://user:s3cret@registry.example.org/v2/a/blobs/b?token=s3cret"
             .parse()
             .unwrap();
-        let origin = UpstreamRequest::new(url, headers.into_iter().collect());
-        let text = format!("{origin:?} {origin:#?}");
+        let request = UpstreamRequest::new(url, headers.into_iter().collect());
+        let text = format!("{request:?} {request:#?}");
         assert!(!text.contains("s3cret"), "{text}");
         assert!(text.contains("registry.example.org"), "{text}");
     }

@@ -93,8 +93,8 @@ const ANONYMOUS: [HeaderName; 28] = [
 const ANONYMOUS_PREFIXES: [&str; 5] =
     ["ot-tracer-", "x-b3-", "x-datadog-", "pacote-", "sec-fetch-"];
 
-/// The endings of headers that hold an ID of the request. If they counted as credentials, no two
-/// requests would share a grant.
+/// The endings of headers that hold an ID of the request. If they counted as credentials, each
+/// request would seem to come from another client, and none could use a cached grant.
 const ANONYMOUS_SUFFIXES: [&str; 4] = [
     "-request-id",
     "-trace-id",
@@ -160,7 +160,7 @@ pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
     headers
 }
 
-/// Returns the headers that another host may see (S25).
+/// Returns the headers that another host may see after a redirect (security rule S25).
 pub(super) fn for_cross_origin(headers: &HeaderMap) -> HeaderMap {
     let mut kept = headers.clone();
     retain_headers(&mut kept, |name| CROSS_ORIGIN.contains(name));
@@ -169,7 +169,7 @@ pub(super) fn for_cross_origin(headers: &HeaderMap) -> HeaderMap {
     kept
 }
 
-/// Formats headers for a log, redacting every value that could be a secret (S17).
+/// Formats headers for a log, redacting every value that could be a secret (security rule S17).
 pub struct RedactedHeaders<'a>(pub &'a HeaderMap);
 
 impl fmt::Debug for RedactedHeaders<'_> {
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_covers_all_identifying_headers() {
+    fn the_credential_hash_covers_all_identifying_headers() {
         let of = |pairs: &[(&str, &str)]| CredentialHash::of_headers(&headers(pairs));
         let anonymous = of(&[]);
         assert_eq!(
@@ -345,7 +345,7 @@ mod tests {
         }
     }
 
-    // S17
+    // Security rule S17: credentials appear in no log.
     #[test]
     fn nothing_secret_is_printed() {
         let map = headers(&[

@@ -29,7 +29,7 @@ impl UpstreamLimits {
         target: &UpstreamTarget,
         credential: CredentialHash,
     ) -> Option<OwnedSemaphorePermit> {
-        // A URL outside a registry is a scope of its own.
+        // A URL that names no repository of a registry is a scope of its own.
         let repository =
             match RegistryPath::parse(target.uri.path()).filter(|path| !path.name.is_empty()) {
                 Some(path) => format!("{} {}", target.server, path.repository()),

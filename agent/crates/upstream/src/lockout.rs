@@ -1,8 +1,9 @@
-//! Keeps the agent from locking the account of a password that the operator has stored.
+//! Keeps the agent from getting a user's account locked, by repeating a wrong password that the
+//! operator has stored.
 //!
 //! Registries lock an account after a few failed sign-ins. So one request of a burst tries the
 //! password first, as a *trial*, and a password that the registry rejects is not sent again for a
-//! while.
+//! while. The password is *locked out* for that time.
 
 use std::num::NonZeroUsize;
 use std::sync::Mutex;
@@ -24,8 +25,9 @@ const ACCEPTANCE_TTL: Duration = Duration::from_secs(10);
 /// others for long.
 const KNOWN_TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for any other password. It also bounds the wait for a *scope check*, which finds out
-/// whether a refusal applies to one repository or to the whole registry.
+/// How long a request waits for another's trial of any other password. It also bounds the wait for
+/// a *scope check*, which finds out whether a refusal applies to one repository or to the whole
+/// registry.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The repository name that stands for the API root, `/v2/`. A password that the root refuses is
@@ -37,9 +39,10 @@ pub(crate) struct Lockout {
     accepted_at: Mutex<Option<Instant>>,
     /// The repositories at which the password is locked out.
     refused: Expiring<String>,
-    /// Locked while one request tries the password for all that wait.
+    /// This mutex is held while one request tries the password for all that wait.
     trial: tokio::sync::Mutex<()>,
-    /// Locked from a refusal until it is known whether that applies to the whole registry.
+    /// This mutex is held from a refusal until it is known whether the refusal applies to the whole
+    /// registry.
     scope_check: tokio::sync::Mutex<()>,
 }
 

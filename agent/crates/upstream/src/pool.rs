@@ -1,8 +1,9 @@
 //! Connection pools.
 //!
-//! A connection that carried one client's credentials is not reused for another's (S29), because an
-//! upstream or its proxy may tie state to the connection. By the registry protocol, a token and the
-//! password that fetches it apply to one request only, so those use the anonymous connections.
+//! A connection that carried one client's credentials is not reused for another's (security rule
+//! S29), because an upstream or its proxy may tie state to the connection. By the registry
+//! protocol, a token and the password that fetches it apply to one request only, so those use the
+//! anonymous connections.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -29,31 +30,31 @@ use crate::dial::egress::Egress;
 use crate::dial::link::UpstreamStream;
 use crate::dial::tls::PrivateCa;
 
-/// How long a registry may acknowledge nothing during a forwarded response. The client loses the
-/// response after that, so this allows for a switch failover. Fetches for the swarm can resume
-/// elsewhere and give up sooner.
+/// How long a registry may acknowledge nothing during a response that is forwarded to a client
+/// (`Purpose::Pass`). The client loses the response after that, so the timeout is long enough for
+/// the failover of a network switch. Fetches for the swarm can resume elsewhere and give up sooner.
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
 const CLIENTS_MAX: usize = 64;
 
-/// Idle connections kept per credential and host. It allows for the runs that end at about the same
-/// time.
+/// Idle connections kept per credential and host. It allows for the range requests of a pull that
+/// end at about the same time.
 const IDLE_MAX: usize = 16;
 
-/// The same for [`crate::Verbatim`] requests. S3 clients read many ranges at a time and share a
-/// pool.
+/// Idle connections kept per credential and host for [`crate::Verbatim`] requests. S3 clients read
+/// many ranges at a time and share a pool.
 const VERBATIM_IDLE_MAX: usize = 128;
 
-/// Idle timeout of a pooled connection. It covers the pause between the runs of a pull. Registries
-/// wait 60 s or more, so the agent closes first.
+/// Idle timeout of a pooled connection. It covers the gap between two range requests of a pull.
+/// Registries wait 60 s or more, so the agent closes first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Read buffer per connection, which also bounds a response's head (S26). Registries send heads of
-/// 1 to 4 KiB.
+/// Read buffer per connection, which also bounds a response's head (security rule S26). Registries
+/// send heads of 1 to 4 KiB.
 const READ_BYTES_MAX: usize = 64 * 1024;
 
-/// Header fields of a response that are accepted (S26).
+/// The most header fields that a response may have (security rule S26).
 const HEADERS_MAX: usize = 100;
 
 /// How long packets for a manifest or a blob may go unacknowledged. A pull can soon try again.
@@ -68,8 +69,8 @@ pub(super) enum Purpose {
     /// during an outage, so the agent must notice one before the client gives up; containerd waits
     /// 30 s.
     Manifest,
-    /// A request that `realm` sends: to a token service, or the agent's own to the upstream, such
-    /// as a probe of `/v2/`.
+    /// A request that the module `realm` sends. It goes to a token service, or is the agent's own
+    /// request to the upstream, such as a probe of `/v2/`.
     Token,
     /// A forwarded request with a body. It has no TCP timeout, because the kernel would treat a
     /// registry that pauses reading, as when it writes to an object store, as dead.
@@ -114,7 +115,7 @@ impl Purpose {
     }
 }
 
-/// The key that separates pools.
+/// The properties that requests must have in common to share a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct PoolKey {
     pub(super) credentials: CredentialHash,
@@ -142,8 +143,8 @@ impl ClientPool {
         egress: &Arc<Egress>,
         mut key: PoolKey,
     ) -> Client<Connector, ProxyBody> {
-        // A pull requests its token, manifest and blobs in turn, so these share a pool and can
-        // reuse one connection.
+        // An image pull requests its token, manifest and blobs in turn, so these share a pool and
+        // can reuse one connection.
         if matches!(key.purpose, Purpose::Manifest | Purpose::Token) {
             key.purpose = Purpose::Blob;
         }

@@ -1,4 +1,5 @@
-//! Requests to a registry's token service.
+//! Requests to a registry's token service. The *realm* is that service's URL, which the registry
+//! names in its `WWW-Authenticate` challenge.
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, COOKIE, LOCATION, SET_COOKIE};
@@ -37,7 +38,8 @@ impl RealmCredentials<'_> {
 }
 
 impl Upstream {
-    /// Returns the `Authorization` with a token from `realm`, or `None` if that refuses.
+    /// Returns the `Authorization` with a token from `realm`, or `None` if the token service
+    /// refuses.
     pub(crate) async fn request_token(
         &self,
         registry: &UpstreamTarget,
@@ -69,8 +71,8 @@ impl Upstream {
     }
 
     /// Sends a request to its own URL, without signing in: to the token service of `registry`, or
-    /// to that server itself, as a probe does. The private CA of `registry` is trusted at either.
-    /// If the request has an [`Auth`] as an extension, only its certificate is used.
+    /// to `registry` itself, as a probe for an outage does. The private CA of `registry` is trusted
+    /// at either. If the request has an [`Auth`] as an extension, only its certificate is used.
     ///
     /// Redirects are followed on the same server. Any other is returned, with an absolute URL.
     /// Cookies pass only if the token service is on the registry's own server.
@@ -126,7 +128,8 @@ impl Upstream {
                 return Ok(response);
             };
             if !self.is_same_server(&next, &realm.uri) {
-                // The client would resolve a relative URL against the agent's realm.
+                // The client has sent its request to the agent, and would resolve a relative URL
+                // against the agent's address.
                 if let Ok(absolute) = HeaderValue::try_from(next.to_string()) {
                     response.headers_mut().insert(LOCATION, absolute);
                 }

@@ -1,4 +1,8 @@
 //! Requests blobs, following the registry's redirects.
+//!
+//! An upstream's *storage* is the other server to which it redirects downloads, such as S3 or a
+//! CDN. A request's *destination* is the URL to which its redirects must lead (see
+//! `UpstreamRequest::destination`).
 
 use std::ops::Range;
 
@@ -32,8 +36,8 @@ pub struct FollowedResponse {
 }
 
 impl FollowedResponse {
-    /// Returns a redirect to this URL, if the response is that of another registry. The client may
-    /// have credentials for that one.
+    /// Returns a redirect to `url` for the client, if a redirect has led to another registry. The
+    /// client may have credentials for that registry.
     #[must_use]
     pub fn redirect_for_client(&self) -> Option<Response<Bytes>> {
         redirect_to_registry(&self.url, self.by_registry)
@@ -83,14 +87,16 @@ impl Upstream {
         self.get_ranges_from_registry(request, ranges).await
     }
 
-    /// Requests ranges from the client's cached redirect target, if there is one. A success
-    /// therefore does not authorize the client. The request must not be verbatim.
+    /// Requests ranges from the client's cached redirect target, if there is one. The upstream is
+    /// not asked then, so a success does not show that the client still has access. The request
+    /// must not have signed headers (`UpstreamRequest::verbatim`).
     pub async fn get_ranges_from_cached_target(
         &self,
         request: &UpstreamRequest,
         ranges: &[Range<u64>],
     ) -> FollowResult {
-        // The parts of a large file start together, and one request finds the target for all.
+        // A large file is fetched in parts, which start together. Only the first request asks the
+        // upstream, and the others wait and use its cached target.
         if request.part.is_some()
             && let Some(first) = self
                 .redirects
@@ -233,8 +239,8 @@ impl Upstream {
             .await
     }
 
-    /// Follows a redirect that was the response to `request`. `redirect` are its headers. Further
-    /// redirects are handled as in [`Self::get`].
+    /// Follows a redirect that was the response to `request`. `redirect` holds the headers of that
+    /// response. Further redirects are handled as in [`Self::get`].
     pub async fn follow_redirect(
         &self,
         method: &Method,
@@ -361,8 +367,8 @@ struct Hop {
     target: UpstreamTarget,
     /// Whether the chain has not left the registry.
     by_registry: bool,
-    /// Whether a manifest has been redirected to a URL that is no manifest's. That may be a sign-in
-    /// page, so a failure there does not count as an outage of the registry.
+    /// Whether a manifest has been redirected to a URL that is no manifest's. That URL may be a
+    /// sign-in page, so a failure there does not count as an outage of the registry.
     has_left_api: bool,
     /// Headers that are added once the chain leaves the registry.
     storage_headers: HeaderMap,

@@ -1,5 +1,5 @@
-//! Caches redirect targets, so that a file read in many parts costs its upstream only one request.
-//! Model hubs limit the rate of requests.
+//! Caches redirect targets, so that a file read with many range requests costs its upstream only
+//! one request. Model hubs limit the rate of requests.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;

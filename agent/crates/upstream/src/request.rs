@@ -28,8 +28,8 @@ pub struct UpstreamRequest {
     /// The required version, or `None` for content named by digest, which never changes.
     pub version: Option<FileVersion>,
     /// The URL to which the file's redirects must lead, without its scheme and its signature. Two
-    /// files may have the same validator, so that alone does not identify a version behind a
-    /// redirect.
+    /// files may have the same validator (`ETag` or `Last-Modified`), so the validator alone does
+    /// not identify a version behind a redirect.
     pub destination: Option<String>,
     /// The part of a large file that is fetched as a task of its own, or `None` for the whole file.
     pub part: Option<FilePart>,
@@ -37,7 +37,7 @@ pub struct UpstreamRequest {
     pub verbatim: Option<Verbatim>,
     /// Set if the server is a pull-through cache in front of another registry.
     pub namespace: Option<Namespace>,
-    /// Whether the server is known to redirect to its storage.
+    /// Whether the server is known to redirect downloads to a storage server, such as S3 or a CDN.
     pub redirects_to_storage: bool,
 }
 
@@ -60,8 +60,8 @@ pub struct FilePart {
     pub of: u64,
 }
 
-/// The headers of a request that must reach the upstream unchanged. `Host` is among them, so the
-/// caller must have checked it.
+/// Says which headers of a request must reach the upstream unchanged, because a signature covers
+/// them, as in S3. `Host` is among them, so the caller must have checked it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Verbatim {
     /// All headers but `Range`.
@@ -155,15 +155,18 @@ impl UpstreamRequest {
     }
 
     /// Returns the headers with the delegation and the certificate written among them, as input for
-    /// stored names and sealed credentials. They must not be sent to a server.
+    /// the hashes that name stored facts and files, and for sealed credentials. Those are
+    /// credentials that the agent encrypts, so that a client can carry them and only an agent can
+    /// read them. These headers must not be sent to a server.
     #[must_use]
     pub fn stored_headers(&self) -> Cow<'_, HeaderMap> {
         stored_form::embed(&self.headers, &self.auth)
     }
 
     /// Replaces the credentials with those among another request's [`Self::stored_headers`], which
-    /// an agent must have sealed. That request's certificate is not restored, because the
-    /// connection that a request arrives on decides whether it may use one.
+    /// an agent must have sealed (encrypted and authenticated), so that no client can have forged
+    /// them. That request's certificate is not restored, because the connection that a request
+    /// arrives on decides whether it may use one.
     pub fn restore_credentials(&mut self, mut stored: HeaderMap) {
         stored_form::take_certificate(&mut stored);
         let delegation = stored_form::take_delegation(&mut stored);
@@ -185,8 +188,9 @@ impl UpstreamRequest {
         url.parse().unwrap_or_else(|_| self.url.clone())
     }
 
-    /// Returns the suffix for the name of its repository. It is empty unless one cache serves two
-    /// registries under the same URL, whose repositories must stay apart.
+    /// Returns the suffix for the name of the request's repository. The suffix is empty unless one
+    /// pull-through cache serves two registries under the same URL, whose repositories must stay
+    /// apart.
     #[must_use]
     pub fn name_suffix(&self) -> String {
         match &self.namespace {

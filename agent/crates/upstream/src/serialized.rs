@@ -1,5 +1,6 @@
-//! The serialized forms of HTTP types, for `#[serde(with)]`. Agents of different releases exchange
-//! them in a hot restart, so they must not change.
+//! The serialized forms of HTTP types, for `#[serde(with)]`. An agent passes them to the one that
+//! replaces it in a hot restart. The two may be of different releases, so the forms must not
+//! change.
 
 /// A URL, as a string.
 pub mod url {

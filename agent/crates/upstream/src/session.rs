@@ -1,9 +1,9 @@
 //! The agent's sign-in at one repository, for one set of credentials.
 //!
-//! A token stays valid after its password has been revoked. A runtime therefore uses a token only
-//! for the pull that it was fetched for, and so does a session. In this module, a *pull* is a
-//! client's series of requests for an image, and a *session* is unrelated to those between
-//! neighbours.
+//! A token stays valid after its password has been revoked. A container runtime therefore uses a
+//! token only for the pull that it was fetched for, and so does a session. In this module, a *pull*
+//! is a client's series of requests for an image, and a *session* is the state of one sign-in. It
+//! is unrelated to the sessions in which peers tell each other their pieces.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

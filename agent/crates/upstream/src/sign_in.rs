@@ -7,7 +7,12 @@
 //! 3. no credentials, where the client's were withheld: at the target of a redirect, and at a
 //!    pull-through cache in front of the registry that the client has named.
 //!
-//! A password goes only to the registry, and to the realm in the challenge to that very request.
+//! A *delegation* is the credentials with which the agent signs in on somebody's behalf. A *read*
+//! is a GET or HEAD for which the agent signs in. A *session* holds the `Authorization` that one
+//! repository has last accepted for one set of credentials.
+//!
+//! A password goes only to the registry, and to the token service (the *realm*) that the registry
+//! names in its challenge to that very request.
 
 mod steps;
 
@@ -87,8 +92,9 @@ impl Upstream {
         self.send_repeatable(request, Bytes::new()).await
     }
 
-    /// Makes a client's request part of a pull, if the agent signs in for it. The pull keeps its
-    /// token while the guard exists, even if the cache serves the request.
+    /// Makes a client's request part of a pull, if the agent signs in for the request. A *pull*
+    /// here is a client's series of requests for one image. The pull keeps its token while the
+    /// guard exists, even if the cache serves the request.
     #[must_use]
     pub fn join_pull(&self, request: &UpstreamRequest) -> Option<PullGuard> {
         let target = self.target(&request.url).ok()?;
@@ -196,7 +202,8 @@ impl PasswordSource<'_> {
     }
 
     /// Returns the account that holds the tokens for this password and a client's other
-    /// credentials. All clients of a file share one account. A delegation's owner plays no part.
+    /// credentials. All clients that use one `credentials_file` share one account. A delegation's
+    /// owner plays no part.
     fn account(
         self,
         registry: &Server,
@@ -228,7 +235,7 @@ impl PasswordSource<'_> {
 
 impl SignedInRead<'_> {
     /// Sends the read, and answers its challenge. If the registry refuses the credentials, the
-    /// result is its challenge, except for a `credentials_file`.
+    /// result is its challenge. For a `credentials_file`, the result is an error instead.
     async fn send(self) -> Result<Response<Incoming>, UpstreamError> {
         match self.password {
             PasswordSource::File(file) => self.send_with_file(file).await,
@@ -340,9 +347,9 @@ impl SignedInRead<'_> {
         }
     }
 
-    /// Answers a challenge, unless the password is locked out. `rejected` is the `Authorization`
-    /// that the registry has refused with this challenge. Returns `None` if the read was not sent
-    /// again.
+    /// Answers a challenge, unless the password is locked out after a recent refusal (see
+    /// `lockout`). `rejected` is the `Authorization` that the registry has refused with this
+    /// challenge. Returns `None` if the read was not sent again.
     async fn sign_in(
         &self,
         challenge: &HeaderMap,
@@ -386,8 +393,8 @@ impl SignedInRead<'_> {
     /// Returns `None` if the password is right.
     ///
     /// Registries also refuse a right password for a repository that is missing or that the user
-    /// may not read, and any client can name one. So the API root decides, as it does for `docker
-    /// login`.
+    /// may not read, and any client can name such a repository. So the API root (`/v2/`) decides,
+    /// as it does for `docker login`.
     async fn scope_of_refusal(
         &self,
         challenge: &HeaderMap,
@@ -459,7 +466,8 @@ impl SignedInRead<'_> {
         password: Option<&Secret>,
     ) -> Result<Option<Secret>, UpstreamError> {
         let realm = if self.is_root() {
-            // Some roots name a made-up repository in their challenge, so its scope is ignored.
+            // Some API roots name a made-up repository in their challenge, so the challenge's
+            // `scope` is ignored.
             token::url_without_scope(challenge)
         } else {
             let name = self.path().map(|path| path.name).unwrap_or_default();

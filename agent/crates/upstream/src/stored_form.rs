@@ -1,8 +1,8 @@
 //! Writes an [`Auth`] among a request's headers, for the values that outlast a process.
 //!
 //! Those values are the hashes that name stored facts and files, and the requests and sealed
-//! credentials that pass to a successor in a hot restart. They are shared with release 0.4.0, so
-//! this form must not change. No server ever gets it.
+//! (encrypted) credentials that pass to a successor, the new agent in a hot restart. They are
+//! shared with release 0.4.0, so this form must not change. No server ever gets it.
 //!
 //! | part of `Auth` | header |
 //! |---|---|
@@ -73,8 +73,9 @@ pub(crate) fn take_certificate(headers: &mut HeaderMap) -> Option<CertificateId>
     CertificateId::from_hex(headers.remove(CERTIFICATE)?.as_bytes())
 }
 
-/// Removes the headers of a client that look like this form. With them, its request would have the
-/// hash of a delegation or a certificate, and a successor would take it for one.
+/// Removes the headers of a client that look like this form. With them, its request would hash like
+/// one that has a delegation or a certificate, and a successor would read the headers as that
+/// delegation or certificate.
 pub(crate) fn remove_forged(headers: &mut HeaderMap) {
     headers.remove(CERTIFICATE);
     let mut values = headers.get_all(AUTHORIZATION).iter();

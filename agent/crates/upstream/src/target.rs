@@ -1,5 +1,5 @@
-//! The actual destination of a request: its URL, parsed once, with the registry's `insecure_http`
-//! applied.
+//! The actual destination of a request: its URL, parsed once, with the registry's setting
+//! `insecure_http` applied, which turns HTTPS into plain HTTP.
 
 use darter_common::host::HostPattern;
 use darter_common::server::Server;
@@ -9,7 +9,8 @@ use http::{StatusCode, Uri};
 use crate::dial::tls::PrivateCa;
 use crate::dial::{authority, canonical};
 
-/// Maximum number of redirects (S25). Registries use one, or two behind a global load balancer.
+/// Maximum number of redirects (security rule S25). Registries use one, or two behind a global load
+/// balancer.
 pub(crate) const REDIRECTS_MAX: usize = 5;
 
 /// Maximum length of a redirect URL. Signed URLs of S3 and similar stores take about 2 KiB.

@@ -73,7 +73,8 @@ pub(crate) async fn from_response(
         let mut for_client = None;
         if status == StatusCode::TOO_MANY_REQUESTS {
             let mut response = buffer_response(response).await;
-            // The client takes the headers for the registry's, and may not own the credentials.
+            // The client will treat these headers as the registry's. The credentials may be the
+            // operator's or the node's, so headers such as `Set-Cookie` must not reach it.
             retain_headers(response.headers_mut(), may_reach_client);
             for_client = Some(Box::new(response));
         }

@@ -1,7 +1,7 @@
 //! Signs in on behalf of a client whose token has expired during its download.
 //!
-//! The client's own download would be one request, which outlasts the token. The agent sends many
-//! requests for ranges, so it needs a new token.
+//! Without the agent, the download would be one request, which goes on after the token has expired.
+//! The agent sends many requests for ranges, so it needs a new token.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -20,8 +20,8 @@ use crate::error::UpstreamError;
 use crate::redirect::FollowedResponse;
 use crate::request::UpstreamRequest;
 
-/// How long the other requests with an expired token wait for its first refresh. They then make
-/// their own.
+/// How long the other requests with an expired token wait for its first refresh. They then attempt
+/// a refresh of their own.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Upstream {
@@ -39,8 +39,8 @@ impl Upstream {
             .get_or_init(|| Box::new(listener));
     }
 
-    /// Requests a range. If the registry refuses the client's token and that can be refreshed, the
-    /// agent signs in and requests the range again.
+    /// Requests a range. If the registry refuses the client's token and the token can be refreshed,
+    /// the agent signs in and requests the range again.
     pub(crate) async fn get_range_with_refresh(
         &self,
         request: &UpstreamRequest,
@@ -55,7 +55,8 @@ impl Upstream {
         repeated.unwrap_or(Ok(response))
     }
 
-    /// Returns `None` if the token cannot be refreshed, or the registry has refused that before.
+    /// Returns `None` if the token cannot be refreshed, or the registry has refused an earlier
+    /// refresh of it.
     async fn refresh_and_repeat(
         &self,
         request: &UpstreamRequest,
@@ -103,7 +104,8 @@ impl Upstream {
     }
 }
 
-/// Returns whether the registry's own host, and not its storage, has refused the credentials.
+/// Returns whether the registry's own host, and not a storage server to which it has redirected,
+/// has refused the credentials.
 fn is_refused_by_registry(followed: &FollowedResponse) -> bool {
     let status = followed.response.status();
     followed.by_registry && matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)

@@ -25,7 +25,8 @@ use crate::admin::process::VERSION;
 use crate::admin::pull_summary::PullSummary;
 use crate::admin::state::AdminState;
 
-/// The update interval. A slow page gets fewer updates, because nothing is queued for it.
+/// The update interval. A browser that reads slowly gets fewer updates, because nothing is queued
+/// for it.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The most members to list; the rest are only counted. This keeps a large cluster's events below
@@ -133,7 +134,8 @@ impl PageFeed {
         (all, members)
     }
 
-    /// Returns the gossip address of each former member, since finished pulls still name it.
+    /// Returns the gossip address of each former member, by its node ID, because finished pulls
+    /// still name such members.
     fn departed(&self) -> BTreeMap<String, SocketAddr> {
         let members = self
             .admin

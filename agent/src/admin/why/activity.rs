@@ -1,5 +1,5 @@
 //! One node's records about one image, file or model: its pulls, its misses, and whatever else may
-//! explain them.
+//! explain them. A *miss* is a request that failed or bypassed the swarm.
 
 use std::time::SystemTime;
 
@@ -39,12 +39,13 @@ pub(crate) struct NodeActivity {
     pub(crate) name: String,
     pub(crate) pulls: Vec<PullSummary>,
     pub(crate) misses: Vec<Miss>,
-    /// The demands for credentials that no client has met.
+    /// The registries' demands for credentials (401) that no client has met.
     pub(crate) challenges: Vec<OpenChallenge>,
     pub(crate) outages: OutagesView,
     /// The bytes in the cache. They are only counted if the node has no pull to show.
     pub(crate) cached_bytes: u64,
-    /// The hosts that may have served the name through a blind tunnel.
+    /// The hosts that may have served the name through a `CONNECT` tunnel whose TLS the agent does
+    /// not intercept.
     pub(crate) tunnelled_hosts: Vec<String>,
     /// Those of [`SHARING_CHECKS`] that fail.
     pub(crate) problems: Vec<FailedCheck>,
@@ -87,8 +88,9 @@ impl NodeActivity {
         }
     }
 
-    /// Selects from the routes of an agent of release 0.4.0 or before, which lacks `/api/v1/why`.
-    /// Such an agent counts misses by host, so the figures may include other names.
+    /// Builds the activity of an agent of release 0.4.0 or before, which lacks `/api/v1/why`. It
+    /// selects the matching records from the responses of that agent's other admin routes. Such an
+    /// agent counts misses by host, so the figures may include other names.
     pub(crate) fn of_earlier_release(
         query: &WhyQuery<'_>,
         pulls: Vec<EndedPull>,
@@ -227,7 +229,7 @@ fn select_outages(query: &WhyQuery<'_>, mut outages: OutagesView) -> OutagesView
     let stale = &mut outages.stale_responses;
     stale.retain(|stale| query.matches_name(&stale.name));
     outages.sources_down.retain(|down| {
-        // The name of a token service has a path.
+        // The upstream may be a token service, whose name has a path after the host.
         let host = down.source.split('/').next().unwrap_or_default();
         query.names_host(host) || stale.iter().any(|stale| stale.host == host)
     });

@@ -57,7 +57,8 @@ impl<'a> WhyQuery<'a> {
         matches!(self, Self::Item(item) if item.host.is_none())
     }
 
-    /// Returns whether a pull or task matches.
+    /// Returns whether a pull or a cached task matches, by the ID of its `task` or by the `name` of
+    /// its image or file.
     pub(crate) fn matches_entry(&self, task: &str, name: &str) -> bool {
         let is_task = matches!(
             self,
@@ -107,7 +108,8 @@ impl<'a> WhyQuery<'a> {
     }
 
     /// Returns whether a tunnel to `host` that has carried `bytes` may have served what the query
-    /// names. The name of a model or an object has no host, so any large download may be it.
+    /// names. The name of a model or an object has no host, so any tunnel with a large download may
+    /// have served it.
     pub(super) fn matches_tunnel(&self, host: &str, bytes: u64) -> bool {
         match self {
             Self::Item(_) => self.names_host(host),

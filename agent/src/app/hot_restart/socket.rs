@@ -1,4 +1,4 @@
-//! The socket at which a successor finds the running agent.
+//! The socket at which a successor, the new agent of a hot restart, finds the running agent.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -64,7 +64,7 @@ impl HotRestartSocket {
 fn bind(directory: &Path) -> io::Result<UnixListener> {
     let directory = File::open(directory)?;
     let path = path_in(&directory);
-    // If this fails, so does the next step.
+    // The file may not exist. If it exists and cannot be removed, the bind below fails.
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;

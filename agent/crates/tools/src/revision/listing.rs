@@ -1,7 +1,8 @@
-//! Reads a revision from the API of a model hub.
+//! Reads a revision from the API of a model hub. A *revision* is one version of a model, with its
+//! files. Its *description* is the response of the API's `/revision` route, which names the commit.
 //!
 //! The files come from the paged listing (`/tree`), as in huggingface_hub 2.9.0. A revision's
-//! description has a list of files too, but the hub cuts that short without a sign.
+//! description has a list of files too, but the hub cuts that short without saying so.
 //! <https://github.com/huggingface/huggingface_hub/blob/v2.9.0/src/huggingface_hub/_snapshot_download.py>
 
 use bytes::Bytes;
@@ -23,12 +24,12 @@ pub const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// The most bytes in all pages of a listing, which are 1 KiB for each of [`FILES_MAX`] files.
 const LISTING_BYTES_MAX: usize = FILES_MAX << 10;
 
-/// The most pages of a listing. The public hub has 1,000 entries on a page, and a mirror may have as
-/// few as 50.
+/// The most pages of a listing. The public hub has 1,000 entries on a page, and a mirror may have
+/// as few as 50.
 const PAGES_MAX: usize = 4000;
 
-/// A description with up to this many files counts as complete. The public hub cuts only much longer
-/// lists.
+/// A description with up to this many files counts as complete. The public hub cuts only much
+/// longer lists.
 const DESCRIBED_FILES_MAX: usize = 1000;
 
 /// Sends requests to the hub's API.
@@ -57,7 +58,7 @@ pub struct HubRepository<'a, Api> {
     pub api: &'a Api,
     /// The hub's URL.
     pub hub: &'a str,
-    /// The model, which may name one file or folder.
+    /// The model's name, which may select one file or folder of its repository.
     pub model: &'a Model,
 }
 
@@ -175,8 +176,9 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     /// because a dataset may have millions of files.
     async fn list_path(&self, revision: &str) -> Result<Listing<Api::Error>, Api::Error> {
         let path = self.model.path();
-        // The hub lists only folders, so a path that may be a file is looked up in its parent. That
-        // comes first, because the cluster shares a listing but not a 404.
+        // The hub lists only folders, so a path that may be a file is looked up in its parent. The
+        // parent is listed first, because listing a file's own path would give a 404. The agents
+        // share a listing with each other, but not a 404.
         if self.model.file().is_some() {
             let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
             let listing = self.list_folder(revision, parent, false).await?;
@@ -262,8 +264,8 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     }
 }
 
-/// Returns whether a status says that a server is down or rate-limited. With 501, it only lacks
-/// the call.
+/// Returns whether a status says that a server is down or rate-limited. A 501 does not count,
+/// because it only says that the server lacks this part of the API.
 #[must_use]
 pub fn is_outage(status: StatusCode) -> bool {
     let is_down = status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;

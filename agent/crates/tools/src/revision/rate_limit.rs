@@ -1,5 +1,5 @@
-//! Waits for the end of a hub's rate limit, so that a download which needs more requests than one
-//! window allows still finishes.
+//! Waits for the end of a hub's rate limit, so that a download which needs more requests than the
+//! hub allows in one time window still finishes.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ pub trait RateLimited {
     /// Returns the time until the limit ends, if this is a 429 that names it.
     fn reset(&self) -> Option<Duration>;
 
-    /// Returns the pause after which the request can succeed, if this is such a 429.
+    /// Returns the pause after which the request can succeed, if this is a 429 that names the end
+    /// of its limit.
     fn pause(&self) -> Option<Duration> {
         self.reset().map(|reset| reset + MARGIN)
     }

@@ -1,4 +1,4 @@
-//! The pool's background tasks: handshakes in both directions, and accepting streams on live
+//! The QUIC pool's tokio tasks: handshakes in both directions, and accepting streams on live
 //! connections.
 
 use std::sync::Arc;
@@ -93,7 +93,7 @@ pub(super) async fn handshake(
 }
 
 /// Forwards the streams that the peer opens until the connection ends, and returns the reason.
-/// While the queue is full, one stream waits here and the rest wait in the connection.
+/// While the channel `streams` is full, one stream waits here and the rest wait in the connection.
 pub(super) async fn serve(
     link: Arc<QuicLink>,
     streams: mpsc::Sender<IncomingStream>,

@@ -1,4 +1,5 @@
-//! Finds the members whose TCP port is closed, for the operator.
+//! Finds the members whose TCP port is closed, and reports them to the operator in the metrics,
+//! which the health check `tcp` reads.
 //!
 //! A dial also fails if a member has crashed, stopped or frozen. So its port counts as closed only
 //! if the member then sends QUIC packets and still accepts no connection.
@@ -56,7 +57,8 @@ pub(super) async fn watch(
         metrics.tcp_unreachable.record_attempt(peer.addr, false);
         sleep(timing.idle).await;
     }
-    // Recording a success ends the report, even if the watch has merely timed out.
+    // Recording a success takes the port off the list of closed ones, even if the watch has merely
+    // timed out.
     metrics.tcp_unreachable.record_attempt(peer.addr, true);
     was_closed && is_open
 }

@@ -28,8 +28,8 @@ use crate::error::NetError;
 /// cache together, and the size covers a 256 KiB piece with its framing.
 const WRITE_BYTES: usize = 260 * 1024;
 
-/// The keep-alive interval while the peer is sending. It is well below the 500 ms of silence after
-/// which the sending peer gives its upload slot to another downloader.
+/// The keep-alive interval while the peer is sending. The interval is well below the 500 ms of
+/// silence after which the sending peer gives its upload slot to another downloader.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of a chunk header.
@@ -114,7 +114,7 @@ pub(super) struct Conn {
     last_read_at: Instant,
     /// The start of the stream.
     stream_started_at: Instant,
-    /// The task that waits for incoming data.
+    /// Wakes the tokio task that waits for incoming data.
     read_waker: Option<Waker>,
 }
 
@@ -184,7 +184,7 @@ impl Conn {
     }
 
     /// Queues as much of `parts` as fits in one data chunk. The chunk shares a TLS record and a
-    /// packet with its neighbours in the queue.
+    /// packet with the control chunks beside it in the queue.
     fn queue(&mut self, parts: &mut [Bytes], last: bool) {
         let bytes = parts
             .iter()
@@ -231,7 +231,7 @@ impl Conn {
         self.send_queued();
     }
 
-    /// Asks the peer to stop sending, unless it has already ended its direction.
+    /// Asks the peer to stop sending, unless the peer has already ended its direction.
     pub(super) fn send_stop(&mut self) {
         if !self.ended_by_peer {
             self.send_control(ChunkKind::Stop);
@@ -240,7 +240,8 @@ impl Conn {
 
     /// Sends the queue if that does not block.
     fn send_queued(&mut self) {
-        // A blocked writer has registered its waker with the socket, and it must not be replaced.
+        // A blocked writer has registered its waker with the socket, and a poll from here would
+        // replace that waker. So the queue is sent only if no write is blocked.
         if self.is_flushed() && self.unwritten == 0 {
             // Any error is returned again by the next call.
             let _ = self.poll_send_queue(&mut Context::from_waker(Waker::noop()));
@@ -441,8 +442,9 @@ impl Conn {
         // This poll replaces the reader's waker, so the reader is woken afterwards.
         let read_waker = self.read_waker.take();
         let polled = self.poll_control(&mut Context::from_waker(Waker::noop()));
-        // A poll that is ready has found unread data. That hides any keep-alives behind it, so only
-        // a pending poll shows silence.
+        // A poll that is ready has found unread data. Keep-alives that follow that data cannot be
+        // read yet, so only a pending poll shows silence. The peer has sent nothing on this stream
+        // while `last_read_at` is still the stream's start.
         let silence_max = if self.last_read_at == self.stream_started_at {
             first_byte_timeout
         } else {

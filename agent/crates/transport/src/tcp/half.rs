@@ -1,5 +1,5 @@
 //! The two directions of a stream on a connection. Once both are dropped, the connection returns to
-//! its *owner*, which is the pool's task that supervises it (`tasks::supervise`).
+//! its *owner*, which is the pool's tokio task that supervises it (`tasks::supervise`).
 //!
 //! Each half locks the connection for one poll, never across an await. A half registers its task's
 //! waker only for its own direction, so reading and writing have one waker each.

@@ -1,6 +1,6 @@
-//! The TCP connection pool. One task owns all connections. It dials, accepts, checks connections
-//! out for streams, takes them back, and closes idle ones. It also remembers for a while which
-//! peers are unreachable over TCP.
+//! The TCP connection pool. One tokio task owns all connections. It dials, accepts, checks
+//! connections out for streams, takes them back, and closes idle ones. It also remembers for a
+//! while which peers are unreachable over TCP.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -53,19 +53,22 @@ const HANDSHAKES_PER_ADDRESS_MAX: usize = 16;
 /// Concurrent outgoing handshakes.
 const DIALS_MAX: usize = 64;
 
-/// The total read-ahead of all connections, like the receive budget for QUIC.
+/// The total read-ahead of all connections, in the buffers beneath TLS (see `wire`). QUIC has the
+/// same limit on the sum of its receive windows.
 const RECEIVE_BUDGET_BYTES: usize = 32 * 1024 * 1024;
 
-/// The backoff for a peer that was unreachable or whose stream stalled. A restarted peer has a new
-/// id, so this only delays noticing a change in the network, such as a firewall.
+/// How long TCP is not tried with a peer after a dial to it has failed, or a stream with it has
+/// stalled. A restarted peer has a new id, so this only delays noticing a change in the network,
+/// such as a firewall.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(300);
 /// Limit on the failed peers that are remembered. Beyond it, the least recently used one may be
 /// dialled again.
 const FAILED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// Limit on the callers that wait for a connection with one peer. Further callers use QUIC.
 const WAITING_MAX: usize = 64;
-/// The idle timeout is QUIC's divided by this. A TCP connection carries one stream, so there are
-/// more of them, and a new one takes milliseconds.
+/// An idle TCP connection is kept for `Timing::unused_timeout`, which applies to QUIC, divided by
+/// this. A TCP connection carries one stream, so there are more of them, and a new one takes
+/// milliseconds.
 const IDLE_TIMEOUT_DIVISOR: u32 = 3;
 /// How many times per idle timeout the pool looks for idle connections to close.
 const SWEEPS_PER_TIMEOUT: u32 = 12;
@@ -132,7 +135,7 @@ pub(crate) struct TcpPool {
     live_connections: Arc<LiveConnections>,
     closing: CancellationToken,
     peers: BTreeMap<NodeId, TcpPeerEntry>,
-    /// Unreachable peers.
+    /// The peers with which TCP is not tried for [`FAILURE_BACKOFF`].
     failed: Expiring<NodeId>,
     /// Dials in progress, with their start times.
     dials: KeyedTasks<(Peer, Instant), Result<Conn, TcpOpenError>>,
@@ -244,7 +247,8 @@ impl TcpPool {
             let _ = reply.send(Err(TcpOpenError::Remembered));
             return;
         }
-        // Do not wait for a dial that has already timed out for other callers.
+        // A dial that has lasted `TCP_DIAL_WAIT` has already kept earlier callers waiting in vain,
+        // so this caller does not wait for it.
         let is_slow = |(other, since): &(Peer, Instant)| {
             other.id == peer.id && now.duration_since(*since) >= TCP_DIAL_WAIT
         };
@@ -506,7 +510,8 @@ impl TcpPool {
         }
     }
 
-    /// Removes a peer that has no connection. Its read counter is kept as long as it has one.
+    /// Removes a peer that has no connection. The peer's count of reads in `live_connections` is
+    /// removed too, so that count lasts as long as the peer has a connection.
     fn remove_if_empty(&mut self, peer: NodeId) {
         let waiting = self
             .peers

@@ -15,7 +15,8 @@ const BACKLOG: u32 = 128;
 /// The receive buffer of accepted connections, which only receive requests of up to
 /// [`crate::FRAME_BYTES_MAX`]. Dialled connections use the kernel's autotuning (up to
 /// `net.ipv4.tcp_rmem`), because a fixed size would be capped at `net.core.rmem_max`, which is too
-/// small for a fast network. They only receive data that was requested.
+/// small for a fast network. A large buffer is safe for a dialled connection, because it receives
+/// only data that this agent has requested.
 const ACCEPTED_BUFFER_BYTES: usize = 128 * 1024;
 
 /// Consecutive TCP keep-alive probes that may be lost before an idle connection is dead.

@@ -1,4 +1,4 @@
-//! The pool's background tasks: handshakes in both directions, and supervision of connections in
+//! The TCP pool's tokio tasks: handshakes in both directions, and supervision of connections in
 //! use.
 
 use std::future::poll_fn;
@@ -62,7 +62,8 @@ pub(super) async fn dial(
             return Err(TcpOpenError::Broken);
         }
         if tls.peer_identity(session.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
-            // The verifier has already checked this. Check again where the identity is relied on.
+            // The TLS verifier has already checked the peer's identity. It is checked again here,
+            // because the pool relies on it.
             return Err(TcpOpenError::Refused(NetError::Protocol));
         }
         let mut conn = Conn::new(stream.into(), read_count);
@@ -96,7 +97,7 @@ fn to_open_error(error: NetError) -> TcpOpenError {
 pub(super) enum Accepted {
     /// It carries streams, and its handshake is complete.
     Tls(Box<server::TlsStream<BufferedTcp>>),
-    /// It carries datagrams, and nothing has been read.
+    /// It carries datagrams (see `tunnel`), and nothing has been read from it.
     Tunnel(TcpStream),
 }
 
@@ -128,8 +129,8 @@ pub(super) async fn handshake(
 }
 
 /// Forwards the streams that the peer opens on an accepted connection, one at a time. Returns the
-/// reason when the connection ends, stays idle too long, or the transport closes. While the queue
-/// is full, the stream waits here.
+/// reason when the connection ends, stays idle too long, or the transport closes. While the channel
+/// `streams` is full, the stream waits here.
 pub(super) async fn serve(
     mut conn: Conn,
     peer: NodeId,
@@ -196,7 +197,7 @@ pub(super) async fn supervise(
     match timeout(FINISH_TIMEOUT, poll_fn(|cx| conn.poll_finish(cx))).await {
         Ok(Ok(())) => Ok(conn),
         Ok(Err(error)) => Err(error),
-        // The stream was dropped because the peer sent nothing.
+        // The peer has sent nothing during the whole wait, so it counts as silent.
         Err(_) if conn.silent_for() >= FINISH_TIMEOUT => Err(NetError::Silent),
         Err(_) => Err(NetError::Abandoned),
     }

@@ -1,5 +1,6 @@
-//! Datagrams over plain TCP, for networks that drop UDP. Gossip and QUIC protect their own
-//! datagrams, so a tunnel is trusted no more than UDP.
+//! Datagrams over plain TCP, for networks that drop UDP. A tunnel has no encryption or
+//! authentication, and is trusted no more than UDP. That suffices, because gossip and QUIC protect
+//! their own datagrams.
 //!
 //! The dialler sends [`GREETING`], and the acceptor echoes it. Each side then sends datagrams, each
 //! after its length as a big-endian u16. Delivery is not confirmed.
@@ -22,8 +23,8 @@ use crate::peer::canonical;
 use crate::quic::Timing;
 
 /// The first byte of a tunnel. It is the TLS record type for application data, which begins no
-/// handshake. A release without tunnels therefore waits for more bytes, and does not log the
-/// connection as a rejected peer.
+/// handshake. An agent of an earlier release, which has no tunnels, therefore waits for more bytes,
+/// and does not log the connection as a rejected peer.
 pub(super) const GREETING: u8 = 0x17;
 /// The largest datagram. A longer one ends its tunnel.
 const DATAGRAM_BYTES_MAX: usize = 1452;
@@ -75,7 +76,8 @@ impl Tunnels {
         (Arc::new(tunnels), receiver)
     }
 
-    /// Accepts tunnels on the TCP port of the same number, until the handle is dropped.
+    /// Accepts tunnels on the TCP port with the same number as the UDP socket's, until the handle
+    /// is dropped.
     ///
     /// # Errors
     /// Fails if the port cannot be bound.

@@ -17,7 +17,7 @@ use tokio_rustls::client::TlsStream;
 pub enum UpstreamStream {
     /// Plain TCP.
     Plain(TcpStream),
-    /// TLS. It is nested twice if the proxy itself uses TLS.
+    /// TLS. There are two layers of it if the proxy itself uses TLS.
     Tls(Box<TlsStream<BufReader<UpstreamStream>>>),
     /// A plain HTTP proxy, which needs the absolute URL in the request line.
     Proxy(Box<UpstreamStream>),

@@ -2,8 +2,8 @@
 //!
 //! The variables follow curl: `https_proxy`, `http_proxy`, `all_proxy` as the fallback, and
 //! `no_proxy`. All but `http_proxy` may also be in upper case. Two details follow Docker and
-//! containerd, which usually share the same settings: a proxy's default port is 80 or 443, and
-//! `no_proxy` may include ports.
+//! containerd, which usually run with the same proxy variables as the agent: a proxy's default port
+//! is 80 or 443, and `no_proxy` may include ports.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -287,7 +287,7 @@ mod tests {
         assert!(is_own("127.0.0.2:65001") && !is_own("127.0.0.3:65001"));
     }
 
-    // S17
+    // Security rule S17: credentials appear in no log.
     #[test]
     fn a_password_is_used_and_not_printed() {
         let proxies = proxies(&[("HTTPS_PROXY", "http://user:s3cr%65t@a:3128")]);

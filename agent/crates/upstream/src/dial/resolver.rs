@@ -1,8 +1,9 @@
 //! Chooses who resolves a name: the node's resolver, or the DNS of its Kubernetes cluster.
 //!
-//! The cluster's DNS runs in pods, whose images the agent may have to pull. So only names that can
-//! be Services go there. This module only resolves. [`super::Dialer`] then drops the addresses that
-//! the agent must not contact.
+//! The cluster's DNS runs in pods, whose images the agent may have to pull, so pulls must not
+//! depend on that DNS. It therefore gets only the names that can be Kubernetes Services. This
+//! module only resolves. [`super::Dialer`] then drops the addresses that the agent must not
+//! contact.
 
 mod services;
 #[cfg(test)]
@@ -94,10 +95,10 @@ impl Resolver {
             }
             Some(ServiceName::Possible(name)) => match resolve_on_node(host, port).await {
                 Ok(found) => Ok(found),
-                // While the node's DNS is down, the cluster is not asked. Otherwise the owner of a
-                // namespace `corp` could create a Service `registry`, and get the credentials for
-                // the machine `registry.corp`. A name without a dot is exempt, because it is looked
-                // up in the agent's own namespace.
+                // While the node's DNS is down, the cluster's DNS is not asked. Otherwise the owner
+                // of a namespace `corp` could create a Service `registry`, and get the credentials
+                // for the machine `registry.corp`. A name without a dot is exempt, because it is
+                // looked up in the agent's own namespace.
                 Err(error) if host.contains('.') && !is_unknown_name(&error) => Err(error),
                 Err(_) => resolve_in_cluster(cluster, &name, port)
                     .await

@@ -2,8 +2,8 @@
 //! is configured.
 //!
 //! The agent verifies the chain, validity and name on every connection, and this cannot be disabled
-//! (S3). A registry without TLS must be configured for plain HTTP. `darter get --insecure` runs in
-//! its own process and supplies its own verifier.
+//! (security rule S3 in `docs/dev/requirements.md`). A registry without TLS must be configured for
+//! plain HTTP. `darter get --insecure` runs in its own process and supplies its own verifier.
 
 use std::io;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ impl RegistryTls {
             .into_iter()
             .map(|(name, own)| Ok((name, trusting([system.clone(), own.into()])?)));
         let mut private: Vec<_> = private.collect::<Result<_, SetupError>>()?;
-        // The more specific pattern wins.
+        // A pattern with a port is more specific, so it comes first.
         private.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
         Ok(Self {
             default_config,
@@ -69,7 +69,8 @@ impl RegistryTls {
         })
     }
 
-    /// Trusts the system roots and `own` for every registry. This is for one-off commands.
+    /// Trusts the system roots and `own` for every registry. This is for commands that run outside
+    /// the agent.
     pub fn trusting(own: Vec<CertificateDer<'static>>) -> Result<Self, SetupError> {
         let system = rustls_native_certs::load_native_certs().certs;
         Ok(Self {
@@ -78,7 +79,8 @@ impl RegistryTls {
         })
     }
 
-    /// Uses a custom verifier. This is for one-off commands.
+    /// Uses a custom verifier. This is for commands that run outside the agent, such as `darter get
+    /// --insecure`.
     pub fn verified_by(verifier: Arc<dyn ServerCertVerifier>) -> Result<Self, SetupError> {
         Ok(Self {
             default_config: config(verifier)?,
@@ -115,7 +117,8 @@ impl RegistryTls {
         if let Some(client) = client {
             let own = Arc::make_mut(&mut config);
             own.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client));
-            // A resumed session would give another client the certificate's identity.
+            // The configurations share one cache of TLS sessions. A request without the certificate
+            // could otherwise resume this session, and so get the certificate's identity.
             own.resumption = Resumption::disabled();
         }
         // Read all available data at once rather than one record at a time.
@@ -128,7 +131,8 @@ impl RegistryTls {
         // A reset, EOF or timeout is a network failure. Other errors come from the handshake.
         Err(match tls_cause(&source) {
             _ if source.kind() != io::ErrorKind::InvalidData => DialError::Connect { host, source },
-            // Its CA is unknown, a different CA has the same name, or it is itself a CA.
+            // The certificate's CA is unknown, a different CA has the same name, or the certificate
+            // is itself a CA.
             Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature | Other(_))) => {
                 DialError::Untrusted { host, port, source }
             }

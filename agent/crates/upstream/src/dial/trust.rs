@@ -1,8 +1,9 @@
 //! Accepts a registry certificate that is signed by a trusted CA or is itself trusted.
 //!
-//! The registry's manual tells users to create one self-signed CA certificate, and to install it in
-//! their clients or system stores. Standard verification rejects a CA as a server certificate even
-//! if it is trusted. Go's clients accept it, and so does this verifier.
+//! The manual of Docker's registry (CNCF Distribution) tells users to create one self-signed CA
+//! certificate, and to install it in their clients or system stores. Standard verification rejects
+//! a CA as a server certificate even if it is trusted. Go's clients accept it, and so does this
+//! verifier.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The form in which a request passes to a successor in a hot restart.
+//! The form in which a request passes from an old agent to the new one that replaces it in a hot
+//! restart.
 //!
 //! The other agent may be of release 0.4.0, in an upgrade or a rollback, so the form must not
 //! change. `tests/registry/stored.rs` pins it.
@@ -86,7 +87,8 @@ impl From<RequestJson> for UpstreamRequest {
         } else if is_anonymous {
             Credentials::Anonymous
         } else {
-            // This includes withheld credentials. A download treats both kinds alike.
+            // `Credentials::Withheld` comes back as `Forwarded` too. A download treats both kinds
+            // alike.
             Credentials::Forwarded
         };
         let auth = Auth {

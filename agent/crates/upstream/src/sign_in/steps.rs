@@ -21,19 +21,20 @@ use tokio::time::Instant;
 use crate::auth::Owner;
 use crate::session::Accepted;
 
-/// The age up to which a token is used for a manifest. A pull begins with a manifest and signs in
-/// anew, as a runtime does, but pulls that start together share one token.
+/// The age up to which a token is used for a manifest. An image pull begins with a manifest and
+/// signs in anew, as a container runtime does, but pulls that start together share one token.
 ///
-/// The proxy dates a client's grants for outages from the request for its token, so this is also
-/// how much older than the pull such a grant can be.
+/// The proxy records a client's grants as facts, for use in outages. It dates them from the request
+/// for the token, so such a grant can be this much older than its pull.
 const MANIFEST_TOKEN_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// How long a refused password of the `credentials_file` is locked out. The error message for a
-/// refusal names this time.
+/// How long a refused password of the `credentials_file` is locked out, which means that the agent
+/// does not send it. The error message for a refusal names this time.
 const FILE_LOCKOUT: Duration = Duration::from_secs(300);
 
-/// The same for the node's password. It is short, because a registry may refuse everybody for a
-/// moment, and the node has no other credentials for its images.
+/// How long the node's password is locked out after a refusal. The time is short, because a
+/// registry may refuse everybody for a moment, and the node has no other credentials for its
+/// images.
 const NODE_LOCKOUT: Duration = Duration::from_secs(30);
 
 /// The kind of credentials with which the agent signs in.
@@ -44,7 +45,7 @@ pub(super) enum Signer {
     Anonymous,
     /// The password in the operator's `credentials_file`.
     File,
-    /// A delegation.
+    /// Credentials that a client or the node has entrusted to the agent (`Delegation`).
     Delegated { owner: Owner, has_password: bool },
 }
 
@@ -53,7 +54,8 @@ pub(super) enum Signer {
 pub(super) enum Reuse {
     /// Send it.
     Send,
-    /// Sign in anew. Running downloads keep it until the registry has responded.
+    /// Sign in anew. Running downloads keep the cached `Authorization` until the registry has
+    /// responded.
     Skip,
     /// Forget it, and sign in anew.
     Discard,
@@ -107,8 +109,8 @@ pub(super) enum Next {
 
 impl Signer {
     /// Returns how long a refused password is locked out. A client's own password never is, because
-    /// the client can correct it, and decides itself how often to try. Nor is a credential
-    /// provider's, which belongs to no account that a registry could lock.
+    /// the client can correct it, and decides itself how often to try. Nor is a password from a
+    /// kubelet's credential provider, which belongs to no account that a registry could lock.
     pub(super) fn lockout(self) -> Option<Duration> {
         match self {
             Self::File => Some(FILE_LOCKOUT),
@@ -127,8 +129,9 @@ pub(super) fn reuse(signer: Signer, is_manifest: bool, cached: &Accepted, now: I
         return Reuse::Send;
     }
     match cached {
-        // Each pull reads the file again. A registry that does not need the password may never say
-        // that the cached one has become wrong.
+        // Each image pull reads the `credentials_file` again, to notice a changed password. A
+        // registry that does not need the password may never say that the cached one has become
+        // wrong.
         Accepted::Password(_) if signer == Signer::File => Reuse::Discard,
         Accepted::Password(_) => Reuse::Send,
         Accepted::Token { requested_at, .. } if now < *requested_at + MANIFEST_TOKEN_AGE_MAX => {

@@ -1,8 +1,8 @@
 //! Asks a Kubernetes cluster's DNS for Services, and remembers their addresses for the times when
 //! that DNS is down.
 //!
-//! Every query is for an absolute name below `svc.DOMAIN`. The search list only supplies the
-//! cluster's domain and the agent's namespace.
+//! Every query is for an absolute name below `svc.DOMAIN`. The search list in the pod's resolv.conf
+//! only supplies the cluster's domain and the agent's namespace.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -26,8 +26,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(700);
 /// How long addresses are used without a lookup: CoreDNS's default TTL for Services.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The same after a lookup without an answer. In an outage, one connection per Service and interval
-/// waits for [`LOOKUP_TIMEOUT`].
+/// How long addresses are used without a further lookup, after a lookup that got no answer. While
+/// the DNS is down, one connection per Service and interval waits for [`LOOKUP_TIMEOUT`].
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The Services that are remembered. The least recently used needs the cluster's DNS again.
@@ -57,7 +57,8 @@ pub enum ServiceError {
 pub(super) enum ServiceName {
     /// The host ends in `.svc`, or in that and the cluster's domain.
     Certain(String),
-    /// The host is `NAME` or `NAME.NAMESPACE`, which may also be a machine.
+    /// The host is `NAME` or `NAME.NAMESPACE`, which may also be the name of a machine outside the
+    /// cluster's DNS.
     Possible(String),
 }
 
@@ -137,7 +138,8 @@ impl ClusterDns {
             if Instant::now() < known.next_lookup_at {
                 return Ok(known.addresses.clone());
             }
-            // Other connections do not wait for this lookup.
+            // Postponing the next lookup lets other connections use the known addresses, so they do
+            // not wait for this one.
             known.next_lookup_at = Instant::now() + RETRY_INTERVAL;
         }
         let answer = self.look_up(name).await;
