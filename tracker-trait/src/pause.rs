@@ -8,15 +8,16 @@ use serde::{Deserialize, Serialize};
 pub use crate::added::Added;
 
 /// An opaque registry identifier. Members only need to know whether they use the same registry. A
-/// tag may also stand for a registry together with one of its users, since a rate limit may apply
-/// to that user alone.
+/// tag may also stand for something narrower. The agent sends homes the tag of a URL together with
+/// its user, since a rate limit may apply to that user alone.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct RegistryTag(pub u64);
 
 impl RegistryTag {
-    /// Returns the tag for `origin`, which must be a canonical `scheme://host:port`.
+    /// Returns the tag for `origin`, such as `scheme://host:port`. The text must be canonical,
+    /// since different spellings give different tags.
     #[must_use]
     pub fn of(origin: &str) -> Self {
         let hash = blake3::hash(origin.as_bytes());
