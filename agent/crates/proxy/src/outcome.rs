@@ -17,11 +17,12 @@ pub(crate) type Outcome = Result<Reply, Failure>;
 
 /// A successful outcome.
 pub struct Reply {
-    /// The status, the headers and the body. Links are still those of the upstream.
+    /// The status, the headers and the body. URLs in the headers still point at the upstream, until
+    /// `respond` rewrites them.
     pub response: Response<ResponseBody>,
     /// Where the body comes from.
     pub served_from: ServedFrom,
-    /// A `Location` that is already in the client's form, and is therefore not rewritten.
+    /// A `Location` that the client can already use as it is, and is therefore not rewritten.
     pub(crate) location: Option<String>,
 }
 
@@ -228,16 +229,19 @@ pub enum Refusal {
     /// A web page has caused the request.
     #[error("this agent serves no web pages")]
     WebPage,
-    /// The request would write to a host that the agent knows only from a link in an index page.
+    /// The request would write to a host that the agent knows only from a link in a page of a
+    /// package index.
     #[error("packages can only be read")]
     ReadOnly,
-    /// The port serves only the endpoints and S3, and the request is for something else.
+    /// The port serves only the endpoints (`/hf` and `/pypi`) and S3, and the request is for
+    /// something else.
     #[error(
         "this port serves only models under /hf and packages under /pypi, and the stores in \
          endpoints.s3 and endpoints.s3_hosts"
     )]
     NotAnEndpoint,
-    /// The agent has no configuration that says where the request belongs.
+    /// The agent cannot use its configuration, so it does not know which upstream the request is
+    /// meant for.
     #[error(
         "the agent cannot use its configuration, and is only a plain proxy for this host: see \
          darter status"
@@ -303,10 +307,12 @@ pub enum Refusal {
         "the cluster has just served this manifest for a tag, while the registry failed: delete it in a minute"
     )]
     StaleTag,
-    /// The sealed credentials in the URL have expired, or this agent has not issued them for it.
+    /// The sealed (encrypted) credentials in the URL have expired, or this agent has not issued
+    /// them for this URL.
     #[error("this URL has expired: request the blob again")]
     ExpiredUrl,
-    /// The URL lies below the agent's realm, but the agent has not put it into any challenge.
+    /// The URL lies below the path of the agent's own token service (its realm), but no agent has
+    /// put this URL into a challenge.
     #[error("no registry has named this token service: request the image again")]
     UnknownRealm,
     /// The client requests a token for more than a pull, in answer to a challenge that the agent

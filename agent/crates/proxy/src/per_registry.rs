@@ -13,8 +13,8 @@ pub struct PerRegistry<T> {
 }
 
 impl<T: Copy> PerRegistry<T> {
-    /// Returns the value for the registry that the client means, or else for the one that is
-    /// contacted in its place.
+    /// Returns the value for the registry that the client means, or else for the server that is
+    /// contacted in its place, such as a pull-through cache.
     pub(crate) fn for_registry(&self, named: &Server, contacted: &Server) -> T {
         let override_for = |server: &Server| {
             self.registries

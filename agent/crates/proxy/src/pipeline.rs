@@ -153,7 +153,7 @@ impl Pipeline {
     ) -> Result<(Arc<ClientRequest>, Outcome), Failure> {
         let metrics = &self.services().metrics;
         let unidentified = unidentified_item(&head);
-        let is_own = inbound.is_preheat || inbound.is_confirmation;
+        let is_from_agent = inbound.is_preheat || inbound.is_confirmation;
         let runtime = runtime_requests::host_runtime(&head, inbound);
         if runtime == Some(Runtime::Crio) {
             runtime_requests::record_mirror_login(&head, inbound, metrics);
@@ -177,7 +177,7 @@ impl Pipeline {
             return Ok((Arc::new(direct), Ok(reply)));
         }
         if let Some(identity) = &direct.node_identity
-            && is_own
+            && is_from_agent
         {
             identity.sign_in(&mut direct.upstream_request).await;
         }
@@ -185,7 +185,8 @@ impl Pipeline {
         let (client_request, mut outcome) =
             Box::pin(self.resolver.answer(&direct, via_cache.map(Arc::new))).await;
         // The requests of `crate::confirm` are the agent's own, so `darter status` leaves them out.
-        // It also leaves out the challenge after which a preheat repeats its request.
+        // It also leaves out a challenge to a preheat (a download ahead of any client), because the
+        // preheat then repeats its request with a token.
         let is_repeated = inbound.is_preheat
             && !inbound.agent_signs_in
             && outcome.as_ref().is_err_and(Failure::asks_for_token);
@@ -211,7 +212,8 @@ impl Pipeline {
         Ok((client_request, outcome))
     }
 
-    /// Returns the documents of the hub's repository that a request is for.
+    /// Returns the names of the tasks for the documents (API responses and small files) of the
+    /// model hub's repository that a request is for.
     pub(crate) fn hub_documents(&self, head: Parts, inbound: &Inbound) -> Option<HubDocuments> {
         let client_request = self.identify_read(head, inbound)?;
         self.resolver.adapters.for_hub(&client_request)?.documents()
@@ -231,7 +233,7 @@ impl Pipeline {
         Some(direct)
     }
 
-    /// Makes the cluster forget an image's tag. Returns `false` if `image` names none.
+    /// Makes the cluster forget an image's tag. Returns `false` if `image` names no tag.
     pub(crate) async fn forget_tag(&self, image: &str) -> bool {
         let tags = tags_of(&self.identifier.mirror, image).unwrap_or_default();
         let registries = &self.resolver.adapters.registries;
@@ -243,7 +245,8 @@ impl Pipeline {
     }
 
     /// Answers the `OPTIONS *` with which darter's commands ask for the hub behind `/hf`. They need
-    /// it to avoid sending a token to the wrong hub. Returns `None` for any other request.
+    /// the hub's URL to avoid sending a token to the wrong hub. Returns `None` for any other
+    /// request.
     fn hub_url_reply(&self, head: &Parts, inbound: &Inbound) -> Option<Reply> {
         let is_asked = head.method == Method::OPTIONS
             && head.uri == "*"

@@ -51,7 +51,7 @@ pub trait BlobProvider: Send + Sync {
     /// Has the cluster discard a task whose bytes were wrong. See [`pull::found_wrong`].
     async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
-    /// Chooses between a file's task ID and the ID that earlier releases give it. See
+    /// Chooses between a file's task ID and the ID that earlier releases give the same file. See
     /// [`Pulls::held_name`].
     fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId;
 

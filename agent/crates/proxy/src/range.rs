@@ -5,7 +5,7 @@
 //!
 //! This module follows that function where RFC 9110 leaves a choice. A malformed header gets a 416.
 //! An empty list selects the whole blob, as do ranges that add up to more than the blob. An empty
-//! suffix range is left to the registry.
+//! suffix range (`bytes=-0`) is *left to the registry*: the agent forwards the request.
 
 use std::ops::Range;
 
@@ -18,8 +18,9 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 
 /// Requests for ranges of a file, up to this total length, may share one access check at the
-/// upstream. Their response starts only once all its bytes are here. If the file has changed since
-/// the check, no response therefore breaks off in its middle.
+/// upstream. Their response starts only once all its bytes are here. So if the file has changed
+/// since the check, the agent finds out before the response starts, and does not have to break it
+/// off.
 pub(crate) const SHORT_BYTES_MAX: u64 = 1 << 20;
 
 /// A parsed `Range` header, not yet resolved against a length.
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn several_ranges_are_parts_or_the_whole() {
+    fn several_ranges_resolve_to_a_list_or_to_the_whole_blob() {
         let parts = |header: &str| match parse(header) {
             RangeRequest::Several(specs) => super::resolve(&specs, 1500),
             other => panic!("{other:?}"),
@@ -266,7 +267,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_part_is_never_empty_or_out_of_bounds(
+        fn a_resolved_range_is_never_empty_or_out_of_bounds(
             first: u64,
             last: u64,
             length in 1u64..,

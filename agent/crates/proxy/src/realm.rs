@@ -5,7 +5,8 @@
 //! can therefore not make the agent send a password anywhere else.
 //!
 //! If the agent gets no token from the registry's realm, it issues a *substitute token*. That
-//! contains the client's sealed password, with which the agent signs in when the client uses it.
+//! contains the client's password, *sealed* (encrypted so that only an agent can read it). When the
+//! client uses the token, the agent signs in with that password.
 //!
 //! Each URL is signed twice, and each password is sealed twice: with the cluster's secret, for any
 //! member, and with the node's own key, for a pull that outlasts a rotation of that secret.
@@ -44,12 +45,12 @@ const SIGNATURE_BYTES: usize = 16;
 pub(crate) struct RealmTarget {
     /// The registry that has sent the challenge.
     pub(crate) registry: Server,
-    /// The path before its `/v2/`.
+    /// The path before the registry's `/v2/`.
     pub(crate) prefix: String,
     /// The registry's path that the client's `/v2` is mapped to, followed by any
     /// [`UpstreamRequest::name_suffix`]. It is empty if the client uses the registry's own URLs.
     pub(crate) base_path: String,
-    /// The repository that the client had asked for. It is empty for the root.
+    /// The repository that the client had asked for. It is empty for a request for `/v2/`.
     pub(crate) name: String,
     /// The realm of that challenge, or `None` if the agent has generated the challenge itself.
     pub(crate) realm: Option<Uri>,
@@ -57,8 +58,9 @@ pub(crate) struct RealmTarget {
     pub(crate) client: String,
 }
 
-/// The keys for URLs, tokens and the node's passwords. They are the same after a restart, so that a
-/// running pull survives one.
+/// The keys for URLs, tokens and node passwords. A *node password* is a registry's password from
+/// the runtime's configuration, which the runtime sends the agent in sealed form. The keys are the
+/// same after a restart, so that a running pull survives one.
 pub(crate) struct RealmKeys {
     /// The keys of the cluster's first secret, with which this agent signs and seals.
     current: DerivedKeys,
@@ -189,7 +191,8 @@ impl RealmKeys {
                 .find_map(|keys| keys.tokens.open(sealed, &audience))
         };
         let password = copies.find_map(open)?.remove(AUTHORIZATION);
-        // The client has got this token only by sending all its credentials to the realm.
+        // The client has got this token by sending all its credentials to the agent's realm, so the
+        // registry's token service may get them all too.
         Some(Delegation::new(Owner::ClientWithHeaders, password))
     }
 
@@ -217,7 +220,8 @@ impl RealmKeys {
     ///
     /// The runtime's configuration files keep a sealed value after the secret that sealed it has
     /// been retired. So the node stores the key of the last value that it has opened. The stored
-    /// key is masked such that it opens no other value.
+    /// key is masked with that sealed value, so unmasking it with any other value gives a useless
+    /// key.
     pub(crate) fn open_node_password(&self, server: &Server, sealed: &str) -> Option<HeaderValue> {
         let scope = Scope::for_server(server);
         let subject = Subject::Document("node login".to_owned());
@@ -311,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_can_name_no_realm() {
+    fn a_client_cannot_forge_a_url_for_another_realm() {
         let keys = keys_of(&["secret"]);
         let [own, other] = ["https://auth.example/token?a=b", "https://other.example/"].map(target);
         for target in [own.clone(), target("")] {
@@ -355,17 +359,17 @@ mod tests {
     }
 
     #[test]
-    fn a_stand_in_token_holds_its_login_for_one_registry() {
+    fn a_substitute_token_holds_its_password_for_one_registry() {
         let keys = keys_of(&["secret"]);
         let [own, other] = ["https://r.example", "http://r.example"].map(|it| it.parse().unwrap());
-        let login = HeaderValue::from_static("Basic YTpi");
-        let token = keys.substitute_token(&own, Some(&login)).unwrap();
+        let password = HeaderValue::from_static("Basic YTpi");
+        let token = keys.substitute_token(&own, Some(&password)).unwrap();
         let redeemed = |registry| {
             let bearer = format!("Bearer {token}");
             let mut request = origin("https://r/", &[("authorization", &bearer)]);
             keys_of(&["next", "secret"]).redeem(registry, &mut request);
             Some(request.undelegated()?.headers[AUTHORIZATION].clone())
         };
-        assert_eq!((redeemed(&own), redeemed(&other)), (Some(login), None));
+        assert_eq!((redeemed(&own), redeemed(&other)), (Some(password), None));
     }
 }

@@ -3,11 +3,13 @@
 //! `lookup` finds a manifest while the registry is up. After a refusal, `withdraw` and `password`
 //! revoke what the cluster knows. In an outage a client gets the first of these that exists: an
 //! image of a `shared` repository, a stale response from `outage`, or a challenge from `sign_in`.
-//! `token` is the adapter for the realm that such challenges name. After a pull,
-//! `identity_grants`, `possession` and `background_checks` get what a new node would need then.
+//! `token` is the adapter for the agent's own realm, which is the token service that such
+//! challenges name. After a pull, `identity_grants`, `possession` and `background_checks` get the
+//! further grants and proofs that a new node would need in an outage.
 //!
 //! In these modules, a registry's *root* is its path `/v2/`. A request is *plain* if it has neither
-//! a range nor a condition.
+//! a range nor a condition. The *node identity* is the cloud role behind the passwords of the
+//! kubelet's credential providers.
 
 mod background_checks;
 mod challenges;
@@ -111,7 +113,8 @@ impl Adapter for RegistryRequest<'_> {
 
     fn learn<'a>(&'a self, failure: &'a mut Failure) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            // An expired password says nothing about the grants of the node identity.
+            // The passwords of the node identity are short-lived. The refusal of one that may have
+            // expired does not show that the identity has lost its access, so nothing is revoked.
             let may_have_expired = identity_grants::renew_refused_password(self, failure.status());
             if may_have_expired.await {
                 return;
@@ -154,7 +157,8 @@ impl Adapter for RegistryRequest<'_> {
         };
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
-        // A mirror's client asks the registry itself when the cache in front of it fails.
+        // A mirror's client asks the registry itself when the pull-through cache in front of the
+        // registry fails.
         let falls_back = client_request.is_mirrored()
             && client_request.is_at_pull_through_cache()
             && !client_request.cache_control.has_no_fallback;
@@ -204,8 +208,9 @@ impl Adapter for RegistryRequest<'_> {
             if let Some(stale) = outage::stale_response(self, terms).await {
                 return Some(stale);
             }
-            // The configured terms still apply if only the registry's storage is down. That does
-            // not hold for a tag at a pull-through cache, because the registry may have a newer
+            // A registry that has lost only its storage still responds to probes, so its verdict is
+            // not `Down`. That is an outage all the same, and the configured terms apply. They do
+            // not apply to a tag at a pull-through cache, because the registry may have a newer
             // one.
             if terms != configured
                 && self.route_info()?.fallback_tag.is_none()
@@ -235,9 +240,9 @@ impl Adapter for RegistryRequest<'_> {
 
     /// Repeats a request with a new password of the node identity, if the old one was refused.
     ///
-    /// Otherwise repeats it without the node's password, if the registry has responded to that
-    /// password with a 403 or 404. The result is usually a challenge, and only that makes the
-    /// runtime send a pod's own secret.
+    /// Otherwise, if the registry has responded with a 403 or 404 to the password from the
+    /// runtime's configuration (`Owner::Node`), repeats the request without that password. The
+    /// result is usually a challenge, and only that makes the runtime send a pod's own secret.
     fn alternative_request(&self, failure: &Failure) -> Option<ClientRequest> {
         if let Some(renewed) = self.client_request.notes.with_new_password.get() {
             return Some(ClientRequest {
@@ -250,7 +255,9 @@ impl Adapter for RegistryRequest<'_> {
             return None;
         };
         let is_hidden = matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
-        // The node identity has no runtime behind it, and its refusal is what the operator needs.
+        // Only the agent's own requests use the node identity, and those are not repeated without a
+        // password. No runtime would answer the challenge, and the operator needs to see the
+        // refusal.
         if !is_hidden || request.auth.delegation()?.owner != Owner::Node {
             return None;
         }
@@ -277,8 +284,8 @@ impl Adapter for RegistryRequest<'_> {
     }
 }
 
-/// Returns whether a response for `/v2/` is a registry's. A folder or a feed may have that name
-/// too.
+/// Returns whether a response for `/v2/` is a registry's. Other servers may have a folder or a
+/// package feed at that path too.
 fn is_api_root(client_request: &ClientRequest, headers: &HeaderMap) -> bool {
     headers.contains_key(API_VERSION) || client_request.is_trusted && !is_web_page(headers)
 }
@@ -323,7 +330,8 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
 /// Finds a manifest, and lists it among this node's images.
 async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
     let served = lookup::find(request).await?;
-    // A cache that gets no credentials may respond with a sign-in page. The registry is then asked.
+    // A pull-through cache that gets no credentials may respond with a sign-in page. The error
+    // below makes `pipeline::answer` ask the registry instead.
     let response = &served.reply.response;
     let status = response.status();
     let headers = response.headers();

@@ -98,8 +98,9 @@ pub(crate) fn record(
     Ok(reply)
 }
 
-/// Records a request in an outage whose image the cluster has withheld on purpose. `why` names the
-/// outage policy or the earlier block, which says more than the upstream's status.
+/// Records a request in an outage whose image the cluster has withheld on purpose. `why` names
+/// `when_registry_down` or the registry's earlier refusal of this image, and so says more than the
+/// upstream's status.
 fn record_withheld(requested: &RequestedItem, failure: &Failure, why: &str, metrics: &Metrics) {
     let misses = &metrics.misses;
     match describe_failure(requested, failure) {
@@ -184,8 +185,8 @@ fn is_routine_error(client_request: &ClientRequest, status: StatusCode) -> bool 
     is_challenge || is_blob_check || is_attachment && status == StatusCode::NOT_FOUND
 }
 
-/// Records whether a client that uses the agent as a mirror is refused, because it sends no
-/// credentials to mirrors.
+/// Records whether the registry refuses a client that sends no credentials to mirrors, and that
+/// uses the agent as one.
 ///
 /// podman and CRI-O pull with containers/image, which withholds a registry's credentials from its
 /// mirrors, as in version 5.23.1:
@@ -227,7 +228,7 @@ fn record_mirror_sign_in(
 }
 
 /// Marks a stale response with a header, counts it, and logs it if `is_logged`. `confirmed_at` is
-/// the time of the authoritative response that it repeats.
+/// the time of the upstream's own response that it repeats.
 pub(crate) fn record_stale_response(
     requested: &RequestedItem,
     verdict: Verdict,
@@ -550,7 +551,8 @@ pub(crate) fn registry_error(
 
 /// Returns the URL on the admin port at which `darter get` can follow a task's progress.
 fn progress_url(admin: SocketAddr, task: TaskId) -> Option<HeaderValue> {
-    // The client is on this host, so loopback reaches a listener on all addresses.
+    // The client is on this host. If the admin port listens on all addresses, the client can
+    // therefore reach it on loopback.
     let ip = if !admin.ip().is_unspecified() {
         admin.ip()
     } else if admin.is_ipv4() {

@@ -1,7 +1,8 @@
-//! Rewrites index pages and listings while they stream.
+//! Rewrites the pages of package indexes and the listings of model hubs while they stream. An
+//! *entry* is the unit of rewriting: one HTML tag or one JSON object.
 //!
-//! A page may have tens of megabytes, and any pod can request it. Only one entry is held at a time,
-//! so a client costs a fixed amount of memory however large the page is and however slowly it
+//! A page may have tens of megabytes, and any pod can request it. Only one entry is in memory at a
+//! time, so a client costs a fixed amount of memory however large the page is and however slowly it
 //! reads.
 
 use std::io::Write as _;
@@ -23,7 +24,7 @@ use crate::body::{self, ResponseBody};
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
 /// The bytes of input that are rewritten into one frame of output. The frame is somewhat longer,
-/// because rewritten links are.
+/// because rewriting makes links longer.
 const STEP_BYTES: usize = 16 * 1024;
 
 /// Finds the entries of a page.
@@ -134,8 +135,8 @@ pub(crate) fn request_rewritable(headers: &mut HeaderMap) {
     headers.remove(RANGE);
 }
 
-/// Applies `edit` to each entry of a response, and decompresses it. An entry depends only on
-/// itself, so the upstream's validators hold for the result.
+/// Applies `edit` to each entry of a response, and decompresses it. A rewritten entry depends only
+/// on the original entry, so the upstream's `ETag` and `Last-Modified` hold for the result.
 pub(crate) fn entries(
     mut response: Response<ResponseBody>,
     scanner: EntryScanner,
@@ -208,7 +209,7 @@ impl PageReader {
         let Some(decoder) = &mut self.decoder else {
             return Ok(Some(self.input.split_to(self.input.len().min(STEP_BYTES))));
         };
-        // One write decodes at most one window, however well the page compresses.
+        // One write yields a bounded amount of output, however well the page compresses.
         match decoder.write(&self.input)? {
             0 => return Err("the page's compression is damaged".into()),
             taken => self.input.advance(taken),
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_entry_is_not_held_and_not_lost() {
+    fn an_endless_entry_is_neither_buffered_whole_nor_lost() {
         let page = format!("[{{\"a\":\"{}\"}},{{}}]", "x".repeat(5 * ENTRY_BYTES_MAX));
         let output = marked(EntryScanner::json(1), &page, 1000);
         assert!(output.ends_with("\"},({})]"));

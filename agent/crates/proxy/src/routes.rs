@@ -1,5 +1,6 @@
 //! Tells `darter images`, which predicts the effect of an outage, which routes the pulls of an
-//! image would take.
+//! image would take. A *route* leads to the registry directly, or to a pull-through cache in front
+//! of it.
 //!
 //! It builds the requests that runtimes would send, as a mirror's and as a proxy's clients, and
 //! only passes them through `crate::identify`. Nothing is sent.
@@ -34,8 +35,8 @@ impl PullRoutes for Proxy {
             let Some((client_request, via)) = identify(self, client, &url) else {
                 continue;
             };
-            // If a cache is configured, only requests that use the agent as a proxy can also reach
-            // the registry. For HTTPS, that needs TLS interception.
+            // If a pull-through cache is configured, only requests that use the agent as a proxy
+            // can also reach the registry. For HTTPS, that needs TLS interception.
             let is_intercepted = self
                 .hijack
                 .iter()

@@ -15,9 +15,10 @@ use crate::outcome::{Reply, ServedFrom};
 use crate::realm::REALM_PATH;
 use crate::respond::registry_error;
 
-/// An empty user and password, with which CRI-O answers a Basic challenge if it has no login. See
-/// `setupRequestAuth` in <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
-const EMPTY_LOGIN: &[u8] = b"Basic Og==";
+/// An empty user and password, with which CRI-O answers a Basic challenge if it has no credentials.
+/// See `setupRequestAuth` in
+/// <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
+const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 
 /// Returns the runtime that has sent a request, if that can be this host's own. Runtimes in pods
 /// and on other hosts send the same `User-Agent`, but say nothing about this node's pulls.
@@ -30,21 +31,23 @@ pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     (inbound.is_at_runtime_address && is_its_port && !inbound.endpoints_only).then_some(runtime)
 }
 
-/// Records whether CRI-O signs in at a mirror port with a login. It sends a mirror no pull secret,
-/// so such a login is the node's, and serves every pod.
+/// Records whether CRI-O signs in with credentials at a port on which the agent is its mirror.
+/// CRI-O sends a mirror no pull secret, so such credentials are the node's, and serve every pod.
 pub(crate) fn record_mirror_login(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
     let Some(mirror) = inbound.address.filter(|_| inbound.is_own_origin(head)) else {
         return;
     };
     let authorization = head.headers.get(AUTHORIZATION);
     let basic = authorization.filter(|value| value.as_bytes().starts_with(b"Basic "));
-    let has_login = match basic {
-        Some(basic) => basic.as_bytes() != EMPTY_LOGIN,
+    let has_credentials = match basic {
+        Some(basic) => basic.as_bytes() != EMPTY_CREDENTIALS,
         // A POST carries a refresh token.
         None if head.uri.path().starts_with(REALM_PATH) => head.method == Method::POST,
         None => return,
     };
-    metrics.runtime_requests.record_sign_in(mirror, has_login);
+    metrics
+        .runtime_requests
+        .record_sign_in(mirror, has_credentials);
 }
 
 /// Records a runtime's request, if it is for a registry.
@@ -58,13 +61,14 @@ pub(crate) fn record(runtime: Runtime, client_request: &ClientRequest, metrics: 
 }
 
 /// Returns the reply to a request for the test image, or `None` for any other request. The test
-/// thus reaches no registry through the agent, and is no miss in `darter status`.
+/// thus reaches no registry through the agent, and `darter status` does not count it as a failed
+/// request.
 pub(crate) fn answer_test(client_request: &ClientRequest, metrics: &Metrics) -> Option<Reply> {
     if !client_request.is_read() || !is_test_path(client_request.requested.path()) {
         return None;
     }
-    // docker and CRI-O begin the test with `/v2/`. Without this, the registry's challenge would
-    // count as the refusal of a private image.
+    // docker and CRI-O begin the test with `/v2/`. Unless it is forgotten here, the registry's
+    // challenge to that request would count as the refusal of a private image.
     let host = client_request.contacted.authority();
     metrics.misses.mirror_challenges.close(&host);
     metrics.misses.challenges.close_nameless(&host);
@@ -109,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_for_a_mirror_counts_until_crio_signs_in_without_one() {
+    fn credentials_for_a_mirror_count_until_crio_signs_in_without_any() {
         let metrics = Metrics::default();
         let inbound = Inbound {
             address: "127.0.0.1:65002".parse().ok(),

@@ -83,7 +83,7 @@ const SHORT_RANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// strict (see `S3State::strict`).
 const STRICTNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The parameter that selects a part of an upload, whose range only the store knows.
+/// The parameter that selects one part of a multipart upload, whose range only the store knows.
 const PART_NUMBER: &str = "partNumber";
 
 /// The agent stops using a signature this long before it expires.
@@ -95,8 +95,8 @@ pub(crate) struct S3State {
     /// One permit for each of [`RANGES_MAX`].
     range_slots: Arc<Semaphore>,
     queues: RangeQueues,
-    /// The notes that are being sent to other members.
-    reports: BackgroundTasks,
+    /// The notes that are being sent to their homes.
+    pending_notes: BackgroundTasks,
     /// Whether each bucket is *strict*: it checks permissions before conditions such as
     /// `If-None-Match`, so its 304 proves access. A public bucket refuses nobody, and so never
     /// counts as strict.
@@ -109,7 +109,7 @@ impl S3State {
             objects: KnownObjects::new(),
             range_slots: Arc::new(Semaphore::new(RANGES_MAX)),
             queues: RangeQueues::new(),
-            reports: BackgroundTasks::new(object::OBJECTS_MAX.get()),
+            pending_notes: BackgroundTasks::new(object::OBJECTS_MAX.get()),
             strict: Expiring::new(object::OBJECTS_MAX, object::LIFETIME),
         }
     }
@@ -282,7 +282,8 @@ impl S3Request<'_> {
         if length_of(&range) > bytes_max {
             return Ok(Reply::bypassed(response, MissReason::Unusual));
         }
-        // The response has shown the grant. The swarm fetches its bytes once for all nodes.
+        // The response has shown the grant. It is dropped, so that the swarm fetches the range once
+        // for all nodes.
         drop(response);
         self.open_range(signer, object, range).await
     }
@@ -324,11 +325,12 @@ impl S3Request<'_> {
         let text = shown.and_then(|object| postcard::to_stdvec(object).ok());
         let blobs = self.services.blobs.clone();
         let name = versionless_id(&self.client_request.upstream_request, signer);
-        let report = blobs.note(name, Some(text.unwrap_or_default()));
-        self.state.reports.spawn(report.map(drop));
+        let send = blobs.note(name, Some(text.unwrap_or_default()));
+        self.state.pending_notes.spawn(send.map(drop));
     }
 
-    /// Refuses a range that would join another version to a response that the agent has aborted.
+    /// Refuses a range with which the client would resume a response that the agent has aborted,
+    /// because the client would then join bytes of two versions.
     async fn check_resumption(
         &self,
         signer: &str,
@@ -384,7 +386,8 @@ impl S3Request<'_> {
     ) -> Result<ResponseBody, String> {
         let slot = self.state.range_slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| "too many ranges at a time")?;
-        // Only a client that gets heartbeats can wait in a queue without timing out.
+        // Only a client that gets heartbeats (interim responses, see `listener::heartbeat`) can
+        // wait in a queue without timing out.
         let queue_slot = if self.client_request.has_heartbeats {
             Some(self.state.queues.enter(signer).await)
         } else {
@@ -411,7 +414,8 @@ impl S3Request<'_> {
         Ok(body::from_swarm(bytes, Some(length), task, sent))
     }
 
-    /// Serves a request whose range the agent may change.
+    /// Serves a request whose signature does not cover `Range`, so that the agent may change the
+    /// range.
     async fn read_object(&self, signature: Signature<'_>) -> Outcome {
         let client_request = self.client_request;
         let known = self

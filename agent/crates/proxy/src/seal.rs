@@ -1,7 +1,8 @@
-//! Seals credentials with AES-GCM, so that a client can carry them for the agent.
+//! Seals (encrypts and authenticates) credentials with AES-GCM, so that a client can carry them for
+//! the agent.
 //!
-//! The client can neither read nor change them. The agent stores nothing, so no client can evict
-//! another's.
+//! The client can neither read nor change them. The agent stores nothing, so there is no table from
+//! which one client could evict another's credentials.
 
 use std::time::Duration;
 

@@ -46,22 +46,23 @@ pub struct ProxySettings {
     /// The trusted registries. If the proxy does not listen on loopback, clients can reach only
     /// these, the mirrored and intercepted hosts, and the targets of rules.
     pub registries: Vec<HostPattern>,
-    /// The upstreams that have a mirror port of their own. They may be plain file servers, so they
-    /// are not trusted as registries.
+    /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
+    /// They may be plain file servers, so they are not trusted as registries.
     pub mirror_port_upstreams: Vec<HostPattern>,
     /// The outage policy. It also decides whether clients fetch their tokens through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long credentials stay valid for an outage after the upstream has last accepted them.
     /// This is the setting `login_ttl`.
     pub credentials_ttl: Option<Duration>,
-    /// The kubelet's image credential providers, which give the node its identity.
+    /// The kubelet's image credential providers, which issue the passwords of the node's cloud role
+    /// (the node identity).
     pub credential_providers: Option<Arc<CredentialProviders>>,
     /// The capacities of the caches of grants.
     pub sizes: Sizes,
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
     /// There is at least one.
     pub secrets: Vec<Redacted<Vec<u8>>>,
-    /// The key that encrypts the credentials in sealed URLs (`identify::sealed_urls`).
+    /// The key that encrypts the credentials which clients carry in URLs (`identify::sealed_urls`).
     pub sealed_url_key: [u8; 32],
     /// Shares the registry's grants for manifests among nodes.
     pub grants: Option<GrantSharing>,
@@ -276,8 +277,8 @@ mod tests {
         Config::parse("f.yaml", text, std::iter::empty())
     }
 
-    /// The printed defaults must not count as a choice, because a chosen remote receives
-    /// credentials.
+    /// A file with the defaults that darter prints must not count as a choice of
+    /// `registry_mirror.remote`, because a chosen remote receives the clients' credentials.
     #[test]
     fn the_default_remote_is_not_an_explicit_choice() {
         let given = "registry_mirror: {remote: 'https://index.docker.io'}";
@@ -310,7 +311,7 @@ mod tests {
         assert_eq!(ttl("cache.example.org:5000"), Duration::ZERO);
     }
 
-    /// Image references use the first name, and requests use the others.
+    /// Image references use the first name in `DOCKER_HUB`, and requests use the others.
     #[test]
     fn docker_hub_settings_apply_to_all_its_names() {
         for configured in DOCKER_HUB {

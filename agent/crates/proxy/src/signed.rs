@@ -1,8 +1,8 @@
 //! Recognises the query parameters of signed URLs. They are credentials and do not identify the
 //! file.
 //!
-//! The upstream is still checked with the client's full URL, so an expired signature grants no
-//! access.
+//! The agent still checks the client's access at the upstream with the full URL, so an expired
+//! signature grants no access.
 
 /// A URL signing scheme.
 struct SigningScheme {

@@ -1,8 +1,10 @@
-//! Finds out whether the running runtime is connected to the agent, registry by registry.
+//! Finds out whether the running runtime is *connected*, which means that it pulls through the
+//! agent. Each registry is tested separately.
 //!
 //! The runtime's files cannot tell: it may not have read them, or may have settings that override
 //! them. So the runtime is told to pull an image that cannot exist, and `observer` reports whether
-//! its request has arrived. The files only supply the likely cause if it has not.
+//! the runtime's request has arrived at the agent. The files only supply the likely cause if it has
+//! not.
 
 mod api;
 mod observer;
@@ -122,7 +124,8 @@ fn untested(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Problem {
 
 fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> {
     let mut hosts = setup.registries.clone();
-    // A runtime takes any other name for a user of Docker Hub, so no image can name such a host.
+    // In an image's name, a runtime takes a host without a dot or a port for a user of Docker Hub,
+    // unless it is `localhost`. So no image can name such a host.
     hosts.retain(|host| registry_name(host).contains(['.', ':']) || host.host == "localhost");
     if setup.covers_all && !plan.skips_unnamed {
         hosts.push(unnamed_test_host());
@@ -178,7 +181,8 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
         let has_all = hosts
             .iter()
             .all(|host| seen.contains(&host.image_name_host()));
-        // The further requests of the other runtimes must come before `Observer::finish`.
+        // Only containerd's pulls are cancelled early. The other runtimes send further requests,
+        // which must arrive before `Observer::finish`.
         let may_cancel = has_all && setup.args.runtime == RuntimeKind::Containerd;
         if may_cancel || pulls.is_empty() || Instant::now() > deadline {
             break seen;

@@ -55,8 +55,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     Ok(plan)
 }
 
-/// Returns the kind of containerd. If the host has several and the arguments name none, `plan`
-/// refuses.
+/// Returns the kind of containerd. If the host has several and the arguments name none, this
+/// returns `System`, but `plan` fails.
 fn flavour(setup: &RuntimeSetup<'_>) -> ContainerdFlavour {
     let detected = || ContainerdFlavour::detect(&setup.root).ok();
     let kind = setup.args.containerd.or_else(detected);

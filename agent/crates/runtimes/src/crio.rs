@@ -4,8 +4,9 @@
 //! the agent. `registry_mirror.remote` uses the proxy's port, and each of
 //! `registry_mirror.listeners` has its own.
 //!
-//! They send a mirror no credentials of its registry. So for `hijack.hosts`, the agent also becomes
-//! CRI-O's proxy, and then gets each pod's pull secret with its requests.
+//! They send a mirror no credentials of its registry. So for `hijack.hosts`, the hosts whose TLS it
+//! intercepts, the agent also becomes CRI-O's proxy, and then gets each pod's pull secret with its
+//! requests.
 //!
 //! The format is described in containers-registries.conf(5):
 //! <https://github.com/containers/image/blob/05d705ce05d5caefb91dd221ed3671147393406e/docs/containers-registries.conf.5.md>
@@ -70,7 +71,7 @@ pub(super) struct CrioMirror {
 }
 
 /// Returns the agent's mirrors. `registry_mirror.remote` counts only if the operator has set it,
-/// because its default is meant for docker.
+/// because its default, Docker Hub, is meant for docker.
 pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
     let remote = config
         .registry_mirror

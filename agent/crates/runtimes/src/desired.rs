@@ -48,7 +48,7 @@ impl DesiredFile {
         }
     }
 
-    /// A shared file whose existing content `text` preserves.
+    /// A file that others may edit too. `text` must preserve its existing content.
     pub(super) fn merged(path: impl Into<PathBuf>, text: String, mode: u32) -> Self {
         Self {
             merged: true,

@@ -129,7 +129,7 @@ fn lists_host(listed: &[String], host: &HostPort) -> bool {
     })
 }
 
-/// Returns the registries whose TLS the agent intercepts: the selected ones, plus Docker Hub if
+/// Returns the registries whose TLS the agent intercepts: those in `registries`, plus Docker Hub if
 /// `hijack.hosts` lists it.
 fn intercepted_registries(
     config: &Config,

@@ -17,9 +17,9 @@ pub(crate) struct Layout {
     pub(super) socket: &'static str,
     /// The command that restarts containerd.
     pub(super) restart: &'static str,
-    /// k3s and RKE2 have one service for server nodes and another for agent nodes. This is a path
-    /// that only exists in the role that `restart` does not suit, and the restart command for that
-    /// role.
+    /// k3s and RKE2 have one service for server nodes and another for worker nodes, which they call
+    /// agents. `restart` suits one of these roles. This field has a path that exists only in the
+    /// other role, and that role's restart command.
     other_role: Option<(&'static str, &'static str)>,
 }
 

@@ -119,7 +119,7 @@ impl HostsConfig {
     }
 
     /// Returns `from`, if it is not the registry's own directory. containerd uses only the first
-    /// directory that it finds, so creating `folder` would shadow it.
+    /// directory that it finds, so creating `folder` would shadow `from`.
     pub(super) fn shadowed(&self) -> Option<&Path> {
         self.from.as_deref().filter(|from| *from != self.folder)
     }
@@ -191,7 +191,8 @@ fn make_absolute(paths: &mut Value, folder: &Path) {
 /// Returns the registry of a directory: `HOST`, `HOST:PORT` or `HOST_PORT_`.
 pub(super) fn registry(folder: &Path) -> Option<HostPort> {
     let name = folder.file_name()?.to_str()?;
-    // No registry's name begins like this. Spegel keeps its `_backup` beside `_default`.
+    // No registry's name begins like this. Spegel, another peer-to-peer mirror, keeps its `_backup`
+    // beside `_default`.
     if name.starts_with('_') {
         return None;
     }

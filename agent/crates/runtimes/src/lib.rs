@@ -5,9 +5,9 @@
 //! writes the files, so that the change can be undone exactly. `connection` tests whether the
 //! running runtime now uses the agent.
 //!
-//! [`problem`] tells the agent why pulls still bypass it, and `tls` gives it the runtime's CAs.
-//! [`pod`] and `unattended` do the same work in an init container. They skip the probe, and when
-//! one registry cannot be configured, they still configure the others.
+//! [`problem`] tells the agent why pulls still bypass it, and `tls` gives the agent the runtime's
+//! CAs. [`pod`] and `unattended` do the same work in an init container. They skip the probe, and
+//! when one registry cannot be configured, they still configure the others.
 //!
 //! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
@@ -62,8 +62,8 @@ use root::FsRoot;
 pub use root::locate_below;
 use setup::{RuntimePlan, RuntimeSetup};
 
-/// Printed when containerd is connected. Only the operator can change these settings, because they
-/// need a restart of containerd.
+/// Printed when containerd's files have changed and its connection to the agent has been tested.
+/// Only the operator can change these settings, because they need a restart of containerd.
 const UNPACKING_TIP: &str = "Tip: igzip and containerd's max_concurrent_unpacks shorten pulls \
     further. See \"Faster unpacking\" in docs/runtimes.md.";
 
@@ -127,8 +127,9 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Returns the list of imported CAs. The agent looks for it beside its configuration and in its
-/// cache. Nothing outside `--root` may change, because it may belong to this host's own agent.
+/// Returns the path of the file with the runtime's CAs that the agent trusts too (see `tls`). The
+/// agent looks for that file beside its configuration and in its cache. Nothing outside `--root`
+/// may change, because it may belong to this host's own agent.
 fn cas_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
     let root = FsRoot::new(&args.root);
     let absolute = |path| std::path::absolute(path).ok();
@@ -267,7 +268,8 @@ fn write(
         record = ChangeRecord::load(root, runtime)?;
         record.compare(root, &mut plan.files)?;
     }
-    // The next run learns the method from the record, so one is needed even if no file changes.
+    // The next run learns from the record that CRI-O is to use only mirrors, so a record is needed
+    // even if no file changes.
     if setup.args.mirrors_only && !record.exists() {
         record.save(root, runtime)?;
     }

@@ -113,7 +113,8 @@ fn root_mount(mounts: &str) -> Option<&str> {
 fn own_containerd(mounts: &str) -> Option<ContainerdFlavour> {
     let root = root_mount(mounts)?;
     let kinds = ContainerdFlavour::value_variants().iter().copied();
-    // The directory of MicroK8s ends in that of the system's containerd, so the longest match wins.
+    // The path of the data directory of MicroK8s ends in that of the host's own containerd, so the
+    // longest match wins.
     kinds
         .filter(|kind| root.contains(&format!("{}/", kind.layout().state)))
         .max_by_key(|kind| kind.layout().state.len())

@@ -1,7 +1,7 @@
 //! Checks that the agent works, by sending requests as the runtime will.
 //!
 //! A runtime that points at a broken agent cannot pull anything, not even the agent's own image
-//! (Spegel's issue 739 is an example).
+//! (issue 739 of Spegel, another peer-to-peer mirror, is an example).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -253,7 +253,8 @@ fn tls_config(
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots.add_parsable_certificates(identity.chain.iter().cloned());
-    // Until it is reloaded, the agent tunnels a new registry, which shows its own certificate.
+    // Until it is reloaded, the agent does not intercept the TLS of a newly configured registry.
+    // The probe then sees the registry's own certificate, and needs the CAs for that too.
     let registries = config.registries.values();
     roots.add_parsable_certificates(registries.flat_map(|registry| registry.authorities.clone()));
     let imported = config.adopted.by_server().into_iter();

@@ -1,6 +1,10 @@
 //! The reasons why a node's pulls bypass its agent. The agent cannot see the runtime's files, so
 //! this command saves the reasons in the cache directory, where the agent's health checks read
 //! them. Agents of release 0.4.0 read the same file, and ignore each problem's condition.
+//!
+//! A registry is *connected* if the runtime pulls its images through the agent. *The test* is that
+//! of `crate::connection`: it has the runtime request an image, and checks that the request arrives
+//! at the agent.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -54,7 +58,8 @@ pub enum Condition {
         #[serde(default)]
         proof: Proof,
     },
-    /// The problem applies while the agent has no proxy and a registry does not respond to it.
+    /// The problem applies while the agent has no outbound HTTP proxy and a registry does not
+    /// respond to the agent.
     AgentLacksProxy,
 }
 
@@ -65,13 +70,14 @@ pub enum Proof {
     /// Any request of the runtime for that registry.
     #[default]
     Request,
-    /// A request after containerd's next start. `ctr` and nerdctl send the same requests as its
-    /// CRI, which reads its settings only at the start.
+    /// A request after containerd's next start. containerd's CRI plugin reads its settings only at
+    /// the start. An earlier request may come from `ctr` or nerdctl, which the agent cannot tell
+    /// from that plugin.
     RequestAfterRestart {
         /// containerd's socket, which each start creates anew. If the agent cannot see it, any
         /// request counts.
         socket: PathBuf,
-        /// The creation of the socket that has failed the test.
+        /// When the containerd that has failed the test created its socket.
         created_at: SystemTime,
     },
     /// Only the test. The runtime asks another host first, so the agent gets just the requests that
@@ -277,7 +283,8 @@ pub fn registry_label(registry: &str) -> &str {
 #[must_use]
 pub fn load(cache: &Path) -> Option<SavedProblems> {
     let path = cache.join(PROBLEMS_FILE);
-    // Root reads this in a directory of the agent's user, who could put a link or a pipe there.
+    // The user root reads this file in a directory of the agent's user, who could put a link or a
+    // pipe there.
     let metadata = fs::symlink_metadata(&path).ok()?;
     if !metadata.is_file() {
         return None;

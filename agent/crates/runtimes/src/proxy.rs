@@ -35,7 +35,8 @@ pub(super) fn is_intercepted(config: &Config, host: &HostPort) -> bool {
         .any(|pattern| pattern.intercepts(api_host(host), port))
 }
 
-/// Returns the intercepted hosts that the configuration names singly, and not by a wildcard.
+/// Returns the hosts whose TLS the agent intercepts and that the configuration names singly, and
+/// not by a wildcard.
 pub(super) fn intercepted_hosts(config: &Config) -> Vec<HostPort> {
     let patterns = config.intercepted_hosts().into_iter();
     let single = patterns.filter(|pattern| !pattern.matches_subdomains);
@@ -75,8 +76,8 @@ pub fn ca_copies(config: &Config) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Fails if a setting names another proxy than the agent. A runtime supports only one, so the agent
-/// must use the existing one itself.
+/// Fails if a setting names another proxy than the agent. A runtime supports only one proxy, so the
+/// operator must move the existing one to the agent's environment.
 pub(super) fn refuse_other(
     setup: &RuntimeSetup<'_>,
     proxy: Option<&Setting>,

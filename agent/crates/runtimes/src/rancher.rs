@@ -35,7 +35,7 @@ const WILDCARD: &str = "*";
 /// The default ports at which k3s and RKE2 serve their embedded mirror.
 const SUPERVISOR_PORTS: [u16; 2] = [6443, 9345];
 
-/// Returns the path of a distribution's `registries.yaml`.
+/// Returns the path of the `registries.yaml` of a distribution, which is k3s or RKE2.
 pub(super) fn file(kind: ContainerdFlavour) -> PathBuf {
     Path::new("/etc/rancher")
         .join(name(&kind))
@@ -186,8 +186,8 @@ fn with_agent(
     let name = registry_name(host);
     let mirrors = mapping(path, settings.get("mirrors"))?;
     let own = mapping(path, mirrors.get(&name))?;
-    // A new entry replaces the wildcard for this registry, so it starts as a copy of the wildcard's
-    // settings.
+    // A new entry replaces the wildcard entry `*` for this registry, so it starts as a copy of the
+    // wildcard's settings.
     let effective = if own.is_empty() {
         mapping(path, mirrors.get(WILDCARD))?
     } else {

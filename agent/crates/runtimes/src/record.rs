@@ -201,7 +201,8 @@ impl ChangeRecord {
         files: &[DesiredFile],
     ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
         if files.iter().any(|file| file.changed) {
-            // Save the record first. Undo detects recorded files that were never written.
+            // Save the record first. If the run is interrupted, an undo detects the recorded files
+            // that were never written.
             self.save(root, runtime)?;
         }
         for file in files.iter().filter(|file| file.changed) {

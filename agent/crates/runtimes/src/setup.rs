@@ -1,4 +1,7 @@
-//! The input and the result of planning, for any runtime.
+//! The input and the result of planning a runtime's files, for any runtime.
+//!
+//! *The test* is that of `crate::connection`: it has the runtime request an image that cannot
+//! exist, and checks that the request arrives at the agent.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -51,7 +54,8 @@ pub(super) struct RuntimePlan {
     /// The registries for which the runtime asks another host before the agent. They would pass
     /// the test, since that host lacks the test image, but real images never reach the agent.
     pub(super) preceded: Vec<LikelyCause>,
-    /// The explanation for any other registry that fails it, if it differs from the usual one.
+    /// The explanation for a registry that fails the test and has no entry in `likely_causes`, if
+    /// it differs from the usual one.
     pub(super) default_cause: Option<Problem>,
     /// Whether the registries that the configuration does not name are left out. `notes` says why.
     pub(super) skips_unnamed: bool,
@@ -134,7 +138,7 @@ pub(super) struct RuntimeSetup<'a> {
     pub(super) registries: Vec<HostPort>,
     /// Whether the agent is also to serve the registries that are not in `registries`.
     pub(super) covers_all: bool,
-    /// Whether this is the chart's init container, which runs before its agent starts.
+    /// Whether this is the Helm chart's init container, which runs before its agent starts.
     pub(super) is_in_pod: bool,
     /// The version of the running containerd, if it is known.
     pub(super) version: Option<ContainerdVersion>,
@@ -164,8 +168,9 @@ impl RuntimeSetup<'_> {
         }
     }
 
-    /// Returns the saved problems of connections that this run does not test: those of another
-    /// runtime, and those of the registries that `--registry` leaves out.
+    /// Returns the saved problems of registries that have failed an earlier test, and that this run
+    /// does not test: those of another runtime, and those of the registries that `--registry`
+    /// leaves out.
     fn untested_problems(&self, cache: &Path) -> Vec<Problem> {
         let Some(mut saved) = problem::load(cache) else {
             return Vec::new();
@@ -195,8 +200,8 @@ impl RuntimeSetup<'_> {
     }
 
     /// Returns whether the agent becomes the runtime's proxy. CRI-O needs that for private images,
-    /// but then cannot pull while the agent is down. So only a flag changes the method of an
-    /// earlier run.
+    /// but then cannot pull while the agent is down. So if an earlier run has chosen between the
+    /// proxy and mirrors, only a flag changes that choice.
     pub(super) fn uses_proxy(&self) -> bool {
         match self.runtime() {
             Runtime::Docker => true,

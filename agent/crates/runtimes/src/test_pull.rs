@@ -12,14 +12,14 @@ use super::args::{NodeConfigureArgs, RuntimeKind};
 use super::probe;
 use super::setup::RuntimeSetup;
 
-/// The counters of bytes served to clients, from the swarm and passed through.
+/// The counters of bytes served to clients, from the swarm and forwarded from the upstream.
 const SERVED_METRICS: [&str; 2] = [
     "darter_client_sent_bytes_total",
     "darter_passed_bytes_total",
 ];
 
-/// The passed-through bytes that the agent cannot read, such as those of a registry that is not in
-/// `hijack.hosts`.
+/// The forwarded bytes that the agent cannot read because they are inside a TLS tunnel, such as
+/// those of a registry that is not in `hijack.hosts`.
 const TUNNELLED_METRIC: &str = "darter_tunnelled_bytes_total";
 
 /// Pulls the image of `--pull`, if that option is given.

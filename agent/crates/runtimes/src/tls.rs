@@ -60,8 +60,8 @@ impl RuntimeTls {
         }
     }
 
-    /// Adds the table `tls` of an entry of `configs`, which has the same keys in containerd and
-    /// k3s. `get` returns a key's value.
+    /// Adds the table `tls` of an entry of the runtime's `configs`. That table has the same keys in
+    /// containerd and k3s. `get` returns a key's value.
     pub(super) fn add_settings<'a>(&mut self, host: &str, get: impl Fn(&str) -> Option<&'a str>) {
         let Some(server) = host.parse().ok().and_then(|host| server(&host)) else {
             return;
@@ -153,8 +153,9 @@ impl RuntimeTls {
     }
 }
 
-/// Replaces a runtime's entries in the list at `path`. Returns the earlier ones if they differ.
-/// An unchanged list is not written, because each write makes a running agent do a hot restart.
+/// Replaces a runtime's entries in the list of imported CAs at `path`. Returns the earlier ones if
+/// they differ. An unchanged list is not written, because each write makes a running agent do a hot
+/// restart.
 pub(super) fn save(
     path: &Path,
     runtime: RuntimeKind,

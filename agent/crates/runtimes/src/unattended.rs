@@ -73,7 +73,8 @@ pub(crate) async fn configure(
 struct Written {
     /// The lines of the report.
     lines: Vec<String>,
-    /// Whether the connection was not tested, through no fault of the node.
+    /// Whether the test of `connection` was left out because nothing could report the runtime's
+    /// requests. That is no fault of the node.
     is_unobserved: bool,
 }
 
@@ -154,8 +155,9 @@ fn undo_unwanted(root: &FsRoot, runtime: RuntimeKind, wanted: &[DesiredFile]) ->
     Some(format!("{error:#}"))
 }
 
-/// Saves a list of containerd's images in the cache directory, so that the agent can make them
-/// available offline. It lists only the images of registries that use the agent.
+/// Saves a list of containerd's images in the cache directory, so that the agent can prepare to
+/// serve them in an outage of their registry. It lists only the images of registries that use the
+/// agent.
 async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
     // An unknown version means that no containerd is running.
     if setup.version.is_none() {

@@ -1,9 +1,9 @@
 //! The state machine that decides, for one request, when to retry and when to serve stale.
 //!
 //! It does no IO and reads no clock. `pipeline::answer::driver` carries out its [`Action`]s and
-//! reports the results as [`Event`]s. An authoritative response is not an event: the driver returns
-//! it at once, in any phase, and drops the machine. A request to a healthy upstream therefore never
-//! leaves the first phase.
+//! reports the results as [`Event`]s. An *authoritative response* is a response of the upstream
+//! itself, including a refusal. It is not an event: the driver returns it at once, in any phase,
+//! and drops the machine. A request to a healthy upstream therefore never leaves the first phase.
 //!
 //! ```text
 //! Waiting
@@ -18,12 +18,15 @@
 //!    |                                                                  |
 //! ServingStale -------------------- nothing can be served ---------> Draining
 //! ```
-//! `allow` is the value of `when_registry_down` that serves clients without a grant. A client has a
-//! *fallback* if it turns to the registry by itself when the pull-through cache in front of that
-//! fails. A verdict is *final* if it is `Down` or `Limiting`. The node identity also serves
-//! clients without a grant of their own, so it takes the same phases as `allow`.
 //!
-//! [`Route`] has the rules for a single route, and `darter_swarm::verdict` those for its verdict.
+//! `allow` is the value of `when_registry_down` that serves clients without a grant. A client has a
+//! *fallback* if it turns to the registry by itself when the pull-through cache in front of the
+//! registry fails. A verdict is *final* if it is `Down` or `Limiting`. The *node identity* is the
+//! cloud role behind the node's credential providers. Its grants also serve clients without a grant
+//! of their own, so a request that depends on it takes the same phases as under `allow`.
+//!
+//! A *route* is one way to the upstream: directly, or through a pull-through cache. [`Route`] has
+//! the rules for a single route, and `darter_swarm::verdict` those for its verdict.
 
 #[cfg(test)]
 mod tests;
@@ -52,7 +55,8 @@ enum Phase {
     /// The upstream is down for this node, but other members have not confirmed that yet. A client
     /// that has a grant of its own need not wait for them.
     LookingUpGranted,
-    /// Only the policy `allow` would serve the client, so it waits for the members' probes.
+    /// Only the policy `allow` or the node identity would serve the client, so it waits for the
+    /// members' probes.
     AskingMembers,
     /// A verdict rests on silence or on a single failure. That matters only if the stale response
     /// can be outdated, so the machine looks up its [`StaleKind`].
@@ -243,13 +247,13 @@ impl Failover {
         actions
     }
 
-    /// Returns the routes on which the upstream limits this client. Recording them after a stale
-    /// response lets the client's next requests skip the retries.
+    /// Returns the routes on which the upstream rate-limits this client. Recording them after a
+    /// stale response lets the client's next requests skip the retries.
     pub(crate) fn limits(&self, now: Instant) -> impl Iterator<Item = (&RouteInfo, ClientLimit)> {
         self.routes.iter().filter_map(move |route| route.limit(now))
     }
 
-    /// Returns the phase that follows the current one, if that is over.
+    /// Returns the phase that follows the current one, if the current one is over.
     fn next_phase(&self, upstreams: &impl UpstreamView, now: Instant) -> Option<Phase> {
         let is_settled = || self.have_all_failed(upstreams, now) || self.has_fallback(upstreams);
         match self.phase {
@@ -329,7 +333,9 @@ impl Failover {
                 actions.push(Action::ServeStale(self.candidates(upstreams, now)));
             }
             Phase::Retrying => {
-                // From now on the operator is shown the outage of an untrusted upstream too.
+                // The outage of an untrusted upstream is shown to the operator only while a request
+                // is heading for a stale response. That holds from now on, so the suspicions are
+                // raised again.
                 self.routes.iter_mut().for_each(Route::repeat_suspicion);
             }
             Phase::Revalidating => {
@@ -441,7 +447,7 @@ impl Failover {
     }
 
     /// Returns the next time at which a retry is due or a verdict may change. It counts from the
-    /// last update, so that no change between that and an [`Event::Resumed`] is missed.
+    /// last update, so that no change between that update and an [`Event::Resumed`] is missed.
     fn deadline(&self, upstreams: &impl UpstreamView) -> Option<Instant> {
         let deadline = |route: &Route| route.deadline(upstreams, self.updated_at);
         self.routes.iter().filter_map(deadline).min()

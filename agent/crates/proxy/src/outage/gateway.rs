@@ -1,8 +1,8 @@
 //! Tells the responses of a gateway from those of the upstream behind it.
 //!
 //! A load balancer or an ingress whose back end is gone may respond with a 404, a 403 or an HTML
-//! page. Taken as authoritative, such a response would end grants and tags in the very outage that
-//! needs them. These functions turn it into a failure of the class `Down`.
+//! page. Taken as authoritative, such a response would make the cluster forget grants and tags in
+//! the very outage that needs them. These functions turn it into a failure of the class `Down`.
 
 use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
@@ -17,10 +17,11 @@ use crate::adapter::Description;
 use crate::authorize::headers::{API_VERSION, is_web_page};
 use crate::outcome::Failure;
 
-/// Headers that only a hub sends.
+/// Headers that only a model hub, such as Hugging Face, sends.
 const HUB_HEADERS: [&str; 2] = ["x-error-code", "x-repo-commit"];
 
-/// Returns the result of an attempt, or a failure of the class `Down` if a gateway has sent it.
+/// Returns the result of an attempt, or a failure of the class `Down` if that result is the
+/// response of a gateway.
 pub(crate) async fn unmask(
     monitor: &UpstreamMonitor,
     route: &RouteInfo,

@@ -63,8 +63,8 @@ pub(super) fn read(facts: &FactStore) -> Vec<(ProbeTarget, WallTime)> {
     entries.into_iter().filter_map(outage).collect()
 }
 
-/// Returns where the outages are stored. No upstream has the empty scope. The text is a stored
-/// name, in which "sources" means upstreams.
+/// Returns where the outages are stored. No upstream has the empty scope. In the subject's text,
+/// "sources" means upstreams. Other releases read that text, so it must not change.
 fn fact_key() -> (Scope, Subject) {
     let scope = Scope::for_server("");
     (scope, Subject::Document("sources down".to_owned()))

@@ -1,11 +1,12 @@
 //! Monitors upstreams across requests.
 //!
-//! Each upstream that has been suspect has a task, which probes it until it responds and tells the
-//! operator of its outages. The monitor also remembers which clients an upstream *limits*: it fails
-//! their requests, or lets them hang, although it is not down. Their next requests then need not
-//! wait for the same verdict again.
+//! Each upstream that has been suspect has a tokio task, which probes it until it responds and
+//! tells the operator of its outages. The monitor also remembers which clients an upstream
+//! *limits*: it fails their requests, or lets them hang, although it is not down. Their next
+//! requests then need not wait for the same verdict again.
 //!
-//! `probe` explains the *baseline* of an upstream, which the monitor keeps up to date.
+//! The monitor also keeps each upstream's *baseline* up to date. That is the response which a probe
+//! gets while the upstream works (see `probe`).
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -61,17 +62,17 @@ const INHERITED_INTEREST_TTL: Duration = Duration::from_secs(300);
 /// How often the baseline of an upstream that serves clients is refreshed.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The shortest time between two probes for an upstream's challenge.
+/// The shortest time between two probes that fetch an upstream's `WWW-Authenticate` challenge.
 const HEADERS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The shortest time between two rounds in which other members are asked to probe one upstream.
 const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The shortest time between two questions to the members about images that are withheld.
+/// The shortest time between two rounds of [`UpstreamMonitor::find_outage_scope`] for one host.
 const SCOPE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An upstream, a repository, a client, and a tag or branch. `None` stands for all immutable
-/// content.
+/// An upstream, a repository, a client, and a tag or branch. In place of the tag, `None` stands for
+/// all immutable content of the repository. See [`limit_keys`].
 type LimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
 
 /// The status of an upstream that has been suspect, and the task that probes it.
@@ -216,8 +217,10 @@ impl UpstreamMonitor {
         });
     }
 
-    /// Asks the members whether a route's upstreams fail them too, and records that with the misses
-    /// of `host`. Only the health checks need the reply, so no client waits for it.
+    /// Finds out whether an outage affects only this node, by asking the members whether a route's
+    /// upstreams fail them too. The reply is recorded with the failed requests for `host` whose
+    /// images the cluster had, but withheld from their clients. Only the health checks of
+    /// `darter status` need the reply, so no client waits for it.
     pub(crate) fn find_outage_scope(&self, route: &RouteInfo, host: String) {
         if !self.has_recent_scope.insert_new(host.clone()) {
             return;
@@ -245,8 +248,8 @@ impl UpstreamMonitor {
         hot_restart::write(&self.facts, outages.collect());
     }
 
-    /// Continues to probe and to report the upstreams that the previous agent found down before its
-    /// hot restart.
+    /// Continues to probe, and to show the operator, the upstreams that the previous agent found
+    /// down before its hot restart.
     pub(crate) fn restore_outages(&self) {
         for (target, since) in hot_restart::read(&self.facts) {
             self.suspect(&Suspicion {
@@ -310,8 +313,8 @@ impl UpstreamView for UpstreamMonitor {
 /// Returns the keys for a limit on this request, on the repository's immutable content, and on all
 /// requests of the client.
 ///
-/// A limit at a tag also applies to the content behind it. Silence at tags in two repositories
-/// applies everywhere. A limit on immutable content never shortens the wait for a tag.
+/// A limit on a tag also applies to the immutable content of its repository. Silence at tags in two
+/// repositories applies everywhere. A limit on immutable content never shortens the wait for a tag.
 fn limit_keys(route: &RouteInfo) -> [LimitKey; 3] {
     let keys = [
         (route.repository.clone(), route.mutable_ref.clone()),

@@ -1,10 +1,10 @@
 //! Probes: the agent's own requests that show whether an upstream is up. A probe contains nothing
 //! from any client, so no client can make it fail.
 //!
-//! A gateway without a back end responds too, with a 404, a 403 or an HTML page, and so do some
-//! working upstreams. To tell them apart, the agent records a *baseline*: what a probe gets while
-//! the upstream is serving clients. The baseline is a fact, so a new node can get it from other
-//! members.
+//! A gateway, such as a load balancer, responds even if its back end is gone: with a 404, a 403 or
+//! an HTML page. Some working upstreams give a probe such responses too. To tell the two apart, the
+//! agent records a *baseline*: what a probe gets while the upstream is serving clients. The
+//! baseline is a fact, so a new node can get it from other members.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -59,12 +59,12 @@ const MEMBER_PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// How long the body of a response is awaited only so that its connection can be reused.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Something that can be probed: a registry, a token service or a hub.
+/// Something that can be probed: a registry, a token service or a model hub.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ProbeTarget {
     /// The server whose CA and facts apply. For a token service, that is its registry.
     pub(crate) server: Server,
-    /// A URL to which it responds without credentials, and without charging a pull quota.
+    /// A URL to which the upstream responds without credentials, and without charging a pull quota.
     pub(crate) url: Uri,
     pub(crate) role: ProbeRole,
 }
@@ -270,8 +270,9 @@ impl Prober {
         self.facts.get(&scope, &subject).value().cloned()
     }
 
-    /// Records the manifest of a tag at the fallback. The client is about to pull that image by
-    /// itself, and a later outage must not take it back to the cache's older one.
+    /// Records the manifest of a tag at the registry behind a pull-through cache. The client is
+    /// about to pull that image from the registry by itself. In a later outage, the client must not
+    /// get the older image that the pull-through cache has served for this tag.
     fn record_tag(&self, target: &ProbeTarget, headers: &HeaderMap, at: WallTime) {
         if let Some(path) = RegistryPath::parse(target.url.path())
             && let Resource::Tag(tag) = &path.resource
@@ -325,7 +326,8 @@ impl Prober {
                 self.upstream.send_to_realm(&server, request).await
             };
             let response = match response {
-                // The client may trust a CA that the agent lacks.
+                // The client contacts its fallback by itself, and may trust a CA that the agent
+                // lacks. So an error that is no outage counts as a response.
                 Err(error) if is_fallback && !error.error_class().is_outage() => return Ok(None),
                 response => response.map_err(|error| ProbeError::Failed(error.into()))?,
             };

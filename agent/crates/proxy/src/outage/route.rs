@@ -1,5 +1,9 @@
 //! The attempts of one request on one route, and what they and the probes say about that route.
 //!
+//! A *route* is one way to the upstream: directly, or through a pull-through cache. "Cache" always
+//! means such a server here. A client's *fallback* is the registry behind the cache, to which the
+//! client turns by itself after an error. A verdict is *final* if it is `Down` or `Limiting`.
+//!
 //! These are the rules on which `failover` builds. They do no IO and read no clock.
 
 use std::sync::Arc;
@@ -37,7 +41,8 @@ pub(crate) struct RouteConfig {
     pub(crate) info: RouteInfo,
     /// The operator's `when_registry_down`.
     pub(crate) policy: WhenRegistryDown,
-    /// Whether the client gets the grants of the node identity while the upstream is down.
+    /// Whether the client gets the grants of the node identity while the upstream is down. That
+    /// identity is the cloud role behind the node's credential providers.
     pub(crate) has_node_identity: bool,
     /// Whether the request is for a registry's `/v2/`.
     pub(crate) is_root: bool,
@@ -66,8 +71,8 @@ pub(crate) struct Suspicion {
     pub(crate) upstream: ProbeTarget,
     /// Whether the operator is told if it turns out to be down.
     pub(crate) is_shown: bool,
-    /// Whether other members must confirm the outage before the policy `allow` or the node
-    /// identity applies.
+    /// Whether other members must confirm the outage before `when_registry_down: allow` or the node
+    /// identity applies. Both serve clients that have no grant of their own.
     pub(crate) asks_members: bool,
 }
 
@@ -91,7 +96,8 @@ impl Route {
         now: Instant,
     ) -> Self {
         let info = &config.info;
-        // The cluster can only guess which challenge `/v2/` would send.
+        // The cluster can only guess which challenge `/v2/` would send, so its stale response for
+        // that path may be outdated too.
         let may_be_outdated = info.mutable_ref.is_some() || config.is_root;
         let earlier_limit = upstreams.earlier_limit(info);
         Self {
@@ -153,8 +159,9 @@ impl Route {
         needs_attempt
     }
 
-    /// Returns the upstreams that were suspect before this request, if the route needs any of
-    /// them. Probes slow down while no client asks, so the last one may be old.
+    /// Returns the upstreams that were suspect before this request, if the route needs any of them.
+    /// Probes slow down while no client asks, so the last probe may be old, and a new one is
+    /// needed.
     pub(super) fn earlier_suspicions(&self, upstreams: &impl UpstreamView) -> Vec<Suspicion> {
         let info = &self.config.info;
         let is_suspect =
@@ -310,8 +317,9 @@ impl Route {
         now: Instant,
     ) -> bool {
         if next.is_last_resort {
-            // A registry that still responds may also accept a deletion, which the client could
-            // base on the cache's outdated tag.
+            // The cache may resolve the tag to an outdated digest, which this client may go on to
+            // delete at the registry. A registry that still responds might accept that deletion, so
+            // the cache is asked only if the registry is unreachable.
             return match self.last_failure {
                 Some(failure) => failure.is_unreachable,
                 None => self.verdict == Verdict::Down,
@@ -328,8 +336,8 @@ impl Route {
     }
 
     /// Returns the error for a mirror's client that should not wait for its attempt. Such a client
-    /// tries the registry next: it may have a network path that the agent lacks, and needs no
-    /// cache.
+    /// tries the registry next. It may have a network path that the agent lacks, and it does not
+    /// depend on a cache that is down.
     pub(super) fn reason_to_abandon(
         &self,
         upstreams: &impl UpstreamView,
@@ -369,7 +377,8 @@ impl Route {
         self.attempts.deadline(&health, now)
     }
 
-    /// Returns whether a tag or branch has its verdict from silence, or from a single response.
+    /// Returns whether the request is for a tag or branch, and its verdict rests only on silence or
+    /// on a single failure.
     fn has_little_evidence(&self) -> bool {
         self.config.info.mutable_ref.is_some()
             && (!self.has_failure() || self.attempts.ended_after_one_failure())

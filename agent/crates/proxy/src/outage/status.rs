@@ -17,16 +17,17 @@ pub(crate) struct UpstreamStatus {
     pub(super) error: Option<ProbeError>,
     /// Whether the operator is told of its outages.
     pub(super) is_shown: bool,
-    /// Whether other members probe it too, because under the policy `allow` its outage would let
-    /// any client read its content.
+    /// Whether other members probe it too, because its outage would let clients without a grant
+    /// read its content. That is so under `when_registry_down: allow`, and with a node identity
+    /// (the cloud role behind the node's credential providers).
     pub(super) asks_members: bool,
     /// Whether it responds to any of those members. `None` until they have replied.
     pub(super) is_up_for_members: Option<bool>,
     /// Whether any probe since the last response has failed in a way that a rate limiter could
     /// cause.
     may_have_met_limiter: bool,
-    /// The start of an outage that the previous agent has reported in a hot restart. It is shown to
-    /// the operator, but no verdict depends on it.
+    /// The start of an outage that the previous agent has passed on in a hot restart. It is shown
+    /// to the operator, but no verdict depends on it.
     pub(super) inherited_outage: Option<WallTime>,
 }
 
@@ -88,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_silence_nor_an_error_opens_a_source_before_the_members_have_replied() {
+    fn silence_or_a_gateway_may_be_a_rate_limit_until_the_members_confirm_the_outage() {
         for error in [
             None,
             Some(ProbeError::Silent),

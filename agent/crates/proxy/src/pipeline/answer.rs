@@ -1,4 +1,5 @@
-//! Gets the outcome of a request: the authoritative response if there is one, or else a stale one.
+//! Gets the outcome of a request: the authoritative response (the upstream's own, including a
+//! refusal) if there is one, or else a stale one.
 //!
 //! `driver` runs the state machine of `outage::failover`. On its behalf, `attempt` asks the
 //! upstream, and `stale` asks the cluster. This file opens the content that the upstream has
@@ -40,7 +41,8 @@ const LATE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 /// In this time, one line in the log stands for all stale content of one image or model.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of names for which that is tracked. A name that is evicted is logged again.
+/// The number of images and models whose last log line is remembered. A name that is evicted is
+/// logged again.
 const LOGGED_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// An outcome, and the request that has led to it.
@@ -65,8 +67,8 @@ impl OutcomeResolver {
         }
     }
 
-    /// Answers the client's `own` request. `via` is the same request to a pull-through cache. The
-    /// client never sees that cache's failures.
+    /// Answers the request `own`, which goes to the server that the client has asked for. `via` is
+    /// the same request to a pull-through cache. The client never sees that cache's failures.
     pub(super) async fn answer(
         &self,
         own: &Arc<ClientRequest>,
@@ -112,8 +114,8 @@ impl OutcomeResolver {
         (request, outcome)
     }
 
-    /// Runs the failover, and runs it again without the pull-through cache if that has refused the
-    /// request.
+    /// Runs the failover, and runs it again without the pull-through cache if that cache has
+    /// refused or failed the request.
     async fn first_outcome(
         &self,
         own: &Arc<ClientRequest>,
@@ -138,7 +140,8 @@ impl OutcomeResolver {
                     let outcome = self.adapters.for_request(own).recover(own, failure).await;
                     return (request, outcome);
                 }
-                // The cache has failed. `via` is taken, so the next round asks the upstream.
+                // The pull-through cache has failed. `via` is taken, so the next round asks the
+                // upstream.
                 Err(failure) if failure.is_upstream_fault() => {}
                 outcome => return (request, outcome),
             }

@@ -12,9 +12,9 @@ use super::request::RegistryRequest;
 use super::withdraw::with_only_credentials;
 use crate::authorize::RepositoryItem;
 
-/// Starts a background check of the client's access to one blob, unless it is known to read blobs
-/// here. Until that check succeeds, the client that has got `manifest` has a grant for manifests
-/// only.
+/// Starts a background check of the client's access to one blob, unless the client is already known
+/// to have access to blobs in this repository. Until that check succeeds, the client that has got
+/// `manifest` has a grant for manifests only.
 pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
@@ -46,8 +46,8 @@ pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
 }
 
 /// Starts background checks of the client's access to the manifests that `index` lists, if the
-/// registry has just responded to its HEAD with that index. An index may list any digest, so each
-/// entry needs the registry's confirmation.
+/// registry has just responded to the client's HEAD with that index. An index may list any digest,
+/// so each entry needs the registry's confirmation.
 pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: ResolvedTag) {
     let client_request = request.client_request;
     let repository = &request.repository;
@@ -73,8 +73,8 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
     for digest in images.confirmer().platforms(index.into()).await {
         let item = RepositoryItem::manifest(digest);
         let key = (repository.clone(), identity, item);
-        // Credentials get a lasting grant per manifest, so another client's check is of no use to
-        // them.
+        // Such an identity needs a grant of its own for each manifest, so another client's check is
+        // of no use to it.
         let is_confirmed = if identity.has_image_grants() {
             state.confirmed_platforms.contains(&key)
         } else {

@@ -1,8 +1,8 @@
-//! Remembers each registry's challenges, and whether the agent can reach the token services that
-//! they name. In an outage, `sign_in` replays those challenges.
+//! Remembers each registry's challenges (its `WWW-Authenticate` headers), and whether the agent can
+//! reach the token services that they name. In an outage, `sign_in` replays those challenges.
 //!
-//! Nothing here is taken from another member, because a client sends its password to the realm that
-//! a challenge names.
+//! Nothing here is taken from another member, because a client sends its password to the realm,
+//! which is the URL of the token service that a challenge names.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -40,8 +40,8 @@ type RealmKey = (Server, Server);
 
 #[derive(Default)]
 pub(crate) struct Challenges {
-    /// The latest challenges to clients without `Authorization`. An empty list means that they were
-    /// served.
+    /// The latest challenges to clients without `Authorization`. An empty list means that the
+    /// registry has served such a client without a challenge.
     last: LruTable<ChallengeKey, Vec<HeaderValue>, ENTRIES_MAX>,
     /// Whether the agent fetches a registry's tokens from a token service, and until when that
     /// holds.
@@ -53,8 +53,8 @@ pub(crate) struct Challenges {
     token_urls: LruTable<Server, Uri, ENTRIES_MAX>,
 }
 
-/// Returns whether a request is one that a registry would challenge first: a read of the root or of
-/// a repository's content, without `Authorization`.
+/// Returns whether a request is one that a registry would challenge first: a read of the root
+/// (`/v2/`) or of a repository's content, without `Authorization`.
 pub(super) fn is_before_sign_in(client_request: &ClientRequest, path: &RegistryPath) -> bool {
     let has_no_authorization = client_request.is_read()
         && !client_request.upstream_request.has_authorization()
@@ -104,8 +104,8 @@ impl Challenges {
         }
     }
 
-    /// Learns a registry's token service from a challenge. If the client may have chosen its realm,
-    /// only the challenge to a probe of `root` counts.
+    /// Learns a registry's token service from a challenge. If the client's headers may have chosen
+    /// the challenge's realm, only the challenge to the agent's own probe of `root` counts.
     pub(super) async fn find_token_service(
         &self,
         monitor: &UpstreamMonitor,
@@ -123,7 +123,8 @@ impl Challenges {
         Some(())
     }
 
-    /// Returns the latest challenges for such a request. An empty list means a 200.
+    /// Returns the latest challenges for the request's repository, or else those for the root. An
+    /// empty list means a 200.
     pub(super) fn last(
         &self,
         client_request: &ClientRequest,

@@ -1,7 +1,8 @@
 //! Lets one member do a piece of background work that every member would otherwise repeat.
 //!
 //! It reuses the resolution of tags, where a home lets only one member ask the registry and gives
-//! its result to the others. Only the presence of a result matters here.
+//! its result to the others. A job is a made-up tag, and any result for that tag means that a
+//! member has begun the job.
 
 use std::sync::Arc;
 use std::time::Duration;

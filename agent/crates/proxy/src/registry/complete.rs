@@ -1,9 +1,9 @@
-//! Fetches the blobs that a client does not request, of an image that the configuration keeps or
-//! unpacks.
+//! Fetches the blobs of an image that its client does not request. This applies if the
+//! configuration has nodes keep the image (`keep`), or extract it into containerd (`unpack`).
 //!
-//! A runtime requests no layer that it has, and some tools request no configuration. Such an image
-//! would never be complete in the cluster. One node therefore fetches all its blobs, with the
-//! credentials of the client that has got its manifest.
+//! A runtime requests no layer that it has, and some tools do not request the image's configuration
+//! blob. Such an image would never be complete in the cluster. One node therefore fetches all its
+//! blobs, with the credentials of the client that has got its manifest.
 
 use std::time::Duration;
 

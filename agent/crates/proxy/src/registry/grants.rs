@@ -1,6 +1,6 @@
-//! With `manifest_ttl`, shares the registry's grant for a manifest among all nodes whose clients
-//! send equal credentials. The registry's load then depends on the number of credentials, and not
-//! on the number of nodes.
+//! With the setting `manifest_ttl`, shares the registry's grant for a manifest among all nodes
+//! whose clients send equal credentials. The registry's load then depends on the number of
+//! credentials, and not on the number of nodes.
 //!
 //! A grant is stored like a resolved tag (`tags`): its home lets one member ask the registry, and
 //! the others wait for the result. The entry's key is a hash of the credentials under the cluster's
@@ -33,8 +33,9 @@ impl GrantSharing {
         (!ttl.is_zero()).then_some(Self { ttl, key })
     }
 
-    /// Returns the query for the grant that belongs to a client's lookup and credentials. The
-    /// grants from a GET have entries of their own, because a HEAD may have led to any other.
+    /// Returns the query for the grant that belongs to a client's lookup and credentials. With
+    /// `needs_get`, only a grant from a GET counts. Those grants have an entry of their own,
+    /// because the grant in the ordinary entry may come from a HEAD.
     pub(super) fn entry(
         &self,
         query: &TagQuery,

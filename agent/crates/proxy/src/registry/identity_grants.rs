@@ -1,4 +1,6 @@
 //! Finds out which images the node identity may read, so that a new node gets those in an outage.
+//! The *node identity* is the cloud role behind the passwords that the kubelet's credential
+//! providers issue. "The identity", "the role" and "the provider" below refer to these.
 //!
 //! Each kubelet pulls with a short-lived password of its own, which the agent cannot tell from a
 //! pod's secret, and which no other node will ever send. So after such a pull, one node requests
@@ -36,9 +38,9 @@ const RETRY_PAUSES_S: [u64; 4] = [10, 30, 120, 600];
 /// How long a check may take, including a run of the provider. No client waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A check needs a witness, which is any of the repository's blobs. On the first pull, none is
-/// known until the client has got from the index to an image's manifest. These are the pauses, in
-/// milliseconds, before each look for one.
+/// A check needs a witness, which is any blob that the repository is known to have. On the first
+/// pull, none is known until the client has got from the index to an image's manifest. These are
+/// the pauses, in milliseconds, before each look for a witness.
 const WITNESS_PAUSES_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 
 /// Starts a check of the identity's access to a manifest that a client on this node has just got
@@ -71,9 +73,9 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
     }
 }
 
-/// Asks the provider for another password, if the registry has responded to one of the node
-/// identity with a refusal's `status`. A new password is noted for a second attempt. Returns
-/// whether the old one may have expired.
+/// Asks the provider for another password, if the request had a password of the node identity and
+/// `status` may be a refusal of that password. A new password is noted for a second attempt.
+/// Returns whether the old one may have expired.
 pub(super) async fn renew_refused_password(
     request: &RegistryRequest<'_>,
     status: Option<StatusCode>,
@@ -188,8 +190,8 @@ impl IdentityCheck {
         subjects
     }
 
-    /// Returns whether this node knows of a response that is recent enough for a check that has
-    /// `started_at`.
+    /// Returns whether this node knows of a response that is recent enough for a check that began
+    /// at `started_at`.
     fn has_result(&self, started_at: WallTime, interval: Duration) -> bool {
         self.subjects().iter().any(|subject| {
             let fact = self.authorizer.outage_grants.get(&self.repository, subject);
@@ -254,8 +256,8 @@ impl IdentityCheck {
         grants.witness(&self.repository).await
     }
 
-    /// Requests the manifest, and then one byte of a blob. A role that may only push gets
-    /// manifests too.
+    /// Requests the manifest, and then one byte of a blob. A role that may only push gets manifests
+    /// too, so only the blob shows that it may pull.
     async fn ask(&self, signed_in: &UpstreamRequest, blob: Digest) -> CheckResult {
         let manifest = self
             .manifest

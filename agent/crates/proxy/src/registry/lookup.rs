@@ -5,8 +5,9 @@
 //! 3. for a tag, the cluster's recent resolution (`tag_ttl`), which continues like a digest;
 //! 4. the registry.
 //!
-//! A client's GET needs a grant from a GET, unless the registry meters those (see `quota`). Without
-//! such a grant, the GET itself goes to the registry, and no check precedes it.
+//! A client's GET needs a grant from a GET, unless the registry *meters* GETs, which means that it
+//! counts them against a quota (see `quota`). Without such a grant, the GET itself goes to the
+//! registry, and no check precedes it.
 
 use darter_common::single_flight::JoinOutcome;
 use darter_swarm::tags::ResolvedTag;
@@ -89,7 +90,8 @@ async fn find_in_order(
         Some(digest) => authorizer.has_manifest_verdict(repository, client, digest),
         None => false,
     };
-    // A name that the operator has not configured may be another server on each node.
+    // The host name of an untrusted registry may lead to another server on each node, so its grants
+    // are not shared.
     let is_shareable =
         client_request.is_trusted && client_request.is_plain() && !client_request.is_no_cache();
     let sharing = request.state.grants.as_ref();
@@ -99,14 +101,15 @@ async fn find_in_order(
     let entry = sharing.entry(&query, client, needs_get);
     let tags = &request.state.tags;
     let Some((resolved_tag, granted_at)) = tags.query_home(&entry).await else {
-        // No member has a grant. This node asks the registry, and reports the result for the
-        // others.
+        // No member has a grant. This node asks the registry, and reports the result to the entry's
+        // home, where the others wait for it.
         let requested_at = Instant::now();
         let result = find_with_own_grant(request, &query, needs_get).await;
         let grant = result.as_ref().ok().and_then(|served| {
             let resolved_tag = served.resolved_tag?;
             let granted_at = granted_at(resolved_tag.digest)?;
-            // A push since the start of a shared lookup must void this grant too.
+            // The tag may come from a lookup that another client has begun earlier. A push since
+            // then must void this grant too, so the grant gets the earliest of these times.
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
             Some((resolved_tag, granted_at.min(looked_up_at).min(requested_at)))
         });
@@ -198,7 +201,8 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
             }
             Err(failure @ Failure::Upstream(_)) => JoinOutcome::Private(Some(failure)),
             Err(failure) if needs_get => JoinOutcome::Private(Some(failure)),
-            // The body of a 429 tells the user which quota is used up.
+            // The body of a 429 tells the user which quota is used up. The response to a HEAD has
+            // no body, so the client's own GET is sent.
             Err(failure) if failure.is_rate_limit() && method != client_method => {
                 JoinOutcome::Private(None)
             }
@@ -256,8 +260,8 @@ async fn serve_resolved(
     }
 }
 
-/// Answers the GET of a tag with the registry's response for the digest that it has resolved to.
-/// Returns `None` if a concurrent GET with the same credentials has got the client its grant.
+/// Answers the GET of a tag with the registry's response for the digest that the tag has resolved
+/// to. Returns `None` if a concurrent GET with the same credentials has got the client its grant.
 async fn get_by_digest(
     request: &RegistryRequest<'_>,
     upstream_request: &UpstreamRequest,
@@ -303,8 +307,8 @@ async fn authorize(
             AccessVerdict::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
                 return Err(Failure::refused_by_upstream(response));
             }
-            // A registry that answered with a failure is asked again, so that the client gets its
-            // body.
+            // If the registry has responded with an error status, the client's own request goes to
+            // it, so that the client gets the error's body. Any other failure is returned here.
             AccessVerdict::Unavailable(error)
                 if !matches!(
                     *error,

@@ -33,8 +33,8 @@ use crate::body;
 use crate::open::open_ranges;
 use crate::outcome::{Failure, Refusal, Reply, ServedFrom};
 
-/// How long [`is_in_cluster`] waits. A home that has heard of a rate limit lets a pull without
-/// holders wait until the limit ends, whereas a holder delivers in milliseconds.
+/// How long [`is_in_cluster`] waits. A member that has the manifest delivers it in milliseconds. If
+/// no member has it, a home that has heard of a rate limit lets the pull wait until the limit ends.
 const PEERS_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// A reply to a request for a manifest.
@@ -43,7 +43,7 @@ pub(super) struct ServedManifest {
     /// The manifest's digest, length and type. It is `None` if the reply is not a manifest that the
     /// cluster can record.
     pub(super) resolved_tag: Option<ResolvedTag>,
-    /// When the lookup of its tag began, if clients may have shared that.
+    /// When the lookup of its tag began, if concurrent clients may have shared that lookup.
     pub(super) looked_up_at: Option<Instant>,
 }
 
@@ -85,8 +85,8 @@ pub(super) async fn from_registry(
     Ok(served)
 }
 
-/// Requests a manifest of the client's repository, and records the grants in the response. The
-/// manifest goes into the cache if it `is_shared`, so that other nodes can serve it.
+/// Requests a manifest of the client's repository, and records the grants in the response. With
+/// `is_shared`, the manifest goes into the cache, so that other nodes can serve it.
 pub(super) async fn fetch(
     request: &RegistryRequest<'_>,
     method: &Method,
@@ -97,7 +97,8 @@ pub(super) async fn fetch(
     let repository = &request.repository;
     let requested_at = Instant::now();
     let needs_bytes = is_shared && client_request.is_plain();
-    // The agent cannot read a compressed manifest, and the length of one is not the manifest's.
+    // The agent cannot read a compressed manifest, and its compressed length is not the manifest's
+    // length.
     if needs_bytes && let Some(codings) = upstream_request.headers.get_mut(ACCEPT_ENCODING) {
         *codings = HeaderValue::from_static("identity");
     }
@@ -250,7 +251,8 @@ pub(super) async fn from_swarm(
 ) -> Result<Option<ServedManifest>, Refusal> {
     let ResolvedTag { digest, length, .. } = resolved_tag;
     let services = request.services;
-    // The swarm's request would only get a 429, and the client's own would follow it.
+    // The quota is used up, and no node has the manifest. The swarm's request to the registry would
+    // only get a 429, and the client's own request would then be sent as well.
     if request.state.quotas.is_exhausted(&request.repository)
         && !is_in_cluster(request, resolved_tag).await
     {

@@ -1,5 +1,5 @@
 //! Builds stale responses for manifests, blobs and referrers, while their registry is down or
-//! limits a client.
+//! rate-limits a client.
 //!
 //! The registry's responses are recorded as facts while it works. A node asks the cluster for the
 //! newest of these, so it can serve an image even if it has never seen the image or the client.
@@ -40,7 +40,8 @@ use crate::outcome::{Failure, Reply};
 use crate::{documents, open};
 
 /// The pauses before the requests of [`is_back_end_down`], all of which must fail. There are
-/// several requests, because a single stray failure must not make the policy `allow` apply.
+/// several requests, because a single stray failure must not make `when_registry_down: allow`
+/// apply, which serves clients without a grant.
 const BACK_END_PAUSES_MS: [u64; 4] = [0, 200, 300, 500];
 
 /// Returns the stale response to a request, if the cluster has one and `terms` allow it.
@@ -63,8 +64,8 @@ pub(super) async fn stale_response<'a>(
     }
 }
 
-/// Returns whether the registry cannot serve the item although its root responds, as when it has
-/// lost its storage.
+/// Returns whether the registry cannot serve the item although its root (`/v2/`) responds, as when
+/// it has lost its storage.
 ///
 /// The client must not be able to cause that result. So the requests carry no credentials but a
 /// password that the registry has accepted, and a rate limiter's 503 does not count.
@@ -152,7 +153,8 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
 }
 
 /// Notes for [`explain_withheld`] if the registry has blocked the requested manifest, or the one
-/// that the requested tag last pointed to.
+/// that the requested tag last pointed to. A *block* is the refusal of one manifest to a client
+/// that may read its repository.
 async fn note_if_blocked(request: &RegistryRequest<'_>) {
     let last_manifest = |subject: &Subject| match request.fact(subject).last_value {
         Some(FactValue::Manifest(manifest)) => Some(manifest.digest),
@@ -240,8 +242,8 @@ async fn stale_blob<'a>(
     }))
 }
 
-/// Returns the tasks that may have a blob, if its repository has proved that it has the bytes (see
-/// `possession`).
+/// Returns the tasks from which a blob of an untrusted registry may be read, if the blob's
+/// repository has proved that it has the bytes (see `possession`).
 async fn proved_tasks(
     request: &RegistryRequest<'_>,
     digest: Digest,
@@ -258,7 +260,7 @@ async fn proved_tasks(
     Some(readable_tasks(&scope, digest, &proof))
 }
 
-/// Serves a blob from the first of `tasks` that a node has. They are read from the nodes only,
+/// Serves a blob from the first of `tasks` that a node has. The tasks are read from the nodes only,
 /// because the repository must not supply the bytes of other repositories' tasks.
 async fn serve_any(
     request: &RegistryRequest<'_>,
@@ -311,8 +313,8 @@ async fn stale_manifest<'a>(
     let upstream_request = request.request_for(RepositoryItem::manifest(digest))?;
     let headers = default_manifest_headers(&digest, resolved_tag.media_type);
     let resolved_tag = manifest::servable_manifest(digest, resolved_tag.length, &headers)?;
-    // A HEAD has made the manifest known, but the limit may have kept its bytes from every node.
-    // The client must then get the 429, without waiting for retries.
+    // A HEAD has made the manifest known, but the rate limit may have kept its bytes from every
+    // node. The client must then get the 429, without waiting for retries.
     if request.client_request.is_rate_limited()
         && !manifest::is_in_cluster(request, resolved_tag).await
     {
@@ -347,8 +349,9 @@ async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ResolvedTag, Wall
     acceptable_manifest(&any, &narrow, request.client_request.headers())
 }
 
-/// Returns the fact about the tag at the registry behind a pull-through cache. A probe records it
-/// while the cache fails, and it may be newer than the cache's own.
+/// Returns the fact about the tag at the registry behind a pull-through cache. A probe records that
+/// fact while the pull-through cache fails. It may be newer than the fact about the tag at the
+/// pull-through cache.
 async fn tag_behind_cache(request: &RegistryRequest<'_>, tag: &str) -> Option<Fact> {
     let client_request = request.client_request;
     if !client_request.is_at_pull_through_cache() {

@@ -1,8 +1,8 @@
 //! Finds out whether a registry accepts a password, regardless of which repositories the password
 //! may read.
 //!
-//! A refusal for one repository revokes the grants for that one. Only a wrong password revokes them
-//! for the whole registry.
+//! A refusal for one repository revokes the password's grants for that repository. Only a wrong
+//! password loses its grants for the whole registry.
 
 use std::time::Duration;
 
@@ -27,7 +27,8 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a test is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A request that needs a valid password and no further permission, as that of `docker login`.
+/// A request that needs a valid password and no further permission, like the request of
+/// `docker login`.
 pub(super) struct PasswordTest {
     pub(super) url: Uri,
     pub(super) headers: HeaderMap,
@@ -37,7 +38,8 @@ pub(super) struct PasswordTest {
 }
 
 impl PasswordTest {
-    /// Returns the test of a request's delegation at its token service.
+    /// Returns the test, at the token service `url`, of the password with which the agent signs in
+    /// for `delegated`.
     pub(super) fn at_realm(url: Uri, delegated: &UpstreamRequest) -> Option<Self> {
         Some(Self {
             url,
@@ -59,7 +61,8 @@ pub(super) enum Suspicion {
 
 /// Revokes an identity's grants for the whole registry, if its password is wrong.
 ///
-/// Only a password that has been valid is tested, so a wrong one costs no further failed sign-in.
+/// Only a password that the registry has accepted before is tested. One that was never valid thus
+/// causes no further failed sign-in.
 pub(super) async fn revoke_if_wrong(
     services: &Services,
     repository: &Repository,
@@ -126,8 +129,8 @@ pub(super) async fn test_after_challenge(
     .await;
 }
 
-/// Returns the token service from which the client has recently got its token, and the client's
-/// request with a delegation of the password that it has sent there.
+/// Returns the token service from which the client has recently got its token, and a copy of the
+/// client's request for which the agent signs in with the password that the client has sent there.
 pub(super) fn delegation_behind_token(
     request: &RegistryRequest<'_>,
 ) -> Option<(Uri, UpstreamRequest)> {
@@ -156,7 +159,8 @@ pub(super) async fn with_only_accepted_password(request: &RegistryRequest<'_>) -
     plain
 }
 
-/// Returns the client's request with its password, if the registry has accepted that or does now.
+/// Returns the client's request with its password, if the registry has accepted that password
+/// before, or accepts it in a test now.
 async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<UpstreamRequest> {
     let contacted = &request.client_request.contacted;
     let principal = request.principal();

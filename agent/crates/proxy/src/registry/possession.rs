@@ -1,13 +1,16 @@
 //! Has a repository of an untrusted registry prove that it has the layers that its client skips, so
-//! that the whole image is available in an outage. `darter_facts::possession` has the background.
+//! that the whole image is available in an outage. A registry is *untrusted* if the configuration
+//! does not list it. Each of its repositories has its own task for a blob, and that task stays
+//! empty if the runtime already has the layer. `darter_facts::possession` has the background.
 //!
-//! A proof is needed only for a layer that the node has got elsewhere. There are two kinds:
+//! A proof is needed only for a layer that the node has got elsewhere. The task with those bytes is
+//! called a *copy*. There are two kinds of proof:
 //!
 //! - If another repository of the same registry has served the layer, the repository must serve a
 //!   few random ranges that match it. That copy's digest must have matched, or the registry could
 //!   fill both repositories with the same wrong bytes.
-//! - Otherwise it must serve the whole layer. Any server can list a digest, and one that knows all
-//!   of a layer but a secret in it would pass a test of samples.
+//! - Otherwise it must serve the whole layer. Any server can list a digest, and one that knows a
+//!   whole layer except for a secret in it would pass a test of random ranges.
 //!
 //! One node gets each proof, with the credentials of the client that has got the manifest.
 //!
@@ -70,7 +73,8 @@ const WHOLE_BYTES_MAX: u64 = 1 << 20;
 /// How long the registry has for one sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The most copies of a layer that are looked for on other nodes. Each costs a search.
+/// The most copies of a layer that are looked for on other nodes. Each costs a query to all
+/// members.
 const REMOTE_COPIES_MAX: usize = 3;
 
 /// The most entries of an index that are examined.
@@ -238,7 +242,8 @@ impl Prover {
         self.images.facts().fetch(&self.scope, subjects).await;
         let mut pending = Vec::new();
         for blob in blobs {
-            // The client is probably downloading such a blob, but may break off.
+            // If the blob's own task has begun, the client is probably downloading it. The client
+            // may break off, so the blob is left to a later attempt.
             let has_begun = |task| self.images.copies().has_begun(task);
             let waits = is_first && own_task(&self.scope, blob.digest).is_some_and(has_begun);
             if self.needs_proof(blob).await
@@ -289,9 +294,10 @@ impl Prover {
         self.prove(blob, &copies).await
     }
 
-    /// Returns the bytes of a manifest that the repository has served. A runtime requests no
-    /// manifest that it has either, so the agent requests it in that case. It never uses the other
-    /// copy, because it would then reveal the digests in that copy to the registry.
+    /// Returns the bytes of a manifest that the repository has served. A runtime also skips a
+    /// manifest that it already has from elsewhere, and the agent then requests that manifest from
+    /// the repository. The agent never reads the other copy, because its requests for the layers
+    /// would reveal the digests in that copy to the registry.
     async fn read_manifest(&self, manifest: ImageContent) -> Option<Vec<u8>> {
         let copies = self.images.copies();
         let task = self.task(manifest)?;
@@ -338,8 +344,8 @@ impl Prover {
         }
     }
 
-    /// Returns the first copy that this node or a peer has. If that is from the same registry, it
-    /// is then on this node, and its digest has matched.
+    /// Returns the first copy that this node or a peer has. A copy from the same registry is first
+    /// fetched to this node, and counts only if its digest matches.
     async fn first_available(&self, blob: ImageContent, copies: &[OtherCopy]) -> Option<OtherCopy> {
         let reader = self.images.copies();
         let mut searches = 0;

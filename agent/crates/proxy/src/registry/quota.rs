@@ -1,12 +1,13 @@
-//! Recognises the registries that *meter* the GETs of manifests, as Docker Hub does. Only there
-//! does a HEAD authorize a client's GET. Any other registry gets the GET, because its scanner may
-//! refuse only that, and because it may record only that as a pull.
+//! Recognises the registries that *meter* the GETs of manifests: they count each against a quota,
+//! as Docker Hub does. Only there does a HEAD authorize a client's GET. Any other registry gets the
+//! GET. Its vulnerability scanner may refuse a GET but not a HEAD, and it may record only a GET as
+//! a pull.
 //!
 //! Docker Hub counts no HEAD, and reports its quota in the responses to both methods:
 //! <https://docs.docker.com/docker-hub/usage/pulls/>
 //!
 //! The server that the agent contacts decides. A pull-through cache in front of Docker Hub
-//! therefore meters only if it passes the quota on, and only in those repositories.
+//! therefore meters only in the repositories for which it passes the quota's headers on.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;

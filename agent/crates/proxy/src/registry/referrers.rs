@@ -18,7 +18,8 @@ use crate::{documents, rewrite};
 pub(super) fn subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<Subject> {
     let client_request = request.client_request;
     let query = client_request.url().query().unwrap_or_default();
-    // The query becomes part of the subject, and any other parameter may be a credential.
+    // The query becomes part of the fact's subject, which other members see. Any parameter but
+    // `artifactType` may be a credential.
     let is_known = query.is_empty() || query.starts_with("artifactType=") && !query.contains('&');
     let is_saved = client_request.bypass.is_none() && request.repository.allows_stale();
     (is_known && is_saved && client_request.is_get() && client_request.is_plain())

@@ -31,9 +31,10 @@ use crate::authorize::{
 use crate::background::BackgroundTasks;
 use crate::client_request::ClientRequest;
 
-/// How often the access of the node identity to a manifest is checked while the registry refuses
-/// it, since the operator may be granting the permission. A node also starts no further check of a
-/// manifest within this time.
+/// How often the access of the node identity (the cloud role behind the node's credential
+/// providers) to a manifest is checked while the registry refuses that access, since the operator
+/// may be granting the permission. A node also starts no further check of a manifest within this
+/// time.
 pub(super) const REFUSED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How many stale responses for tags are remembered, and for how long. A tool that deletes an image
@@ -59,9 +60,9 @@ const PULLS_MAX: usize = 512;
 const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
 
-/// How many sealed passwords are kept after they have got a token, and for how long. A pull may use
-/// its token for minutes. Any other password cannot be tested, so a refusal of its token counts
-/// only for one repository.
+/// How many passwords are kept, sealed (encrypted), after a client has got a token with them, and
+/// for how long. A pull may use its token for minutes. `password` cannot test a password that is
+/// not kept, so a refusal of its token revokes the grants for only one repository.
 const SEALED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 const SEALED_TTL: Duration = Duration::from_secs(900);
 
@@ -76,13 +77,15 @@ pub(crate) struct RegistryState {
     pub(crate) grants: Option<GrantSharing>,
     pub(crate) challenges: Challenges,
     pub(crate) images: Option<Arc<Images>>,
-    /// The downloads of blobs that clients have left out of kept images.
+    /// The downloads of blobs that clients have left out of images which the nodes keep or unpack
+    /// (`complete`).
     pub(crate) completions: BackgroundTasks,
     /// The tasks of `identity_grants` that follow a pull.
     pub(super) identity_checks: BackgroundTasks,
     /// The manifests for which such a task has just started.
     pub(super) started_identity_checks: Expiring<(Repository, Digest)>,
-    /// Its tasks that follow a refusal. Pulls must not crowd these out, because they end grants.
+    /// The tasks of `identity_grants` that follow a refusal. Pulls must not crowd these out,
+    /// because they end grants.
     pub(super) identity_rechecks: BackgroundTasks,
     /// The tasks of `possession`.
     pub(super) proofs: BackgroundTasks,
@@ -92,8 +95,8 @@ pub(crate) struct RegistryState {
     pub(super) quotas: Quotas,
     /// The GETs of manifests behind resolved tags that are in flight, by URL and credentials.
     pub(super) manifest_gets: SingleFlight<blake3::Hash, ()>,
-    /// For each password, the token service that it was sent to, and its sealed form as a
-    /// substitute token.
+    /// For each password, the token service that it was sent to, and the sealed password. The
+    /// sealed form is that of a token which the agent issues itself (see `crate::realm`).
     pub(super) sealed_passwords: Expiring<(Server, OutageIdentity), (Uri, String)>,
     /// The manifests that were recently the stale response for a tag. Their client may try to
     /// delete them next.
@@ -125,9 +128,9 @@ impl RegistryState {
     /// Invalidates the resolution of a tag or digest and its shared grants, for all credentials.
     pub(crate) async fn invalidate(&self, repository: &Repository, name: &str) {
         let tag = TagQuery::for_all_clients(repository, name).tag;
-        // The home is invalidated first, because lookups read it, and shared grants last, because
-        // they come from lookups. In another order, a client could restore what has just been
-        // invalidated.
+        // The entry at the tag's home is invalidated first, because the lookups in flight read it.
+        // Those lookups follow. The grants that nodes share are last, because they come from
+        // lookups. In another order, a client could restore what has just been invalidated.
         self.tags.homes.tell(tag, TagUpdate::Forget).await;
         self.tags
             .in_flight
@@ -354,7 +357,7 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Records the manifest that the requested tag has resolved to. The client's `Accept` decides
-    /// under which of the [`tag_subjects`].
+    /// under which of the [`tag_subjects`] it is recorded.
     pub(super) fn record_tag(&self, (resolved_tag, at): DatedTag) {
         let Some([any, narrow]) = self.tag().map(tag_subjects) else {
             return;

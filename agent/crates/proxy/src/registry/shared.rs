@@ -30,15 +30,16 @@ use crate::outcome::{Failure, Refusal, Reply, ServedFrom};
 use crate::{body, range};
 
 /// Returns whether a client may write to the registry on the basis of a tag that it resolves. Given
-/// a cache's outdated digest, such a client could delete or retag the wrong image.
+/// an outdated digest from a pull-through cache, such a client could delete or retag the wrong
+/// image.
 pub(crate) fn may_write(request: &UpstreamRequest, quirks: Quirks) -> bool {
     quirks.has(Quirk::Retags)
         || (!quirks.has(Quirk::OnlyReads) && !Principal::of(request).identity.is_anonymous())
 }
 
 /// Returns whether a read is part of a pull. A pushing client uses HEAD to skip uploads, so it must
-/// get the registry's own response. A runtime accepts one media type when it pushes, and several
-/// when it pulls.
+/// get the registry's own response. A runtime's `Accept` lists one media type when it pushes, and
+/// several when it pulls.
 pub(crate) fn is_pull(
     method: &Method,
     headers: &HeaderMap,
@@ -67,8 +68,8 @@ pub(super) fn is_missing(request: &RegistryRequest<'_>, failure: &Failure) -> bo
         && !token::has_error(response.headers(), "invalid_token")
 }
 
-/// Serves a part of an image that a search has just found, without asking the registry first. An
-/// unreachable registry may take seconds to fail for each layer.
+/// Serves a part of an image that [`search`] has just found on the nodes, without asking the
+/// registry first. An unreachable registry may take seconds to fail for each layer.
 pub(super) async fn serve_recently_found(
     request: &RegistryRequest<'_>,
 ) -> Result<Option<Reply>, Refusal> {

@@ -1,8 +1,9 @@
 //! Leads clients to sign in, also while their registry is down.
 //!
 //! A token changes with each pull, but the password behind it does not. To recognise a client in an
-//! outage, the agent must see that password. So a Bearer challenge names the agent's realm
-//! (`token`) in place of the registry's, if both client and agent can use that.
+//! outage, the agent must see that password. So a Bearer challenge names the agent's own realm
+//! (token service, see `token`) in place of the registry's. That is done only if the client can use
+//! the agent's realm, and the agent can use the registry's.
 //!
 //! Runtimes send credentials only after a challenge, and some request `/v2/` before anything else.
 //! In an outage the agent therefore challenges them itself, but only if credentials could get the
@@ -39,7 +40,8 @@ const REACH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a token service counts as reachable after a response.
 const REACHABLE_TTL: Duration = Duration::from_secs(3600);
 
-/// How much longer than the probe of a token service the following probe of the root may take.
+/// How much longer than the probe of a token service the following probe of the registry's root
+/// (`/v2/`) may take.
 const ROOT_PROBE_MARGIN: Duration = Duration::from_millis(100);
 
 /// How long a token service is not probed again after it has failed promptly.
@@ -49,7 +51,7 @@ const FAILED_TTL: Duration = Duration::from_secs(10);
 const SILENT_TTL: Duration = Duration::from_secs(300);
 
 /// A token service that the agent cannot reach is down if any agent has reached it within this
-/// time. Otherwise it may be open only to clients.
+/// time. Otherwise it may be reachable only for clients.
 const KNOWN_REALM_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const SCHEMES: [SignInScheme; 3] = [
@@ -98,8 +100,8 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
         .parse()
         .ok()?;
     let own = own_realm(request, Some(realm.clone()))?;
-    // A client may refuse to send its password to a realm without TLS. It must see such a realm,
-    // and the agent's own would hide it.
+    // A client may refuse to send its password to a realm without TLS. The client must see such a
+    // realm in order to refuse, and the agent's own realm would hide it.
     let registry = request
         .services
         .upstream
@@ -109,8 +111,8 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
         return None;
     }
     // In an outage, the agent would not recognise a token that the client has fetched directly. So
-    // a replayed challenge names the agent's realm without a probe, if any agent has reached the
-    // realm.
+    // a challenge that the agent replays in an outage names the agent's realm without a probe, if
+    // any agent has reached the registry's realm.
     let is_used = challenge.contains_key(STALE_RESPONSE)
         && was_reached(request, &Server::from_url(&realm).ok()?).await
         || uses_realm(request, token::url_without_scope(challenge)?).await?;
@@ -137,8 +139,8 @@ fn own_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String
 }
 
 /// Returns whether clients fetch their tokens through the agent. They do if the agent can reach the
-/// token service, or could if that were not down. It finds out with a request for an anonymous
-/// token at `url`.
+/// token service, or could if that service were not down. The agent finds out with a request for an
+/// anonymous token at `url`.
 async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     let client_request = request.client_request;
     let challenges = &request.state.challenges;
@@ -173,8 +175,8 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
             if challenges.token_service(&client_request.contacted).as_ref() == Some(&probe_target) {
                 monitor.record_probe(&probe_target, &response);
             }
-            // The root is probed now. Later, that probe would occupy the connection that the
-            // client's pull needs.
+            // The probe for the root's baseline (see `outage::probe`) is sent now. Later, it would
+            // occupy the connection that the client's pull needs.
             if let Some(route_info) = request.route_info() {
                 let limit = started_at.elapsed() + ROOT_PROBE_MARGIN;
                 let _ = timeout(limit, monitor.refresh_baseline(&route_info.upstream)).await;
@@ -210,7 +212,8 @@ async fn was_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
 
 /// Returns whether a response shows that the agent cannot use a token service. It may come from a
 /// firewall or a proxy, or it may be a redirect. A client keeps its password on a redirect only
-/// within one host, so it would drop it if the redirect came from the agent's realm.
+/// within one host, so the client would drop the password if the redirect came from the agent's
+/// realm.
 fn is_unusable_for_agent<B>(response: &Response<B>) -> bool {
     let kind = response.headers().get(CONTENT_TYPE);
     let is_json = kind.is_some_and(|value| value.to_str().is_ok_and(|text| text.contains("json")));
@@ -223,7 +226,7 @@ fn is_unusable_for_agent<B>(response: &Response<B>) -> bool {
 }
 
 /// Responds to a request without `Authorization` in place of a registry that is down: with a
-/// challenge, or with a 200 for an open root.
+/// challenge, or with a 200 for a root that needs no credentials.
 pub(super) async fn respond_in_outage(
     request: &RegistryRequest<'_>,
     policy: WhenRegistryDown,
@@ -288,7 +291,8 @@ async fn challenges_for_root(
                 (true, false, false) => None,
                 (false, true, false) => basic(),
                 (true, ..) if is_signed_in(request).await => None,
-                // A substitute token suits every other combination of schemes.
+                // A Bearer challenge leads the client to a substitute token, which the agent issues
+                // itself (see `crate::realm`). That suits every other combination of schemes.
                 _ => generate_challenge(request, SignInScheme::Bearer).or_else(basic),
             })
         }

@@ -1,4 +1,5 @@
-//! With `tag_ttl` (off by default), shares the resolution of tags to manifests with the cluster.
+//! With the setting `tag_ttl` (off by default), shares the resolution of tags to manifests with the
+//! cluster.
 //!
 //! A tag is resolved to a digest, and the request continues as one for that digest: the client is
 //! authorized, then the swarm serves the verified bytes. A tag is resolved by:

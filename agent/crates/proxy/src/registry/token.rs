@@ -1,8 +1,10 @@
-//! The adapter for the agent's realm (the distribution specification's token authentication).
+//! The adapter for the agent's realm, which is the token service that the agent's challenges name.
+//! It follows the distribution specification's token authentication.
 //!
 //! It passes a request on to the registry's token service, and records whose credentials each token
-//! stands for. While that service is down, a pull gets a substitute token (see `realm`), which
-//! grants nothing by itself.
+//! stands for. While that service is down, a pull gets a *substitute token*, which the agent issues
+//! itself (see `crate::realm`). Such a token only carries the client's password, and grants nothing
+//! by itself.
 
 use std::time::Duration;
 
@@ -121,7 +123,8 @@ impl Adapter for TokenRequest<'_> {
         Box::pin(async move {
             let form = TokenForm::parse(self.client_request);
             let reply = self.substitute_token(&form)?;
-            // A token that opens nothing would only delay the client's 429.
+            // If the cluster would serve this client no image, a substitute token would only delay
+            // the client's 429.
             if self.client_request.is_rate_limited() && !self.may_get_stale_image(&form).await {
                 return None;
             }
@@ -307,8 +310,8 @@ impl TokenRequest<'_> {
         Repository {
             registry: self.target.registry.clone(),
             name,
-            // Under the policy `deny`, no challenge names the agent's realm, so no request gets
-            // here.
+            // Under `when_registry_down: deny`, no challenge names the agent's realm, so no request
+            // gets here. `Seen` stands for both other policies.
             policy: WhenRegistryDown::Seen,
         }
     }

@@ -19,8 +19,8 @@ use crate::outage::probe::{ProbeRole, ProbeTarget};
 use crate::outcome::Failure;
 use crate::per_registry::PerRegistry;
 
-/// Returns the delegation that can refresh the client's token, if that token is valid and was
-/// fetched through the agent.
+/// Returns the credentials with which the agent can refresh the client's token, if that token is
+/// valid and was fetched through the agent.
 pub(super) fn delegation(request: &RegistryRequest<'_>) -> Option<Delegation> {
     let IdentityProof::IssuedToken {
         is_valid_here: true,

@@ -6,8 +6,8 @@
 //! these cases apart by requesting, with the client's credentials, a *witness*: a blob that the
 //! repository is known to have.
 //!
-//! A scanner may refuse only the GET of a manifest. Such a *block* therefore outlasts any
-//! successful HEAD, and only a successful GET ends it.
+//! A registry's vulnerability scanner may refuse the GET of a manifest, and still allow its HEAD.
+//! Such a *block* therefore outlasts any successful HEAD, and only a successful GET ends it.
 //!
 //! The agent's requests in this module have no header of the client but its credentials. One
 //! client's unusual request therefore cannot make the cluster forget what other clients need.
@@ -117,8 +117,8 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     }
     let mut has_access = has_access(request).await;
     let mut refused_digest = None;
-    // A successful HEAD names the image behind a tag. It also serves as the witness if there is
-    // none.
+    // A successful HEAD names the image behind a tag. It also shows that the client has access, if
+    // the witness has given no result.
     let needs_head = has_access.is_none_or(|has_access| has_access && request.tag().is_some());
     if is_refused_get(request, &denial)
         && needs_head
@@ -132,13 +132,15 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     let had_access = || grants.had_access(&request.repository, request.principal().identity);
     let is_gone = match (&denial, has_access) {
         (_, Some(true)) | (Denial::Blocked, None) => true,
-        // The block may cover the witness too.
+        // The registry may have blocked the witness along with the image, so the refusal of the
+        // witness does not show that the client has lost its access.
         (Denial::Blocked, Some(false)) => had_access().await,
         // A client that never had access may get a 404 for anything, which says nothing about the
         // item.
         (Denial::Missing, None) => !request.repository.allows_stale() || had_access().await,
         // The repository is hidden from this client, or was deleted. Ending the client's grants is
-        // enough in both cases, except under `allow`, which serves clients without a grant.
+        // enough in both cases, except under `when_registry_down: allow`, which serves clients
+        // without a grant.
         (Denial::Missing, Some(false)) => {
             request.repository.policy == WhenRegistryDown::Allow && had_access().await
         }
@@ -383,8 +385,8 @@ pub(super) fn with_only_credentials(mut upstream_request: UpstreamRequest) -> Up
     upstream_request
 }
 
-/// Returns whether a response has the distribution specification's error for a missing blob. That
-/// for a missing repository is `NAME_UNKNOWN`.
+/// Returns whether a response has the distribution specification's error for a missing blob. The
+/// error for a missing repository is `NAME_UNKNOWN`.
 pub(super) fn is_blob_unknown(response: &Response<Bytes>) -> bool {
     let error = serde_json::from_slice::<serde_json::Value>(response.body());
     error.is_ok_and(|error| error["errors"][0]["code"] == "BLOB_UNKNOWN")

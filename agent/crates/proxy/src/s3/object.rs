@@ -43,8 +43,8 @@ pub(super) const OBJECTS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// How long a description is used. The store still authorizes each request.
 pub(super) const LIFETIME: Duration = Duration::from_secs(15 * 60);
 
-/// The same for an object that is encrypted with a KMS key. Only a response with content shows that
-/// the signer may use the key, and a 304 does not.
+/// The same for an object that is encrypted with a key of AWS's Key Management Service (KMS). Only
+/// a response with content shows that the signer may use the key, and a 304 does not.
 const KMS_LIFETIME: Duration = Duration::from_secs(60);
 
 /// One version of an object that may be shared. Members exchange it with postcard, so the order of
@@ -105,8 +105,8 @@ impl ObjectVersion {
         self.length >= FILE_BYTES_MIN && !self.needs_kms()
     }
 
-    /// Returns the object with the date and the request ID of a 304, unless that is about another
-    /// version.
+    /// Returns the object with the date and the request ID of a 304, unless that 304 is about
+    /// another version.
     pub(super) fn revalidate(mut self, not_modified: &HeaderMap) -> Option<Self> {
         let is_same = |name| {
             let sent = validator(not_modified, name);
@@ -141,7 +141,8 @@ impl ObjectVersion {
 /// The objects that their stores have recently described to each signer.
 ///
 /// A 304 has neither the length nor the other headers of an object. It also counts as a grant only
-/// after such a successful response, because some stores check conditions before permissions.
+/// after a successful response to the same signer, because some stores check conditions before
+/// permissions.
 pub(super) struct KnownObjects {
     plain: Expiring<blake3::Hash, ObjectVersion>,
     under_kms: Expiring<blake3::Hash, ObjectVersion>,
@@ -181,7 +182,8 @@ impl KnownObjects {
 }
 
 /// Returns an ID for all versions of an object, as one signer requests it. It names the
-/// descriptions that members share and the records of aborted responses, but never a download.
+/// descriptions that members share and the records of aborted responses, but never a task that is
+/// pulled.
 pub(super) fn versionless_id(request: &UpstreamRequest, signer: &str) -> TaskId {
     TaskId::file(*key(request, signer).as_bytes())
 }

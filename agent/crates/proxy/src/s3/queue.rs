@@ -1,9 +1,10 @@
-//! The queues for the ranges of AWS's C client, which requests 200 at once.
+//! The queues for the ranges of the S3 client in the AWS Common Runtime, which may request 200 at
+//! once.
 //!
 //! If all were pulled side by side, each would take as long as all together, and a busy node would
-//! give up on its peers. The client can wait, because it gets heartbeats (`listener::heartbeat`).
-//! Each *signer*, the access key in a request's signature, has its own queue, so that one user
-//! cannot block another.
+//! give up on its peers. The client can wait, because it gets heartbeats, which are interim
+//! responses that keep it from timing out (`listener::heartbeat`). Each *signer*, the access key in
+//! a request's signature, has its own queue, so that one user cannot block another.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,25 +68,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_place_is_free_when_its_range_ends_or_stalls() {
+    async fn a_slot_is_free_when_its_range_ends_or_stalls() {
         let queue = RangeQueues::new();
         let start = Instant::now();
-        let mut places = join_all((0..SIGNER_SLOTS).map(|_| queue.enter("a"))).await;
-        places.pop();
-        places.push(queue.enter("a").await);
-        places.push(queue.enter("another signer").await);
+        let mut slots = join_all((0..SIGNER_SLOTS).map(|_| queue.enter("a"))).await;
+        slots.pop();
+        slots.push(queue.enter("a").await);
+        slots.push(queue.enter("another signer").await);
         assert_eq!(start.elapsed(), Duration::ZERO);
-        places.push(queue.enter("a").await);
+        slots.push(queue.enter("a").await);
         assert_eq!(start.elapsed(), SLOT_TTL);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_signers_share_the_places_of_the_node() {
+    async fn many_signers_share_the_slots_of_the_node() {
         let queue = RangeQueues::new();
         let start = Instant::now();
         let signers = Vec::from_iter((0..2 * NODE_SLOTS).map(|it| (it / 2).to_string()));
         // A task that yields for fairness would advance the paused clock.
-        let _places = unconstrained(join_all(signers.iter().map(|it| queue.enter(it)))).await;
+        let _slots = unconstrained(join_all(signers.iter().map(|it| queue.enter(it)))).await;
         let _first = queue.enter("one more").await;
         assert_eq!(start.elapsed(), Duration::ZERO);
         drop(queue.enter("one more").await);

@@ -1,6 +1,7 @@
 //! Reads what an S3 request says about its signature.
 //!
-//! The agent has no key, so none of this is proven until the store has accepted the request.
+//! The agent has no S3 key, so none of this is proven until the store (the S3 server) has accepted
+//! the request.
 
 use std::time::{Duration, SystemTime};
 

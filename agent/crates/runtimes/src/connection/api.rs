@@ -31,8 +31,9 @@ const DOCKER_PID_FILE: &str = "/run/docker.pid";
 /// A longer response of docker is an error. Those of the test have a few KiB.
 const DOCKER_RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// With a token of its own, docker signs in nowhere, and so sends no registry a wrong password. See
-/// `RegistryToken` in <https://github.com/moby/moby/blob/v20.10.24/distribution/registry.go>
+/// A dummy token for the test's pull. Given a token, docker signs in nowhere, and so sends no
+/// registry a wrong password. See `RegistryToken` in
+/// <https://github.com/moby/moby/blob/v20.10.24/distribution/registry.go>
 const DOCKER_CREDENTIALS: &str = r#"{"registrytoken":"none"}"#;
 
 /// How long a runtime may take to accept pulls. containerd refuses them for a moment after its
@@ -66,8 +67,9 @@ impl RuntimeApi {
             Runtime::Containerd => Some(containerd::socket(setup)),
             Runtime::Docker => {
                 let named = std::env::var("DOCKER_HOST").unwrap_or_default();
-                // A connection to systemd's socket would start a docker that the operator has
-                // stopped, and with it its containers.
+                // systemd listens on the default socket even while docker is stopped. A connection
+                // would start docker and its containers, so the socket is used only if docker has a
+                // PID file.
                 let default = locate(DOCKER_PID_FILE).exists().then_some(DOCKER_SOCKET);
                 named.strip_prefix("unix://").or(default).map(locate)
             }

@@ -1,8 +1,9 @@
 //! Reports which of a runtime's requests have arrived at the agent's ports.
 //!
 //! A running agent knows that itself. The first pod on a node has no agent yet, so its init
-//! container listens on the free ports for the duration of the test. It closes each connection,
-//! and the runtime turns to the registry as it does while the agent is down.
+//! container listens on those of the agent's ports that are free, for the duration of the test. It
+//! closes each connection, and the runtime turns to the registry as it does while the agent is
+//! down.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -55,7 +56,7 @@ impl Observer {
             Runtime::Crio | Runtime::Podman => crio::mirrors(&setup.config),
             Runtime::Containerd | Runtime::Docker => Vec::new(),
         };
-        // CRI-O names no registry, but has a port for each.
+        // CRI-O's requests name no registry, but the agent has a port for each.
         let mut ports: Vec<(SocketAddr, _)> = mirrors
             .iter()
             .map(|mirror| (mirror.address, Some(mirror.registry.clone())))
@@ -103,9 +104,10 @@ impl Observer {
         Ok(registries)
     }
 
-    /// Ends the test. A token service may refuse the runtime before it has named the test image to
-    /// the agent, which would take that for a private image. Naming the image now corrects that.
-    /// `seen` is the result of [`Self::registries`].
+    /// Ends the test. A token service may refuse the runtime before the runtime has requested the
+    /// test image from the agent. The agent would record that as the refusal of a private image. A
+    /// request for the test image now makes the agent forget that refusal. `seen` is the result of
+    /// [`Self::registries`].
     pub(super) async fn finish(self, setup: &RuntimeSetup<'_>, seen: &BTreeSet<String>) {
         let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
         let mut clients = self.mirrors;

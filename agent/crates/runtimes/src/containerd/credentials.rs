@@ -66,8 +66,8 @@ impl NodeCredentials {
         self.credentials.iter().map(|(host, _)| host)
     }
 
-    /// Returns the server that the agent contacts for a registry's images, with the node's
-    /// credentials for that server.
+    /// Returns the server that the agent contacts for a registry's images, with the credentials
+    /// that containerd's configuration has for that server.
     pub(super) fn for_images_of(
         &self,
         registry: &HostPort,
@@ -115,7 +115,7 @@ impl NodeCredentials {
 }
 
 /// Converts an `auth` table into a Basic `Authorization` header. As in containerd's `ParseAuth`,
-/// `username` takes precedence over `identitytoken`, and that over `auth`.
+/// `username` takes precedence over `identitytoken`, and `identitytoken` over `auth`.
 fn basic_header(credentials: &Item) -> Option<HeaderValue> {
     let text = |key: &str| {
         credentials

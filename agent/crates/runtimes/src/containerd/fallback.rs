@@ -2,8 +2,9 @@
 //!
 //! While a pull-through cache is down, the agent normally fails the request for a tag, so that
 //! containerd gets the newest image from the registry. If a `hosts.toml` excludes the registry, the
-//! agent must serve the cluster's image instead, and must not probe the registry. A directive in
-//! the headers of the agent's entry says so.
+//! agent must instead serve the image that the cluster has for the tag, and must not probe the
+//! registry. To say so, the agent's entry in that file makes containerd send a `Cache-Control`
+//! directive.
 
 use darter_common::cache_control::NO_FALLBACK;
 use toml_edit::{Array, InlineTable, Item, Table, Value, value};

@@ -1,6 +1,6 @@
 //! Detects registries that share their settings through a symlink. They cannot use the agent,
-//! because it would fetch each registry's images from that registry, and not from the host that the
-//! shared settings name.
+//! because the agent would fetch each registry's images from that registry, and not from the host
+//! that the shared settings name.
 
 use std::path::PathBuf;
 

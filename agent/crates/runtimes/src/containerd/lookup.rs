@@ -26,7 +26,8 @@ pub(super) struct HostsLookup {
     pub(super) problem: Option<Problem>,
     /// Messages for the operator.
     pub(super) notes: Vec<String>,
-    /// The registries that the operator must configure by hand, and the instructions for that.
+    /// The names of the registries that the operator must configure by hand, separated by commas,
+    /// and the instructions for that.
     pub(super) refused: Option<(String, anyhow::Error)>,
 }
 

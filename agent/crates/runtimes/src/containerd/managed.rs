@@ -1,5 +1,5 @@
-//! Talos and Bottlerocket. They generate containerd's files from the machine's settings, so the
-//! files are only checked.
+//! Handles the operating systems Talos and Bottlerocket. They generate containerd's files from the
+//! machine's settings, so the files are only checked.
 
 use std::path::Path;
 

@@ -44,7 +44,7 @@ pub(super) fn lookup(
         missing.contains(&name) || setup.covers_all || first_endpoint(&name) == Some(&url)
     });
     // Only a `hosts.toml` can pass credentials to the agent. An existing entry without the agent
-    // would have to be edited.
+    // would have to be edited. In both cases, appending is not enough.
     if needs_credentials || missing.iter().any(|name| entry(name).is_some()) {
         return Ok(None);
     }

@@ -94,8 +94,8 @@ impl ContainerdSettings {
         })
     }
 
-    /// Takes the values from the output of `containerd config dump`. The files still serve to say
-    /// what to edit.
+    /// Takes the values from the output of `containerd config dump`. The files are still needed to
+    /// tell the operator what to edit.
     pub(super) fn with_dump(mut self, path: &Path, text: String) -> Self {
         let merged = Document::parse(text.clone()).map(|document| ConfigFile {
             path: path.to_owned(),

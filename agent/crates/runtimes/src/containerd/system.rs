@@ -24,8 +24,8 @@ const DEFAULT_PATH_SINCE: ContainerdVersion = (2, 2, 0);
 /// <https://github.com/containerd/containerd/blob/v2.2.2/plugins/cri/images/plugin.go>
 const DEFAULT_PATH_IF_EMPTY_SINCE: ContainerdVersion = (2, 2, 2);
 
-/// The first version whose pulls read a list of directories as one path. The bug still exists in
-/// 2.4:
+/// The first version whose pulls take a `config_path` with several directories for one path, colons
+/// included. The bug still exists in 2.4:
 /// <https://github.com/containerd/containerd/issues/12808>
 const LIST_AS_PATH_SINCE: ContainerdVersion = (2, 1, 0);
 

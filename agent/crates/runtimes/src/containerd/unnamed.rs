@@ -1,8 +1,8 @@
-//! Points containerd at the agent for the registries that neither the arguments nor the agent's
-//! configuration name.
+//! Points containerd at the agent for the *unnamed* registries, which neither the arguments nor the
+//! agent's configuration name.
 //!
-//! The directory `_default` covers most of them. A registry with its own directory or its own
-//! credentials needs its own `hosts.toml`.
+//! containerd's directory `_default` covers most of them. A registry with its own directory or its
+//! own credentials needs its own `hosts.toml`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -59,8 +59,8 @@ pub(super) fn plan(
     for (name, host) in registries_with_own_settings(setup, lookup)? {
         let hosts = match lookup.find(root, &name) {
             Ok(hosts) => hosts,
-            // `_default` is in the last directory, so it cannot shadow this registry's settings.
-            // Only this registry has to be refused.
+            // `_default` is in the last directory of `config_path`, so it cannot shadow this
+            // registry's settings. Only this registry has to be refused.
             Err(error) if is_default_in_last_folder => {
                 plan.refused.push((name, error));
                 continue;
@@ -81,8 +81,8 @@ pub(super) fn plan(
             .map(|problem| format!("{}. {HOW_TO_SHARE_MIRRORED}", problem.cause));
         let cause = cause.unwrap_or_else(|| error.to_string());
         plan.notes.push(format!("left out: {name}. {cause}"));
-        // `_default` would shadow the registry's directory, which is later in the list. A link
-        // beside `_default` keeps it in effect.
+        // `_default` would shadow the registry's directory, which lies in a later directory of
+        // `config_path`. A link beside `_default` keeps the registry's settings in effect.
         if let Some(from) = hosts
             .shadowed()
             .filter(|from| !is_default_in_last_folder && !from.ends_with(DEFAULT_FOLDER))

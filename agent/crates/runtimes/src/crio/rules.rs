@@ -1,8 +1,9 @@
 //! Finds the operator's rule that applies to a registry without its own entry. Such a rule has a
 //! wildcard prefix like `*.example.org`, or names the registry's host without the port.
 //!
-//! Only the matching entry with the longest prefix applies (containers-registries.conf(5)). A
-//! generated entry would be the longest, so none is written if such a rule exists.
+//! Only the matching entry with the longest prefix applies (containers-registries.conf(5)). An
+//! entry from this command would have the longest prefix and override the rule, so none is written
+//! if such a rule exists.
 
 use std::path::{Path, PathBuf};
 

@@ -19,7 +19,8 @@ const FOLDER: &str = "/etc/containers/registries.d";
 /// The file that this command writes.
 const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 
-/// Returns the file with the scopes of `mirrors`, if they need one or had one.
+/// Returns the file with the scopes of `mirrors`, if there are any, or if an earlier run has
+/// written the file.
 pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Option<DesiredFile>> {
     let mut scopes = Map::new();
     let mut agent_scopes = Map::new();

@@ -1,4 +1,5 @@
-//! One attempt to get an authoritative response from an upstream.
+//! One attempt to get an authoritative response, which is any response of the upstream itself,
+//! including a refusal.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Does the IO for a [`Failover`]: it sends attempts, requests probes and opens stale responses.
 //!
-//! Its only rule is that an authoritative response ends the request at once. All other decisions
-//! are the state machine's.
+//! Its only rule is that an authoritative response (the upstream's own, including a refusal) ends
+//! the request at once. All other decisions are the state machine's.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -59,8 +59,9 @@ impl StaleResponder<'_> {
                     return Some((request.clone(), Box::new(outcome)));
                 }
             }
-            // The only member that has the facts or the bytes may be in a hot restart. That
-            // possibility does not delay a 429.
+            // The only member that has the facts or the bytes may be in a hot restart. A client
+            // that has got a 429 does not wait for that member, and neither does one that the
+            // policy `deny` would not serve.
             let is_final = |(candidate, request): &CandidateRequest| {
                 candidate.policy == WhenRegistryDown::Deny || request.is_rate_limited()
             };
@@ -96,7 +97,7 @@ impl StaleResponder<'_> {
             .route_info()
             .is_some_and(|route| route.mutable_ref.is_some());
         // A tag or branch may be out of date, so each is logged. Other content is logged once per
-        // name and interval, and sign-ins once per host.
+        // name until its entry in `logged` expires, and challenges and tokens once per host.
         let is_logged = match confirmed_at {
             Some(_) => self.logged.insert_new(item.name.clone()) || is_mutable,
             None => self.logged.insert_new(item.host.clone()),
