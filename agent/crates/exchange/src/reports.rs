@@ -1,6 +1,10 @@
 //! Asks all members for their health and traffic, for `darter status --cluster`. The same request
 //! serves as a probe, which shows whether this node reaches any member. `departures` tracks the
-//! members that are being replaced. It also sends the question of `darter why`.
+//! members that are being replaced. This module also sends the question of `darter why` to all
+//! members.
+//!
+//! A *report* is a member's reply about its health and traffic. A member's *successor* is the agent
+//! that replaces it at the same gossip address, after a hot restart or an ordinary restart.
 
 mod departures;
 
@@ -114,7 +118,8 @@ impl MemberReports {
     pub async fn watch_departures(&self) {
         let mut roster = self.roster.clone();
         while roster.changed().await.is_ok() {
-            // The accessor records the changes of the roster.
+            // `departures` records the changes of the roster, the list of members, as a side
+            // effect.
             drop(self.departures());
         }
     }
@@ -171,8 +176,8 @@ impl MemberReports {
     /// Keeps [`Self::is_cut_off`] up to date. Whenever a pull fails to reach a member, this probes
     /// members until one responds.
     ///
-    /// The node's own isolation changes only during pulls. This result stays valid between pulls,
-    /// and clears without one.
+    /// The node's loop also judges whether the node is cut off ([`Isolation`]), but that changes
+    /// only during pulls. `is_cut_off` stays valid between pulls, and clears without a pull.
     pub async fn monitor_reachability(&self, tracker: &GossipTracker) {
         let mut reachability = tracker.reachability.clone();
         while reachability.changed().await.is_ok() {
@@ -221,8 +226,8 @@ impl MemberReports {
         if due.is_none() {
             let asked_at = Instant::now();
             let reply = self.ask(member).await;
-            // A member that sends no report may be restarting. Gossip gets until this deadline to
-            // report that it has left.
+            // A member that sends no report may be restarting. Gossip has until this deadline to
+            // show that the member has left.
             let deadline = match reply {
                 MemberResponse::Replied(_) => return Some((member, reply)),
                 MemberResponse::Unsupported => asked_at,

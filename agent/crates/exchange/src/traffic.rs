@@ -7,11 +7,11 @@ use std::sync::Mutex;
 use darter_common::lock::lock;
 use serde::{Deserialize, Serialize};
 
-/// Peers that are counted separately. Bytes from further peers are not attributed. Clusters are
-/// smaller than this.
+/// The limit on the peers that are counted separately. Bytes from further peers are not attributed.
+/// Clusters are smaller than this.
 const PEERS_MAX: usize = 16_384;
 
-/// The bytes of pieces received from each peer, keyed by its peer address.
+/// The bytes of pieces received from each peer, keyed by the address on which it serves pieces.
 #[derive(Debug, Default)]
 pub struct PeerTraffic(Mutex<BTreeMap<SocketAddr, u64>>);
 
@@ -23,7 +23,7 @@ pub struct TrafficTotals {
     pub registry_bytes: u64,
     /// Bytes that were forwarded to clients without the cache and the peers.
     pub passed_bytes: u64,
-    /// Piece bytes per peer, keyed by its peer address.
+    /// Piece bytes per peer, keyed by the address on which it serves pieces.
     pub peers: BTreeMap<SocketAddr, u64>,
 }
 

@@ -1,6 +1,9 @@
-//! Checks the signatures of the pieces that this node receives and sends. A [`Voucher`] replaces
-//! the signatures of a whole batch with one. It lists a [`Claim`] for each piece, which is a hash
-//! of the piece's proof and optionally of its first and last midstate.
+//! Checks the signatures of the pieces that this node receives and sends. Each piece has a *proof*,
+//! which is signed by the member that fetched it from the upstream. A [`Voucher`] replaces the
+//! signatures of a whole *batch*, the pieces of one turn, with one signature. It lists a [`Claim`]
+//! for each piece, which is a hash of the piece's proof and optionally of its first and last
+//! *midstate*. Midstates are internal states of SHA-256 within a piece, with which a receiver
+//! hashes the piece's sections in parallel.
 //!
 //! This node sends a piece only with the voucher that the piece came with, or after it has checked
 //! the piece's proof itself. The sender of an invalid piece is therefore always to blame.
@@ -91,8 +94,8 @@ impl Vouchers {
         Ok(())
     }
 
-    /// Caches a voucher for passing on, unless some members may lack the secret that its signer
-    /// uses.
+    /// Caches a voucher for passing on, unless some members may lack the cluster secret that its
+    /// signer uses, as during a rotation of the secret.
     fn remember(&self, voucher: &Arc<Voucher>) {
         if self.keys.is_accepted_everywhere(&voucher.signer) {
             for claim in &voucher.claims {
@@ -146,9 +149,9 @@ impl<'a> BatchVouchers<'a> {
         if voucher.is_none() {
             blob.confirm(piece, proof, bytes).await?;
             // A new claim that covers the midstates saves each receiver a hash. If another member
-            // has signed the proof, this node must first check that signature. That pays off only
-            // for a complete holder, which has many receivers. Otherwise an existing voucher
-            // without midstates is used.
+            // has signed the proof, this node must first check that signature. That check pays off
+            // only if this node has the whole blob, because it then has many receivers. Otherwise
+            // an existing voucher without midstates is used.
             let is_holder = blob.status() == BlobStatus::Complete;
             if with_midstates.is_none() || (!is_holder && proof.signer != me) {
                 voucher = known.by_claim.get(&plain);

@@ -14,6 +14,10 @@
 //! | to credentials, for the repository | all its content | `login_ttl`, or a day |
 //! | to a token of unknown credentials | all the repository's content | until the token expires |
 //!
+//! A grant to credentials lasts for the setting `login_ttl` if the operator has set it, and
+//! otherwise for the other duration in its row. "Unknown credentials" are those that a client has
+//! exchanged for its token without the agent.
+//!
 //! A refusal ends all earlier grants of the refused client.
 
 #[cfg(test)]
@@ -46,14 +50,15 @@ pub struct AccessRequest {
     /// The credentials whose grants count for the client, each judged on its own. Anonymous grants
     /// always count, because any client could leave its credentials out.
     pub credentials: Vec<Credentials>,
-    /// The grants that cover the content.
+    /// The kind of grant that the client needs for the content.
     pub needs: RequiredGrant,
     /// The manifests that the content is or belongs to. Credentials that have pulled one of these
     /// images need no other grant.
     pub images: Vec<Digest>,
 }
 
-/// One password, token or client certificate, by the names under which facts know it.
+/// One password, token or client certificate, by the *names* under which facts know it. A name is a
+/// keyed hash, so facts never contain the credentials themselves.
 #[derive(Clone, Debug)]
 pub struct Credentials {
     /// There is a name for each of the cluster's present and former secrets.
@@ -70,16 +75,17 @@ pub struct CredentialName {
     pub at_server: Option<Grantee>,
 }
 
-/// The grants that cover a piece of content.
+/// The kinds of grant that cover some content.
 #[derive(Clone, Debug)]
 pub enum RequiredGrant {
-    /// Only a grant for the whole repository covers it. Blobs and a hub's listings need this.
+    /// Only a grant for the whole repository covers it. Blobs and a model hub's listings of files
+    /// need this.
     Repository,
     /// A grant for the whole repository covers it, and so does one for its manifests.
     Manifests,
     /// Only a grant for one of these classes of a hub's files covers it. A class is a group of
-    /// files that one grant covers. A gated model shows its listing to clients that may not read
-    /// its weights.
+    /// files that one grant covers. A grant for the repository is not enough, because a gated model
+    /// shows its listing to clients that may not read its weights.
     FileClasses(Vec<String>),
 }
 
@@ -243,8 +249,8 @@ impl<F: FactLookup> Grants<'_, F> {
         })
     }
 
-    /// Returns when the upstream last refused these credentials, in the repository or as a whole.
-    /// A refusal under one name also ends the grants under the others.
+    /// Returns when the upstream last refused these credentials, in the repository or at the whole
+    /// server. A refusal under one name also ends the grants under the others.
     fn last_refusal(&self, credentials: &Credentials) -> WallTime {
         let mut refused_at = WallTime::default();
         for name in &credentials.names {

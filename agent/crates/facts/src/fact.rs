@@ -22,15 +22,16 @@ pub const CREDENTIALS_TTL: Duration = Duration::from_secs(24 * 3600);
 /// its blobs.
 pub const MANIFESTS: &str = "/manifests";
 
-/// The value of a grant for a repository, if the credentials are a cloud's short-lived token. Each
-/// node gets its own, so a new node will not have it.
+/// The text that a grant for a repository has as its value, if the credentials are a cloud's
+/// short-lived password. Each node gets its own password, so a new node cannot use the grant.
 pub const SHORT_LIVED: &str = "short-lived";
 
 /// The start of the text in [`Subject::possession`]. No other document's name begins with a
 /// parenthesis.
 const POSSESSION: &str = "(possession) ";
 
-/// The starts of the documents that are a hub's listing and its description of a revision.
+/// The starts of the texts in [`Subject::Document`] for a hub's listing of files, and for its
+/// description of a revision.
 const HUB_LISTING: &str = "tree ";
 const HUB_DESCRIPTION: &str = "revision ";
 
@@ -79,9 +80,10 @@ impl Grantee {
     /// The grantees whose grants any client can use.
     pub const ANONYMOUS: [Self; 2] = [Self::NoCredentials, Self::AnonymousToken];
 
-    /// Returns the value to store in a grant for an image, given the credentials' name at the
-    /// server. It lets a member end the grant when the password is rejected, without knowing that
-    /// password.
+    /// Returns the value to store in a grant for an image. `self` must be the grantee that stands
+    /// for the password in the server's scope, which differs from its grantee in each repository.
+    /// The value links the two, and so lets a member end the grant when the password is rejected,
+    /// without knowing that password.
     #[must_use]
     pub fn as_grant_owner(self) -> Option<FactValue> {
         match self {
@@ -136,7 +138,8 @@ pub enum Subject {
     /// Whether a client has been served after signing in this way.
     SignIn(SignInScheme),
     /// The repository as image names spell it, such as `docker.io/library/alpine`. It is recorded
-    /// only for trusted registries.
+    /// only for *trusted* registries, which are those that the operator has listed in the
+    /// configuration.
     Name,
     /// A blob that the repository has, with which a client's access can be tested.
     Witness,
@@ -156,9 +159,9 @@ pub enum Subject {
     /// A small response whose body is a blob in the cache, or a text that this node keeps for
     /// itself, such as the list of outages for its successor. See also [`Self::possession`].
     Document(String),
-    /// With a URL: whether an agent has reached that token service. With a path: the baseline for
-    /// probes, which is what a probe of that path gets while the server is up. For other texts, see
-    /// [`Self::manifest_get`].
+    /// The text decides the meaning. With a URL, the fact says whether an agent has reached that
+    /// token service. With a path, the fact is the *baseline* for probes: the response that a probe
+    /// of that path gets while the server is up. For other texts, see [`Self::manifest_get`].
     Realm(String),
 }
 
@@ -209,15 +212,17 @@ impl Subject {
             if text.starts_with(HUB_LISTING) || text.starts_with(HUB_DESCRIPTION))
     }
 
-    /// Returns the subject of the registry's response to a GET of a manifest. A scanner may refuse
-    /// that while a HEAD still confirms [`Self::Manifest`]. It has no variant of its own, because
-    /// release 0.4.0 could not read a message or a file with one.
+    /// Returns the subject of the registry's response to a GET of a manifest. A registry's
+    /// vulnerability scanner may refuse the GET while a HEAD still confirms [`Self::Manifest`]. It
+    /// has no variant of its own, because release 0.4.0 could not read a message or a file with
+    /// one.
     #[must_use]
     pub fn manifest_get(manifest: Digest) -> Self {
         Self::Realm(format!("{MANIFEST_GET}{manifest}"))
     }
 
-    /// Returns the subject of the same tag for the other kind of client, if this is a tag.
+    /// Returns the subject of the same tag for the other kind of client, if this is a tag:
+    /// [`Self::NarrowTag`] for [`Self::Tag`], and the reverse.
     pub(crate) fn other_tag_subject(&self) -> Option<Self> {
         match self {
             Self::Tag(tag) => Some(Self::NarrowTag(tag.clone())),
@@ -258,8 +263,9 @@ impl Subject {
     pub fn is_replicated(&self) -> bool {
         match self {
             Self::Name | Self::File(_) => false,
-            // Nodes look for these while another node fetches them. Without a copy, the home would
-            // go on answering from its survey that has found nothing.
+            // Nodes look for these while another node fetches them. The home then asks all members,
+            // and reuses the result for a while. Without a copy, it would go on answering that
+            // nobody has the fact.
             Self::Document(_) if self.is_hub_metadata() => true,
             Self::Document(_) => self.possessed_blob().is_some(),
             _ => !matches!(self.grantee(), Some(Grantee::Token(_))),
@@ -311,8 +317,9 @@ pub struct SavedResponse {
 
 /// The newest value of a subject, and its newest withdrawal. The later of the two is in force.
 ///
-/// A *withdrawal* is a refusal, a deletion or a block. Facts merge in any order to the same value,
-/// so members need no coordination.
+/// A *withdrawal* says that the upstream no longer serves the subject: it has refused the client,
+/// deleted the content, or blocked a manifest. Facts merge in any order to the same value, so
+/// members need no coordination.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fact {
     /// The last value, even if it has been withdrawn.
@@ -429,7 +436,8 @@ impl Fact {
     }
 }
 
-/// Facts with their subjects. In a request, an empty fact asks for the receiver's.
+/// Facts with their subjects. In a request, an empty fact asks for the receiver's fact about that
+/// subject.
 pub(crate) type Facts = Vec<(Subject, Fact)>;
 
 /// Facts in a message, with the sender's time, by which the receiver corrects for its clock.
@@ -449,15 +457,15 @@ impl SentFacts {
         self.facts.iter().any(|(_, fact)| !fact.is_empty())
     }
 
-    /// Returns the offset of the sender's clock, given that it has sent the facts between these two
-    /// times of the receiver. A delay must not count as an offset, because that would make old
-    /// facts look new.
+    /// Returns the offset of the sender's clock, given that the sender has sent the facts between
+    /// `earliest` and `latest` on the receiver's clock. A delay in transit must not count as an
+    /// offset, because that would make old facts look new.
     pub(crate) fn offset(&self, earliest: WallTime, latest: WallTime) -> ClockOffset {
         let ahead = self.sent_at.since(latest);
         if earliest.since(self.sent_at).max(ahead) <= CLOCK_TOLERANCE {
             return ClockOffset::default();
         }
-        // At most one of the two is not zero. Both are measured from `latest`.
+        // At most one of `ahead` and `behind` is not zero. Both are measured from `latest`.
         let behind = latest.since(self.sent_at);
         ClockOffset { behind, ahead }
     }
@@ -496,7 +504,8 @@ pub(crate) struct ClockOffset {
 pub(crate) enum FactPurpose {
     /// It stores them, and replies with what it knew before.
     Store,
-    /// It updates those that it has, and replies with what it knew before.
+    /// It stores only those that bear on facts which it already has, and replies with what it knew
+    /// before.
     Compare,
     /// It stores them, compares them with all members, and replies with the result.
     Survey,
@@ -516,7 +525,8 @@ pub struct FactRequest {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FactReply {
     pub(crate) facts: SentFacts,
-    /// Whether every member has replied to the survey, if there was one.
+    /// Whether every member has replied, if the request was a [`FactPurpose::Survey`]. It is `true`
+    /// for other requests.
     pub(crate) is_complete: bool,
 }
 
@@ -533,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_word_wins_in_any_order() {
+    fn the_newest_fact_wins_in_any_order() {
         let gone = Fact::withdrawn(at(15));
         let cases = [
             ([text("a", 10), text("b", 20), gone.clone()], Some("b")),

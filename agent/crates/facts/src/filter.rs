@@ -55,7 +55,7 @@ impl FactFilter {
     /// outage would do to the filter's images.
     pub(crate) fn passes(&self, subject: &Subject) -> bool {
         match subject {
-            // A new node would not have another node's token.
+            // The prediction is for a new node, which would not have another node's token.
             Subject::Access(grantee) => !matches!(grantee, Grantee::Token(_)),
             Subject::Tag(word) | Subject::NarrowTag(word) | Subject::FileAccess(_, word) => {
                 self.has(word)

@@ -56,13 +56,14 @@ impl Serialize for MemberRequest {
 /// The upstream that a member is asked to probe.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ProbeRequest {
-    /// `scheme://host:port` of the server whose CA applies.
+    /// `scheme://host:port` of the server whose configured CA certificates the probe uses.
     pub server: String,
     /// A URL to which the upstream responds without credentials.
     pub url: String,
 }
 
-/// The client for requests to other members. For an agent without a secret, there are none.
+/// The client for requests to other members. An agent without the cluster's secret has no other
+/// members.
 #[derive(Clone)]
 pub struct MemberClient {
     peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
@@ -105,7 +106,8 @@ impl MemberClient {
         }
     }
 
-    /// Waits until the roster meets a condition. Never returns if there is no gossip.
+    /// Waits until the roster, the list of members, meets a condition. Never returns if there is no
+    /// gossip.
     pub async fn wait_until(&self, condition: impl Fn(&Roster) -> bool) {
         if let Some((_, mut roster)) = self.peers.clone()
             && roster.wait_for(|roster| condition(roster)).await.is_ok()
@@ -115,7 +117,8 @@ impl MemberClient {
         std::future::pending().await
     }
 
-    /// Returns the homes of a name in rank order. `None` is this node.
+    /// Returns all members, in the order in which they rank as the home of `name` by rendezvous
+    /// hashing. `name` is any text, such as a repository. `None` is this node.
     pub fn homes(&self, name: &str) -> Vec<Option<Member>> {
         let Some(roster) = self.roster() else {
             return Vec::new();

@@ -1,7 +1,7 @@
 //! Has other members probe an upstream that is down for this node.
 //!
 //! A rate limiter that counts by address fails all requests of one node, including its probes. Only
-//! another node can tell that from an outage.
+//! another node can tell such a rate limit from an outage.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -50,8 +50,8 @@ impl PeerProbes {
     }
 
     /// Returns whether the upstream responds to another member. A node that has left its cluster
-    /// cannot ask, and returns `true`, so that the policy `allow` gives no client access to more
-    /// content.
+    /// cannot ask, and returns `true`. The outage then stays unconfirmed, so that
+    /// `when_registry_down: allow`, which serves clients without a grant, does not apply.
     pub async fn is_up_for_any_member(&self, request: &ProbeRequest) -> bool {
         let members = self
             .members

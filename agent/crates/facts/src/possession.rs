@@ -1,10 +1,11 @@
-//! The tasks that hold a blob of a registry that is not trusted.
+//! The tasks that hold a blob of a registry that is not *trusted*, which means that the operator
+//! has not listed it in the configuration.
 //!
 //! Any server can list a digest, so each repository of such a registry has a task of its own for a
-//! blob. But a runtime never requests a layer that it already has from another repository, and that
-//! task then stays empty. A *proof of possession* closes the gap: it is the fact that the
-//! repository has shown that it has the blob's bytes. In an outage, the repository's clients may
-//! then read the blob from other tasks with the same content.
+//! blob. But a runtime never requests a layer that it already has from another repository, and the
+//! second repository's task then stays empty. A *proof of possession* closes the gap: it is the
+//! fact that the repository has shown that it has the blob's bytes. In an outage, the repository's
+//! clients may then read the blob from other tasks with the same content.
 //!
 //! `proxy::registry::possession` gets the proofs. This module does no IO.
 
@@ -12,7 +13,8 @@ use darter_tracker::{Digest, TaskId};
 
 use crate::fact::{Fact, FactValue, Scope};
 
-/// The domain separator of the tasks. It is part of their stored names, so it must not change.
+/// The domain separator of the tasks. It goes into the tasks' IDs, which name files in the cache,
+/// so it must not change.
 const CONTEXT: &str = "darter: a repository of a registry that nobody named";
 
 /// The most tasks of other repositories that one proof names. The oldest is dropped.
@@ -26,7 +28,8 @@ pub fn claimed_task(digest: Digest, hasher: &blake3::Hasher) -> Option<TaskId> {
     hasher.finalize_xof().fill(&mut name);
     match digest {
         Digest::Sha256(sha256) => Some(TaskId::claimed(sha256, name)),
-        // A task ID is too short for both a SHA-512 and an upstream name.
+        // A task ID is too short for both a SHA-512 digest and the hash that identifies the
+        // upstream.
         Digest::Sha512(_) => None,
     }
 }

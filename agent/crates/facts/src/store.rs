@@ -1,5 +1,8 @@
-//! This node's facts, and its access to those of the other members. In an outage they are the only
-//! source of names, digests, types and grants.
+//! This node's facts, and its access to those of the other members. In an outage, facts are the
+//! only source of tags, digests, media types and grants.
+//!
+//! Each fact belongs to a *scope*, which is a repository or a whole server. Two members, the
+//! scope's *homes*, get a copy of it.
 //!
 //! `table` holds the facts in memory, and this file saves them. `exchange` replicates them, and
 //! finds the newest among the members. `collect` fetches those of many images at once. `keys` keeps
@@ -65,7 +68,8 @@ const PUBLISHERS: usize = 32;
 /// credentials under all of the keys in [`LastingKeys`]. Further subjects are left out.
 const FETCH_MESSAGES_MAX: usize = 4;
 
-/// The number of served manifests that are queued for a slow subscriber. The oldest are dropped.
+/// The number of manifests that are queued for a slow subscriber of [`FactStore::served`]. The
+/// oldest are dropped.
 const SERVED_MAX: usize = 256;
 
 /// The facts that this node knows, and its link to those of the other members.
@@ -121,7 +125,7 @@ impl FactStore {
         }
     }
 
-    /// Replaces the keys, which are otherwise random and unsaved.
+    /// Replaces the [`LastingKeys`], which are otherwise random and unsaved.
     pub fn with_keys(self, keys: LastingKeys) -> Self {
         Self { keys, ..self }
     }
@@ -186,8 +190,8 @@ impl FactStore {
         );
     }
 
-    /// Returns the names of the credentials that a repository has granted or refused as a whole.
-    /// Short-lived tokens are left out.
+    /// Returns the keyed hashes of the credentials that have a grant or a refusal for a whole
+    /// repository. Short-lived tokens are left out.
     #[must_use]
     pub fn known_credentials(&self, scope: &Scope) -> Vec<Grantee> {
         let table = lock(&self.exchange.table);
@@ -230,8 +234,8 @@ impl FactStore {
         image_repository(table.scopes().get(scope)?).map(str::to_owned)
     }
 
-    /// Merges a fact that this agent has learnt first-hand, and queues it for its homes if
-    /// `is_published`.
+    /// Merges a fact that this agent or the one before it has learnt first-hand, and queues it for
+    /// its homes if `is_published`.
     fn add(&self, scope: &Scope, subject: Subject, fact: Fact, is_published: bool) {
         self.forward_to_successor(scope, &subject, &fact, is_published);
         let before = self.get(scope, &subject);
@@ -258,7 +262,8 @@ impl FactStore {
         read(lock(&self.exchange.table).scopes())
     }
 
-    /// Has a member store this node's facts about `subjects`, and merges what it knew before.
+    /// Has a member store this node's facts about `subjects`, and merges the facts that the member
+    /// had before.
     pub async fn copy_to(&self, member: Member, scope: &Scope, subjects: Vec<Subject>) {
         let own = self.exchange.local_facts(scope, subjects);
         let known = self.exchange.store_at(member, scope, &own).await;

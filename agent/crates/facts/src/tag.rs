@@ -1,8 +1,9 @@
 //! Resolves a tag from its facts, for the proxy in an outage and for `darter images`, which
-//! predicts the effect of one.
+//! predicts the effect of an outage.
 //!
 //! A tag has two facts, because a registry's response depends on `Accept`. [`Subject::Tag`] has the
-//! response to clients that accept an index, and [`Subject::NarrowTag`] that to the others.
+//! response to clients that accept an index, and [`Subject::NarrowTag`] has the response to the
+//! other clients.
 //!
 //! [`Subject::Tag`]: crate::fact::Subject::Tag
 //! [`Subject::NarrowTag`]: crate::fact::Subject::NarrowTag
@@ -29,7 +30,7 @@ pub fn resolve_tag(
         return Err(NotServed::for_missing(newest));
     };
     // For a client that accepts no index, CNCF Distribution replaces a Docker manifest list with
-    // the image of one platform. A client that accepts the list may run on another.
+    // the image of one platform. A client that accepts the list may run on another platform.
     // <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
     let may_be_one_platform = match tag.manifest() {
         Some(earlier) => earlier.media_type.is_index(),

@@ -1,10 +1,11 @@
-//! Asks registries to confirm the images that containerd has got without the agent, so that they
-//! are available offline. A name is *confirmed* once the registry has served its manifest, and the
-//! response is recorded as a fact.
+//! Asks registries to confirm the images that containerd has got without the agent, so that the
+//! cluster can serve them during an outage. A name is *confirmed* once the registry has served its
+//! manifest, and the response is recorded as a fact.
 //!
 //! A name in containerd does not prove that a registry has the image. It only decides which
 //! manifests the agent requests. The proxy sends the requests and records the responses, as for a
-//! client without credentials, or with the node identity if a credential provider matches.
+//! client without credentials, or with the node's own password if one of the kubelet's credential
+//! providers matches the image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,7 +50,7 @@ pub trait Registries: Sync {
 /// The result of [`Registries::head`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadResult {
-    /// The registry has confirmed the name, or has said that it lacks it.
+    /// The registry has confirmed the name, or has said that it has no such image.
     Responded,
     /// The repository needs credentials that the agent lacks.
     Private,
@@ -76,7 +77,7 @@ impl Confirmer {
         }
     }
 
-    /// Returns those manifests of an index for which containerd has all blobs.
+    /// Returns those manifests of an image index for which containerd has all blobs.
     pub async fn platforms(&self, index: ImageContent) -> Vec<Digest> {
         let content = &self.inventory.content;
         if content.stored_at(index).await.is_none() {
@@ -133,7 +134,8 @@ impl Confirmer {
             ) {
                 continue;
             }
-            // A private repository would refuse the other names too, so they only count as asked.
+            // A private repository would refuse the other names too, so they are recorded as asked
+            // without a request.
             if result != HeadResult::Private {
                 let members = self.members.others().len() as u32 + 1;
                 sleep(PAUSE_MIN.max(PAUSE_PER_MEMBER * members)).await;
@@ -160,7 +162,8 @@ impl Confirmer {
     }
 }
 
-/// Returns the names under which an image needs a confirmation.
+/// Returns the names under which an image needs a confirmation: its own, and the digests of its
+/// manifests.
 fn names(image: &Image) -> impl Iterator<Item = ImageName> + use<> {
     targets(image).into_iter().map(|(name, _)| name)
 }

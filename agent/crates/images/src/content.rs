@@ -1,5 +1,5 @@
 //! Finds the parts of an image, which are its manifests and blobs, on this node: in the cache, or
-//! among the runtime's blobs. [`open`] also gets them from peers.
+//! in the container runtime's own store. [`open`] also gets them from peers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -44,8 +44,8 @@ impl ContentStore {
         }
     }
 
-    /// Returns the parts of each platform that is complete on this node, `root` first, or `None` if
-    /// no platform is.
+    /// Returns the parts of each platform that is complete on this node, or `None` if no platform
+    /// is. `root` is the manifest or index that the image's name points to, and comes first.
     ///
     /// Whoever pushes an index can list any digest as any type, and an artifact can list any blob,
     /// even one of another repository. Such an entry counts only if `in_repository` accepts it.
@@ -91,7 +91,8 @@ impl ContentStore {
         named.take(PARTS_MAX).collect()
     }
 
-    /// Returns what a pull needs of the entries of a manifest, if `task` has that on this node.
+    /// Returns those entries of a manifest that a pull needs, if this node has the manifest under
+    /// `task`.
     pub(crate) async fn entries(
         &self,
         task: TaskId,
@@ -124,8 +125,8 @@ impl ContentStore {
         manifest.subject?.digest.parse().ok()
     }
 
-    /// Returns the digests of all content in the cache, including the runtime's blobs that it
-    /// shares.
+    /// Returns the digests of all content in the cache, including the runtime's blobs that the
+    /// cache has imported.
     pub(crate) fn digests(&self) -> BTreeSet<Digest> {
         let tasks = self.store.tasks().into_iter();
         tasks.filter_map(|(task, ..)| task.content()).collect()
@@ -201,7 +202,8 @@ impl ContentStore {
     }
 
     fn is_cached(&self, part: ImageContent) -> bool {
-        // The task IDs of files look like digests, but an image must not list them.
+        // The task IDs of files look like digests, but a manifest that lists such an ID must not
+        // give access to the file.
         part.task().content() == Some(part.digest) && self.is_complete(part.task(), part.length)
     }
 

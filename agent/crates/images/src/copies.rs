@@ -1,5 +1,6 @@
 //! Finds and reads the copies of a blob that came from other repositories, for the proofs of
-//! possession that `darter_facts::possession` describes.
+//! possession that `darter_facts::possession` describes. Such a proof says that a repository of an
+//! untrusted registry has shown that it has a blob's bytes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use crate::image::{ImageContent, ImageName};
 pub struct OtherCopy {
     /// The task.
     pub task: TaskId,
-    /// Whether it is the task of another repository of the same registry. Until its digest has
-    /// matched, it may have any bytes that this registry has sent.
+    /// Whether the task belongs to another repository of the same registry. Until the task's digest
+    /// has matched, the task may have any bytes that this registry has sent.
     pub is_from_same_registry: bool,
     /// Whether it is complete on this node. Otherwise a peer may have it.
     pub is_local: bool,
@@ -35,7 +36,7 @@ pub struct BlobCopies<'a> {
 }
 
 impl BlobCopies<'_> {
-    /// Returns whether this node has a task, or any of it.
+    /// Returns whether this node has at least one piece of a task.
     #[must_use]
     pub fn has_begun(&self, task: TaskId) -> bool {
         self.content.has_begun(task)
@@ -47,9 +48,9 @@ impl BlobCopies<'_> {
         self.content.is_complete(task, length)
     }
 
-    /// Returns the copies of a blob or manifest that this node has, or that its clients may have
-    /// got through it, from anywhere but `repository`. Those from the same registry come first,
-    /// and among them the local ones.
+    /// Returns the copies of a blob or manifest that this node has, or that the node's clients may
+    /// have pulled through the agent, from anywhere but `repository`. Those from the same registry
+    /// come first, and among them the local ones.
     pub async fn others(&self, repository: &Scope, content: ImageContent) -> Vec<OtherCopy> {
         let shared = content.task();
         let is_shared_here = self.content.has_all(&[content]).await;
@@ -88,7 +89,8 @@ impl BlobCopies<'_> {
             Some(_) => Subject::Manifest(digest),
             None => Subject::Blob(digest),
         };
-        // A manifest can list a false length. A pull with that would disturb the real clients.
+        // A manifest can list a false length. A pull with the false length would disturb the
+        // clients that pull the same task with the true one.
         let has_same_length = |fact: &Fact| match &fact.last_value {
             Some(FactValue::Blob(_, length)) => *length == content.length,
             Some(FactValue::Manifest(manifest)) => manifest.length == content.length,
@@ -186,8 +188,9 @@ impl BlobCopies<'_> {
     }
 }
 
-/// Returns whether two repositories belong to one registry. A repository below a path prefix may be
-/// a folder of files that any user of its server has uploaded.
+/// Returns whether two repositories belong to one registry. A repository whose URLs have a path
+/// before `/v2/` belongs to none: it may be a folder of files that any user of its server has
+/// uploaded. Its name starts with a slash.
 fn is_same_registry(one: &Scope, other: &Scope) -> bool {
     let has_prefix = |scope: &Scope| scope.repository.starts_with('/');
     one.server == other.server && !has_prefix(one) && !has_prefix(other)

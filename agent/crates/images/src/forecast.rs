@@ -1,10 +1,11 @@
 //! Predicts whether a new node could start an image while its registry is down.
 //!
-//! It asks `darter_facts::access::may_serve`, as the proxy would, on behalf of a runtime that
-//! accepts every type of manifest. It adds the rules of `proxy::registry::shared`, which serves the
-//! nodes' images of a repository that is configured as `shared` even if the registry lacks them.
-//! This module does no IO. `gap` has the reasons that an image is not available offline, and `kept`
-//! checks the kept images.
+//! This prediction is the *forecast*. It asks `darter_facts::access::may_serve`, as the proxy
+//! would, on behalf of a runtime that accepts every type of manifest. It adds the rules of
+//! `proxy::registry::shared`, which serves the nodes' images of a repository that is configured as
+//! `shared` even if the registry lacks them. This module does no IO. An image is *available
+//! offline* if the cluster could serve it during an outage. `gap` has the reasons that an image is
+//! not, and `kept` checks the images that this node keeps.
 
 mod gap;
 pub(crate) mod kept;
@@ -30,7 +31,8 @@ use crate::keep::is_attachment_name;
 
 /// The proxy's knowledge of where pulls go.
 pub trait PullRoutes: Sync {
-    /// Returns the routes to an image's repository, beginning with containerd's.
+    /// Returns the *routes* to an image's repository: the servers that a pull may contact, such as
+    /// the registry itself or a pull-through cache. The route of containerd's pulls comes first.
     fn routes(&self, name: &ImageName) -> Vec<PullRoute>;
 }
 
@@ -48,7 +50,9 @@ pub struct PullRoute {
     /// Whether this node has a credential provider for the repository. A new node is assumed to
     /// have the same.
     pub has_node_identity: bool,
-    /// The names under which facts know the node identity in the repository.
+    /// The keyed hashes under which facts know the *node identity* in the repository. That identity
+    /// is the cloud role behind the passwords of the credential providers, and is the same on all
+    /// nodes.
     pub node_identity: Vec<Grantee>,
 }
 
@@ -61,7 +65,8 @@ pub enum Audience {
     /// The agent cannot tell.
     #[default]
     Unknown,
-    /// The clients whose credentials have pulled the image before. The name appears in JSON.
+    /// The clients whose credentials have pulled the image before. The variant's name appears in
+    /// JSON, and so stays as it is.
     Login,
     /// Every client on a node that has a credential provider, and those of [`Self::Login`].
     Node,
@@ -91,17 +96,20 @@ pub(crate) struct LocatedImage {
     pub(crate) root: Digest,
     /// The manifests below an index, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
-    /// Whether a node's inventory has it. It is then complete in the tasks of trusted registries.
+    /// Whether a node lists it among its own images (see `inventory`). All its blobs are then
+    /// stored under the tasks that the clients of trusted registries read.
     pub(crate) is_in_inventory: bool,
     /// The manifests whose blobs the nodes have between them, each with the repository whose
-    /// clients could read those.
+    /// clients could read those blobs.
     pub(crate) complete: BTreeSet<(Scope, Digest)>,
     /// Whether a member has not said which blobs it has.
     pub(crate) may_be_elsewhere: bool,
-    /// Whether a search of the nodes by digest finds it. A search leaves out the images that are
-    /// known only from the list of the pod's init container (see `listed`).
+    /// Whether its repository is `shared`, and a search of the nodes by digest finds it. A search
+    /// leaves out the images that are known only from the list of the pod's init container (see
+    /// `listed`).
     pub(crate) is_found_by_digest: bool,
-    /// The image that a search for the name finds.
+    /// The digest of the image that a search of the nodes for the name finds, if the repository is
+    /// `shared`.
     pub(crate) found_by_name: Option<Digest>,
     /// Whether it is on a member whose release cannot send its facts for a forecast.
     pub(crate) has_earlier_holder: bool,
@@ -399,7 +407,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_is_covered_for_the_platforms_that_were_known_at_the_grant() {
+    fn an_index_is_available_for_the_platforms_that_were_known_at_the_grant() {
         let [index, amd64, arm64] = [0, 1, 2].map(|byte| Digest::Sha256([byte; 32]));
         let facts = FactStore::alone();
         let route = PullRoute {

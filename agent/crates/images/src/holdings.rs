@@ -1,8 +1,9 @@
-//! Which nodes have which tasks, and what the manifests among those list. `darter images` needs
-//! that for the images whose blobs are spread over several nodes, or have a task per repository.
+//! Which nodes have which tasks, and what the manifests among those tasks list. `darter images`
+//! needs that for the images whose blobs are spread over several nodes, or have a task per
+//! repository, as those of an untrusted registry do.
 //!
-//! Reading a manifest through the swarm would copy it to this node. So a member that has it reads
-//! it, and replies with its entries.
+//! Reading a manifest through the swarm would copy it to this node. So a member that already has
+//! the manifest reads it, and replies with its entries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -43,7 +44,7 @@ pub(crate) struct Holdings {
     nodes: Vec<Option<NodeId>>,
     /// The positions in `nodes` of each task's holders.
     holders: HashMap<Fingerprint, Vec<u32>>,
-    /// Whether a member has not replied, as those of release 0.4.0 and earlier cannot.
+    /// Whether a member has not replied. Members of release 0.4.0 and earlier never do.
     pub(crate) is_partial: bool,
 }
 
@@ -123,8 +124,9 @@ impl Holdings {
         found
     }
 
-    /// Returns the node that reads a manifest: this one if it can, and otherwise the holders in
-    /// turn. Returns `None` if no node has it.
+    /// Returns the node that reads a manifest: this one if it can, which is `Some(None)`, and
+    /// otherwise one of the holders, among which `turn` rotates. Returns `None` if no node has the
+    /// manifest.
     fn choose_reader(&self, task: &TaskId, turn: usize) -> Option<Option<NodeId>> {
         let positions = self.positions(task);
         let node = |position: u32| self.nodes[position as usize];

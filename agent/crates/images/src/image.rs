@@ -119,7 +119,8 @@ pub(crate) struct KeepOrder {
     pub(crate) image: Image,
     /// The number of nodes; 0 releases the image.
     pub(crate) copies: u8,
-    /// Whether the order comes from `repositories` rather than a command.
+    /// Whether the order comes from a *rule*, which is the `keep` setting under `repositories`,
+    /// rather than from a command.
     pub(crate) is_by_rule: bool,
 }
 
@@ -132,7 +133,8 @@ pub(crate) struct ImageSummary {
     pub(crate) is_kept: bool,
 }
 
-/// The platforms of an index that a node has, such as `linux/amd64`, and whether it keeps each.
+/// The platforms of an index that a node has, such as `linux/amd64`, and whether the node keeps
+/// each of them.
 pub(crate) type Platforms = BTreeMap<String, bool>;
 
 /// One node's copy of an image.
@@ -147,9 +149,9 @@ pub(crate) struct ImageCopy {
 /// The properties of a copy that the forecast of an outage needs.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CopyDetails {
-    /// The manifests of its platforms, with their names.
+    /// The digest of each platform's manifest, with the platform's name.
     pub(crate) manifests: BTreeMap<Digest, String>,
-    /// When the name was assigned, if the repository is configured as `shared` and the node serves
+    /// When the image got its name, if the repository is configured as `shared` and the node serves
     /// the image to others.
     pub(crate) shared_at: Option<SystemTime>,
 }

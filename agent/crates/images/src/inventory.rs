@@ -1,6 +1,7 @@
 //! The images of this node: containerd's, those pulled through the agent, and those that it keeps.
 //!
-//! Only names are stored. Each query checks that the blobs are still present.
+//! The inventory stores only the images' names and digests. Each lookup checks that the blobs are
+//! still present.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +35,8 @@ const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
 /// waiting for the caller.
 const RUNTIME_WAIT: Duration = Duration::from_secs(1);
 
-/// How long an order to keep a newly imported image waits for its blobs to be hashed. That is
-/// enough for 4 GiB.
+/// How long an order to keep a newly imported image waits for its blobs to be hashed, which the
+/// agent must do before it shares a blob of containerd. That is enough for 4 GiB.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause between two checks of whether those blobs have been hashed.
@@ -181,7 +182,7 @@ impl Inventory {
     }
 
     /// Returns the images that `darter images` shows. They include those of the init container's
-    /// list, which are not served to clients until a registry has confirmed them.
+    /// list (see `listed`), which are not served to clients until a registry has confirmed them.
     pub(crate) async fn shown_images(&self) -> Vec<Image> {
         let mut images = self.images(|_| true, |_| true).await;
         images.extend(self.with_parts(self.listed.clone()).await);
@@ -246,15 +247,17 @@ impl Inventory {
                 named_at,
                 root,
             } = record;
-            // If the fact comes from the agent's own request (see `confirm`), its time is not that
-            // of a pull. The image then keeps the time at which containerd named it.
+            // A record that is not containerd's comes from a fact. If that fact comes from the
+            // agent's own request (see `confirm`), its time is not that of a pull. The image then
+            // keeps the time at which containerd named it.
             let named_at = match self.unseen.named_at(&name, root.digest) {
                 Some(by_runtime) if !in_runtime => by_runtime,
                 _ => named_at,
             };
-            // All entries of containerd's own images count. In any other image, an entry counts
-            // only if the registry has served it, and with the same media type. A registry checks
-            // that layers are in the repository only if it treats their manifest as an image.
+            // An *entry* is a manifest or a blob that a manifest lists. All entries of containerd's
+            // own images count. In any other image, an entry counts only if the registry has served
+            // it, and with the same media type. A registry checks that layers are in the repository
+            // only if it treats their manifest as an image.
             let is_served = |part: ImageContent| match served.get(&name.with_digest(part.digest)) {
                 _ if in_runtime => true,
                 _ if part.manifest.is_none() => {
@@ -316,7 +319,8 @@ impl Inventory {
             .collect()
     }
 
-    /// Applies the result of the running query, unless that takes longer than [`RUNTIME_WAIT`].
+    /// Applies the result of the running query, unless the query takes longer than
+    /// [`RUNTIME_WAIT`].
     async fn take_listing(&self, listing: &mut RuntimeListing, socket: &Path) {
         let Some((query, began)) = &mut listing.query else {
             return;

@@ -4,9 +4,10 @@
 //! `keep` setting of a repository. A *release* is an order for zero copies.
 //!
 //! All members rank the nodes the same way (`placement`). Each node that holds an order
-//! periodically sends it down that ranking until enough nodes have confirmed it. A node that turns
-//! out not to be needed drops its own order (`ledger`). This needs no coordinator, and a copy is
-//! dropped only after its replacement is complete.
+//! periodically sends it down that ranking until enough nodes have replied that they keep the
+//! image. A node that turns out not to be needed drops the order from its *ledger*, which is the
+//! saved list of its orders (`ledger`). This needs no coordinator, and a copy is dropped only after
+//! its replacement is complete.
 
 mod ledger;
 mod offered;
@@ -59,7 +60,7 @@ pub enum KeepError {
          its registry"
     )]
     NotHere(ImageName),
-    /// Too few nodes keep the image. They continue to look for more.
+    /// Too few nodes keep the image. Those that do keep it continue to look for more.
     #[error(
         "{name} is kept on {kept} of {copies} nodes. More nodes with enough cache space are \
          needed: kept images take at most half of cache.max_size, and none of cache.min_free"
@@ -222,8 +223,8 @@ impl Keeper {
         }
     }
 
-    /// Returns orders for the local images that a rule keeps, where the keepers have not heard of
-    /// them.
+    /// Returns orders for the local images that a rule keeps, if the keepers have not heard of the
+    /// image or of its latest use (see `offered`).
     async fn new_orders(&self, offered: &mut Offered) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
         let mut images = self.inventory.distinct_images(is_kept).await;
@@ -244,7 +245,7 @@ impl Keeper {
         offered.update(images).into_iter().map(order).collect()
     }
 
-    /// Places this node's orders again. Returns an error if one has too few nodes.
+    /// Sends this node's orders to their keepers again. Returns an error if one has too few nodes.
     async fn confirm(&self) -> Option<KeepError> {
         let orders: Vec<KeepOrder> = self.ledger.lock().await.active().cloned().collect();
         let mut problem = None;
@@ -333,8 +334,8 @@ impl Keeper {
         }
     }
 
-    /// Fetches the blobs of an order and records it. The orders that it replaces stay in force
-    /// until then.
+    /// Fetches the blobs of an order, and then records the order in the ledger. The orders that it
+    /// replaces stay in force until it is recorded.
     pub(crate) async fn execute(&self, order: KeepOrder) -> KeepReply {
         // Otherwise nodes would keep passing around the orders of a rule that the operator has
         // removed.

@@ -105,7 +105,7 @@ pub struct Images {
     unpacker: Unpacker,
     rollouts: Rollouts,
     agent_image: Option<ImageName>,
-    /// The reason that a kept image is not available offline, if there is one.
+    /// The reason that a kept image could not be served during an outage, if there is one.
     offline_problem: Mutex<Option<String>>,
 }
 
@@ -206,7 +206,8 @@ impl Images {
         let parts = parts.into_iter().flatten();
         let manifests = parts.filter(|part| part.manifest.is_some());
         let mut found: Vec<_> = manifests.map(|part| (part.task(), part.length)).collect();
-        // The inventory has only the images of trusted registries.
+        // The inventory has only the images of trusted registries, which are those that the
+        // operator has listed. Any other registry has its own tasks for each repository.
         for route in proxy.routes(name).iter().filter(|route| !route.is_trusted) {
             found.extend(self.copies().own_manifests(&route.scope, name).await);
         }
@@ -223,13 +224,14 @@ impl Images {
         }
     }
 
-    /// Returns whether a node has the manifest with this digest, and all blobs that it lists.
+    /// Returns whether any node has the manifest with the digest in `name`, and all blobs that it
+    /// lists.
     pub async fn is_complete(&self, name: &ImageName) -> bool {
         self.search.latest(name).await.is_some()
     }
 
     /// Searches all nodes for the manifest or blob that a tag or digest refers to. Returns it with
-    /// the time at which its image got that name.
+    /// the time at which the image that contains it got its name.
     pub async fn find(&self, name: &ImageName) -> Option<(ImageContent, std::time::SystemTime)> {
         let image = self.search.find(name).await?;
         self.record_names(&image);
@@ -263,8 +265,8 @@ impl Images {
         content::open(&self.pulls, part.task(), part.length, range).await
     }
 
-    /// Has a member, or else this node, unpack an image. Returns the final state, and gives
-    /// `report` those before it.
+    /// Has `node` unpack an image, or this node if that is `None`. Returns the final state, and
+    /// calls `report` with each state before it.
     pub async fn unpack(
         &self,
         node: Option<Member>,
@@ -290,7 +292,8 @@ impl Images {
         }
     }
 
-    /// Keeps checking that the images which this node keeps are available offline. Never returns.
+    /// Keeps checking that the images which this node keeps could be served during an outage. Never
+    /// returns.
     pub async fn watch_offline_availability(&self, proxy: &dyn PullRoutes) {
         let watch = KeptWatch {
             repositories: &self.repositories,

@@ -25,7 +25,7 @@ const NAMES_MAX: usize = 4096;
 /// A longer file is ignored.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
-/// How long the agent's start waits for containerd.
+/// How long the init container, which delays the agent's start, waits for containerd.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Asks containerd for its images, and returns the file's text with the wanted ones.

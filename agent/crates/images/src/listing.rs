@@ -1,6 +1,7 @@
-//! Lists the images of all nodes, each with its `forecast`. It has two sources: each node's
-//! inventory, and the images that `pulled` finds among the facts. Each member gets four requests,
-//! and a further one for every 512 manifests that it reads for this node.
+//! Lists the images of all nodes, each with its `forecast`: the prediction of what an outage would
+//! do to it. The list has two sources: each node's inventory of its own images, and the images that
+//! `pulled` finds among the facts. Each member gets four requests, and a further one for every 512
+//! manifests that it reads for this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -52,8 +53,8 @@ pub struct ListedImage {
     pub digest: String,
     /// Its size.
     pub bytes: u64,
-    /// The number of nodes and seeds that have all of it. With none, several of them may still have
-    /// its blobs between them.
+    /// The number of members, of any role, that have all of it. Even if that is zero, several
+    /// members may have its blobs between them.
     pub nodes: usize,
     /// The number of those nodes that keep it. For an index, the platform with the fewest keepers
     /// counts.
@@ -109,12 +110,12 @@ impl CopyTotals {
         self.nodes.extend(image.nodes);
         for (manifest, platform) in image.platforms {
             let is_complete = image.complete.contains(&manifest);
-            // A manifest without a platform has its digest as its name.
+            // A manifest without a platform has its digest in place of the platform's name.
             if is_complete && platform != manifest.to_string() {
                 self.platform_keepers.entry(platform.clone()).or_default();
             }
-            // A client may only have looked at a platform. That is worth no remark beside an
-            // inventory's image.
+            // A client may have fetched a platform's manifest without its layers. If an inventory
+            // has the image, the forecast should not name that platform as missing.
             if is_complete || !self.is_in_inventory {
                 self.details.manifests.insert(manifest, platform);
             }
@@ -149,10 +150,10 @@ impl Lister<'_> {
         );
         let pulled = self.pulled(proxy, &facts, &mut holdings, &totals).await;
         add_pulled(&mut totals, pulled);
-        let held = held_images(&totals, &holdings);
-        let forecaster = Forecaster::new(self.repositories, proxy, &held);
+        let located = located_images(&totals, &holdings);
+        let forecaster = Forecaster::new(self.repositories, proxy, &located);
         let mut images = Vec::new();
-        for (image, total) in held.into_iter().zip(totals.into_values()) {
+        for (image, total) in located.into_iter().zip(totals.into_values()) {
             images.push(ListedImage {
                 outage: forecaster.forecast(&facts, &image),
                 name: image.name,
@@ -279,7 +280,7 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
         include(&image.name, image.root, &image.platforms);
     }
     // An inventory may list an image under a tag that has moved, or under another tag. What is
-    // known of its digest holds for those lines too.
+    // known of the image's digest holds for those lines of the listing too.
     let mut by_digest = BTreeMap::new();
     for image in pulled {
         if image.name.tag().is_none() {
@@ -301,7 +302,7 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
 }
 
 /// Converts the totals into the input of the forecast, in the same order.
-fn held_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
+fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
     // In a shared repository, a name resolves to the image that got it last on any node.
     let mut latest = BTreeMap::new();
     for ((name, digest), total) in totals {

@@ -1,8 +1,9 @@
 //! Extracts the list of blobs from a manifest (security rule S27 in `docs/dev/requirements.md`).
 //!
 //! Clients always receive the registry's bytes and media type unchanged. The parsed list only
-//! determines which blobs the manifest's recipient may read, and their lengths. The lengths are the
-//! pusher's claim until the registry's first ranged response confirms them.
+//! determines which blobs the manifest's recipient may read, and their lengths. The lengths are
+//! only the word of whoever pushed the image, until the registry's first ranged response confirms
+//! them.
 
 use std::collections::BTreeSet;
 
@@ -139,7 +140,8 @@ fn entries(listed: impl IntoIterator<Item = ManifestEntry>) -> Vec<Descriptor> {
         .take(ENTRIES_MAX)
         .filter(is_in_repository)
         .filter_map(|entry| {
-            // Blobs with an unknown algorithm pass through.
+            // A blob whose digest has an unknown algorithm is left out, and its requests are
+            // forwarded to the registry.
             let digest = entry.digest.parse().ok()?;
             (entry.size > 0 && seen.insert(digest)).then_some(Descriptor {
                 digest,
@@ -150,8 +152,9 @@ fn entries(listed: impl IntoIterator<Item = ManifestEntry>) -> Vec<Descriptor> {
 }
 
 /// Returns whether the registry has checked that the blob is in the manifest's repository.
-/// Registries do so on push, except for foreign layers. Trusting those would let any pusher name
-/// another repository's private blob and read it from the cache.
+/// Registries do so on push, except for *foreign* layers, which a manifest says are stored
+/// elsewhere. Trusting those would let any pusher name another repository's private blob and read
+/// it from the cache.
 pub(crate) fn is_in_repository(entry: &ManifestEntry) -> bool {
     let foreign = entry.media_type.as_ref().is_some_and(|declared| {
         declared.contains("nondistributable") || declared.contains("foreign")

@@ -44,11 +44,12 @@ pub(crate) enum ImageRequest {
     /// Requests the receiver's own image that has this tag, or a manifest or blob with this digest.
     /// The reply is an `Option<Image>`.
     Has(ImageName),
-    /// Asks the name's home to search the whole cluster. The reply is an `Option<Image>`.
+    /// Asks the receiver, as the home of the image's name, to search the whole cluster. The reply
+    /// is an `Option<Image>`.
     Find(ImageName),
     /// Requests the receiver's images. The reply is a `Some(ImageSummary)` for each, then `None`.
     List,
-    /// Orders the receiver to keep an image. The reply is `None` once a second, then
+    /// Orders the receiver to keep an image. The reply is `None` once a second as a keepalive, then
     /// `Some(KeepReply)`.
     Keep(KeepOrder),
     /// Like `List`, but each item is a `Some((ImageSummary, Platforms))`.
@@ -61,8 +62,9 @@ pub(crate) enum ImageRequest {
     /// Asks the repository's home to send `Ahead` to all members, unless it has just done so. The
     /// reply is `false` if the home's configuration does not set `unpack` for the repository.
     Announce(UnpackPlan),
-    /// Tells the receiver that a rolling update to this image has begun. The reply is whether the
-    /// receiver has not heard of it before.
+    /// Tells the receiver that a rolling update of pods to this image has begun, so that it can
+    /// unpack the image ahead of its own pull. The reply is whether the update is news to the
+    /// receiver.
     Ahead(UnpackPlan),
     /// Requests the upstreams that are down for the receiver. The reply is a `Vec<DownUpstream>`.
     SourcesDown,
@@ -71,7 +73,7 @@ pub(crate) enum ImageRequest {
     /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
     /// for each group of them, then `None`.
     SelectFacts(FactFilter),
-    /// Has the receiver probe an upstream. The reply is whether that has responded.
+    /// Has the receiver probe an upstream. The reply is whether the upstream has responded.
     Probe(ProbeRequest),
     /// Gives the receiver the keys with which credentials were hashed under the cluster's former
     /// secrets (see `darter_facts::store::keys`). The reply is `true`.
@@ -95,7 +97,8 @@ pub(crate) enum KeepReply {
     Failed,
 }
 
-/// Sends `Has` or `Find`. `Some(None)` means that there is no such image.
+/// Sends `Has` or `Find`. `Some(None)` means that there is no such image, and `None` that the
+/// member has not replied.
 pub(crate) async fn request_image(
     client: &MemberClient,
     member: Member,
@@ -104,8 +107,8 @@ pub(crate) async fn request_image(
     client.send(member, request).await?.receive().await.ok()?
 }
 
-/// Returns a member's images. Earlier releases know only the older requests, which have no details,
-/// or no platforms either.
+/// Returns a member's images. Earlier releases know only the older requests, whose replies lack the
+/// `details` of an [`ImageCopy`], or its `platforms` too.
 pub(crate) async fn request_list(client: &MemberClient, member: Member) -> Option<Vec<ImageCopy>> {
     if let Some(copies) = request_items(client, member, ImageRequest::ListCopies).await {
         return Some(copies);
@@ -175,7 +178,8 @@ pub(crate) async fn request_upstreams_down(
     BTreeMap::from_iter(client.query_all(UPSTREAMS_DOWN_TIMEOUT, ask).await)
 }
 
-/// Has a member unpack an image. Returns the final state, and gives `report` those before it.
+/// Has a member unpack an image. Returns the final state, and calls `report` with each state before
+/// it.
 pub(crate) async fn request_unpack(
     client: &MemberClient,
     member: Member,
@@ -215,7 +219,7 @@ pub(crate) async fn send_list<T: Serialize + Sync>(
 }
 
 /// Answers [`ImageRequest::Keep`]. The work continues if the sender dies, because this node may
-/// have to replace the sender as a keeper.
+/// have to keep the image in the sender's place.
 pub(crate) async fn send_when_done(
     mut stream: PeerStream,
     work: impl Future<Output = KeepReply>,

@@ -5,8 +5,8 @@
 //! private blob. Such a claim looks like any other fact. It is erased if the blob is a layer of
 //! another repository's image, or was not pulled to this node. The next pull restores a true claim.
 //!
-//! Claims of several artifacts to one blob stay. Only the registry can tell a false one from a
-//! chart that was promoted to a second repository, and kept artifacts must be served while it is
+//! Claims of several artifacts to one blob stay. Only the registry can tell a false one from a Helm
+//! chart that was copied to a second repository, and kept artifacts must be served while it is
 //! down.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,9 @@ pub(crate) async fn migrate(fact_store: &FactStore, content: &ContentStore) {
     for (scope, facts) in &scopes {
         let listed = listed_blobs(facts, content).await;
         // A blob of an untrusted registry is cached for its repository alone, so a claim to it
-        // gives no access to another repository. The facts of such a repository lack its name in
-        // image references. That alone does not prove that the registry is untrusted, because facts
-        // from other members lack it too.
+        // gives no access to another repository. The facts of such a repository have no
+        // `Subject::Name`. That alone does not prove that the registry is untrusted, because facts
+        // from other members lack the name too.
         let is_unshared = |digest| image_repository(facts).is_none() && unshared.contains(&digest);
         for blob in blobs(facts) {
             if !listed.checked.contains(&blob.digest) && !is_unshared(blob.digest) {
@@ -68,10 +68,10 @@ fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImageContent> {
     facts.iter().filter_map(blob).collect()
 }
 
-/// The blobs of a repository's manifests on this node.
+/// The blobs that a repository's manifests list. Only the manifests on this node count.
 #[derive(Default)]
 struct ListedBlobs {
-    /// Those that the registry has checked.
+    /// The blobs whose presence in the repository the registry has checked on push.
     checked: BTreeSet<Digest>,
     /// Those of manifests that the runtime has pulled.
     in_runtime: BTreeSet<Digest>,

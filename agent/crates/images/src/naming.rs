@@ -1,4 +1,5 @@
-//! Determines when each of containerd's names got its current target.
+//! Determines when each of containerd's names got its current *target*, the manifest or index that
+//! it points to.
 //!
 //! containerd does not record that. An import, a pull or a new tag updates an existing record and
 //! keeps `created_at`, and any update moves `updated_at`, even a label. The agent therefore
@@ -29,7 +30,8 @@ pub(crate) struct ImageRecord {
     pub(crate) root: ImageContent,
 }
 
-/// The target of each name in containerd's last response, and since when the name has it.
+/// The target of each name in containerd's last response, and since when the name has had that
+/// target.
 pub(crate) struct NamingTimes {
     directory: PathBuf,
     /// The key is the namespace and the name.
@@ -58,7 +60,8 @@ impl NamingTimes {
             let earliest = match self.known.get(&key) {
                 Some((target, since)) if *target == root.digest => *since,
                 Some(_) => image.updated_at,
-                // The history is unknown, but a name cannot get a target before it is stored.
+                // The history is unknown, but a name cannot get a target before that target is
+                // stored.
                 None => stored_at(root).await.unwrap_or(image.created_at),
             };
             // A name that was removed and added again has a new `created_at`.

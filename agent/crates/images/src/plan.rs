@@ -1,7 +1,8 @@
 //! The layers of an image as containerd unpacks them, and a node's progress with them. Members send
 //! these types to each other, so their fields never change.
 //!
-//! A node does not trust a plan. The snapshots' names (*chain IDs*) follow from the *diff IDs*, the
+//! A *plan* lists the layers of one platform of an image. A node does not trust a plan, which may
+//! come from another member. The snapshots' names (*chain IDs*) follow from the *diff IDs*, the
 //! digests of the uncompressed layers. A node commits a snapshot only if the archive that it has
 //! extracted has the plan's diff ID.
 
@@ -153,7 +154,8 @@ impl UnpackPlan {
         config.ok_or(PlanError::NotAnImage)
     }
 
-    /// Plans an image from its manifest and its configuration. `task` finds a layer in the swarm.
+    /// Plans an image from its manifest and its configuration. `task` returns the task under which
+    /// the swarm shares a layer.
     ///
     /// # Errors
     /// See [`PlanError`].
@@ -196,7 +198,8 @@ impl UnpackPlan {
         Ok(plan)
     }
 
-    /// Checks the plan, which may be a member's, and returns its steps from the lowest layer up.
+    /// Checks the plan, which may come from another member, and returns its steps from the lowest
+    /// layer up.
     pub(crate) fn steps(&self) -> Result<Vec<UnpackStep<'_>>, PlanError> {
         if !(1..=LAYERS_MAX).contains(&self.layers.len()) {
             return Err(PlanError::LayerCount);

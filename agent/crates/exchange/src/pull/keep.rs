@@ -42,7 +42,8 @@ impl Pulls {
         Ok(())
     }
 
-    /// Stores the first `count` pieces of a blob, and returns whether it ends up complete.
+    /// Signs and stores `bytes` as the first `count` pieces of a blob, and returns whether the blob
+    /// ends up complete.
     pub(super) async fn fill(
         &self,
         blob: &Arc<Blob>,

@@ -1,9 +1,10 @@
 //! The view of a pull for the status pages: the pieces of each member, and where each piece came
 //! from.
 //!
-//! A pull records the fetcher of each piece, taken from its proof, and the pieces that this node
-//! uploaded to each peer. The rest is assembled on demand. A peer's pieces are known only if it
-//! announced them to this node or received them from it.
+//! A pull records the *fetcher* of each piece, which is the member that got it from the upstream
+//! and signed its proof. A pull also records the pieces that this node uploaded to each peer. The
+//! rest of the view is assembled on demand. A peer's pieces are known only if the peer has
+//! announced them to this node, or has received them from this node.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -22,7 +23,7 @@ const CELLS_MAX: u32 = 128;
 #[derive(Clone, Debug, Serialize)]
 pub struct PullSnapshot {
     pub(super) task: String,
-    /// The repository, or the file.
+    /// The name of the repository without its registry, or the name of the file.
     pub(super) what: String,
     /// The repository with its registry, and with the tag if known.
     pub(super) name: String,
@@ -41,7 +42,8 @@ pub struct PullSnapshot {
     /// What the pull has waited for.
     #[serde(skip)]
     pub(super) waits: Waits,
-    /// Whether this is a part or a segment. Its byte counts and waits are those of its whole file.
+    /// Whether the task is one slice of a file: a part (see `parts`) or a segment (see `segments`).
+    /// The byte counts and waits are then those of the whole file.
     #[serde(skip)]
     pub(super) belongs_to_file: bool,
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use darter_common::table::LruTable;
 use darter_tracker::Digest;
 
-/// Named manifests and blobs, enough for a few hundred images. The least recently used entry is
-/// evicted.
+/// The limit on the manifests and blobs that have a name, enough for a few hundred images. The
+/// least recently used one is forgotten.
 const NAMES_MAX: usize = 8192;
 
 /// The limit on the entries of one manifest that get a name. Images have up to 127 layers.
@@ -42,7 +42,7 @@ impl TaskNames {
     pub fn record_entries(&self, manifest: Digest, entries: impl IntoIterator<Item = Digest>) {
         let mut named = self.by_digest.lock();
         for entry in entries.into_iter().take(ENTRIES_MAX) {
-            // An entry's own name is more specific.
+            // An entry that a client has requested by name keeps that name, which is more specific.
             if !matches!(named.get(&entry), Some(TaskName::Image(_))) {
                 named.put(entry, TaskName::ListedIn(manifest));
             }

@@ -24,12 +24,12 @@ use super::running::{self, Demand, PULLS_MAX};
 /// How often a client tries to join a pull that ends at the same moment.
 const JOIN_ATTEMPTS: usize = 3;
 
-/// Tells whether a stream has ended early because the cache has truncated its blob, which means
-/// that it stores no further pieces (see `task::slow_disk`). Has what is needed to read the rest in
-/// parts.
+/// Tells whether a stream has ended early because the cache has *truncated* its blob: the disk is
+/// too slow, so the cache stores no further pieces (see `task::slow_disk`). Also has what is needed
+/// to read the rest in parts.
 pub(super) struct Truncation {
     pub(super) end: oneshot::Receiver<EarlyEnd>,
-    /// The download of the truncated blob, whose counts the parts continue.
+    /// The download of the truncated blob, whose byte counts the parts add to.
     pub(super) download: Arc<Download>,
     pub(super) opened_at: Instant,
 }
@@ -56,7 +56,8 @@ pub(super) async fn find_or_pull(
     if let Some(blob) = find_excerpt(pulls, &request) {
         return Ok((PullReader::stored(&blob, range).into_stream(None), None));
     }
-    // A long range to the end pulls the whole blob, so that the digest verifies it.
+    // A long, open-ended range pulls the whole blob, because only the whole blob can be checked
+    // against its digest.
     let needed = if RangeRead::new(&request, range.clone()).is_long_tail(pulls.sizes()) {
         tracing::debug!(target: LOG_TARGET, %task, "reading a long tail");
         0..length
@@ -105,8 +106,9 @@ pub(super) async fn find_or_pull(
     ))
 }
 
-/// Returns the requested task if it is an excerpt that has the range. An excerpt is rarely
-/// complete, and needs no pull for the pieces that it has.
+/// Returns the cache's copy of the requested task, if the task is an excerpt (see `excerpt`) and
+/// the copy has the range. An excerpt is rarely complete, and needs no pull for the pieces that it
+/// has.
 fn find_excerpt(pulls: &Pulls, request: &BlobRequest) -> Option<Arc<Blob>> {
     if !is_excerpt(&request.task) {
         return None;

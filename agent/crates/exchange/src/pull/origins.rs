@@ -2,6 +2,11 @@
 //!
 //! An upstream may fail for one user or repository and serve the next. A pull therefore keeps to
 //! one client until a request fails, and then turns to the client that has been ready for longest.
+//! A client is *ready* from its arrival or its last failure on, or from the end of its *pause*,
+//! which is a backoff that the upstream has asked for.
+//!
+//! A *probe* is an extra request with a client's URL and credentials. It tests whether the upstream
+//! responds to that client while one of the pull's requests gets no response.
 
 use std::cmp::Reverse;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -14,8 +19,9 @@ use darter_tracker::RegistryTag;
 use darter_upstream::claims;
 use darter_upstream::{CredentialHash, FileVersion, UpstreamRequest};
 
-/// Clients whose URL and headers are kept. A further client replaces one that has failed, or else
-/// one of the same user, or else the newest of the most frequent URL.
+/// The limit on the clients whose URL and headers are kept. A further client replaces one that has
+/// failed, or else one with the same URL and user, or else the newest client of the URL that most
+/// clients have.
 const CLIENTS_MAX: usize = 16;
 
 /// If credentials expire within this time, the next request may be the last and should fetch as
@@ -46,13 +52,13 @@ impl PullClient {
         }
     }
 
-    /// Returns a tag that identifies only the client's upstream.
+    /// Returns a hash that identifies only the client's upstream.
     pub(super) fn server_tag(&self) -> RegistryTag {
         RegistryTag::of(authority(&self.request))
     }
 
-    /// Returns a tag that identifies the client's upstream and user. Without a readable user name,
-    /// the tag depends on the credentials, so it must not leave this node.
+    /// Returns a hash that identifies the client's upstream and user. Without a readable user name,
+    /// the hash depends on the credentials, so it must not leave this node.
     pub(super) fn account_tag(&self) -> RegistryTag {
         let user = claims::user_name(&self.request.headers).ok_or(self.credential);
         let RegistryTag(server) = self.server_tag();
@@ -92,8 +98,9 @@ pub(super) fn file_name(request: &UpstreamRequest) -> String {
     redact(format_args!("{host}{}", request.url.path()))
 }
 
-/// Returns the tag of a URL and its user. No secret goes into it, because a member could test
-/// guesses against the hash. A user without a readable name thus shares a tag with nobody.
+/// Returns the [`PullClient::tag`] of a URL and its user. No secret goes into it, because a member
+/// could test guesses against the hash. A user without a readable name thus gets a random tag,
+/// which no other client shares.
 fn tag(request: &UpstreamRequest, credential: CredentialHash) -> RegistryTag {
     let url = &request.url;
     let user = if redact(url) != url.to_string() {
@@ -118,8 +125,8 @@ struct QueuedClient {
     has_failed: bool,
     /// Whether a request is testing if the upstream answers this client.
     is_probed: bool,
-    /// The time at which the client last repeated its request to this agent. Sending a probe clears
-    /// it.
+    /// The time at which the client last repeated its request to this agent. Sending a probe for
+    /// the client clears this field.
     asked_again_at: Option<Instant>,
 }
 
@@ -132,7 +139,8 @@ pub(super) struct PullClients {
     has_refusal: bool,
     /// The number of consecutive responses, up to the last, that were slow to begin.
     slow_responses: u32,
-    /// The tag of the last client that was asked to back off.
+    /// The [`PullClient::tag`] of the client whose request last failed with no other client to
+    /// replace it. A pause that this node reports to the home names this tag.
     pub(super) last_paused_tag: RegistryTag,
 }
 
@@ -224,7 +232,7 @@ impl PullClients {
         }
     }
 
-    /// Records a pause that another member has reported for `tag`.
+    /// Records a pause that the home has announced for the clients with this [`PullClient::tag`].
     pub(super) fn pause(&mut self, tag: RegistryTag, until: Instant) {
         for known in self
             .queue
@@ -240,8 +248,8 @@ impl PullClients {
     /// `silent` that was sent at `since`. A client is returned again only after its probe has
     /// ended.
     ///
-    /// `silent` itself is probed once for each later request of its own. Without the agent, that
-    /// request would have reached the upstream.
+    /// `silent` itself is probed once each time that it repeats its request to this agent. Without
+    /// the agent, the repeated request would have reached the upstream.
     pub(super) fn start_probes(
         &mut self,
         silent: &PullClient,
@@ -251,7 +259,8 @@ impl PullClients {
         let mut probed = Vec::new();
         for known in &mut self.queue {
             let is_due = if known.client.is_same(silent) {
-                // The silent request itself has paused this client, so `ready_at` does not count.
+                // The home pauses this client while its request gets no response, so `ready_at`
+                // does not count.
                 known.asked_again_at > Some(since + times::PAUSE)
             } else {
                 known.ready_at <= now
@@ -296,7 +305,9 @@ impl PullClients {
         };
     }
 
-    /// Returns the best client's URL and headers, if all clients can also make much later requests.
+    /// Returns the URL and headers for the next request, if those of all clients will still work
+    /// much later. That is not so if credentials expire, or if a request is for only a part of a
+    /// file.
     pub(super) fn long_lived_request(&self, now: SystemTime) -> Option<&UpstreamRequest> {
         for known in &self.queue {
             let request = &known.client.request;
@@ -331,9 +342,10 @@ impl PullClients {
             || self.best().is_some_and(|best| is_last(&best.request))
     }
 
-    /// Returns whether further requests may speed up the one response for a replaceable file. A
-    /// request that is sent verbatim gets none, because its response may have a checksum, which is
-    /// verified only if it is read to the end.
+    /// Returns whether the pull may fetch *tails*. A file that can be replaced is fetched with one
+    /// response, and a tail is a further request for the file's last pieces, which speeds that up.
+    /// A request whose headers are signed (`verbatim`) gets no tails. Its response may have a
+    /// checksum header, which is verified only if that response is read to its end.
     pub(super) fn may_fetch_tails(&self) -> bool {
         let allows_tails =
             |request: &UpstreamRequest| is_replaceable(request) && request.verbatim.is_none();

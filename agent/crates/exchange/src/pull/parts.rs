@@ -5,8 +5,8 @@
 //! A layer or a smaller file is split only if the cache has no space for all of it, or if its
 //! disk is too slow.
 //!
-//! This file names the parts, and `reader` streams them. `segments` handles files of unknown
-//! length.
+//! This file names the parts, and `reader` streams them. The module `segments` splits files of
+//! unknown length instead.
 
 pub(super) mod reader;
 

@@ -1,5 +1,6 @@
-//! A pull's jobs at peers: opening sessions, reading their frames, and fetching batches. Each job
-//! reports to the node's loop in events.
+//! A pull's jobs at peers: opening sessions, reading their frames, and fetching *batches*, which
+//! are consecutive pieces that travel on one turn. Each job sends its results to the node's loop as
+//! events.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,7 +41,7 @@ pub(super) async fn fetch_pieces(
     let task = *blob.task();
     let first @ PieceIndex(first_index) = pieces.first;
     if limit.is_set() {
-        // The limit delays the next request, so a batch would exceed it in a burst.
+        // The rate limit works by delaying the next request, so a batch would exceed it in a burst.
         pieces.count = 1;
     }
     let started_at = clock::now();
@@ -84,8 +85,8 @@ pub(super) async fn fetch_pieces(
     let is_cross_zone = gossip.is_some_and(|gossip| gossip.is_in_other_zone(peer.id));
     for (piece, proof, bytes) in &received {
         let length = bytes.length();
-        // Count before writing: the write that completes the blob ends the pull, and this job with
-        // it.
+        // Count before writing: the write that completes the blob ends the pull, which aborts this
+        // job.
         context.metrics.record_piece_received(protocol, length);
         if is_cross_zone {
             context.metrics.cross_zone_received_bytes.inc_by(length);
@@ -109,7 +110,8 @@ pub(super) async fn fetch_pieces(
     if !limit.is_set() {
         return PullEvent::Pieces(peer.id, pieces);
     }
-    // The pieces count at once, but the next request waits until the rate limit allows it.
+    // The node hears of the pieces at once, but the next request waits until the rate limit allows
+    // it.
     let _ = handle
         .events
         .send(PullEvent::ThrottledPieces(peer.id, pieces))

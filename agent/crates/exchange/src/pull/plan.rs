@@ -1,8 +1,9 @@
 //! Decides, without IO, where the bytes of one range come from and how they are checked.
 //!
-//! A range is read in the form in which this node or another member has it. Otherwise the whole
-//! blob's task is used if its pieces add little to the range, so that long reads and whole
-//! downloads share their bytes. [`continuation`] decides where a read goes after an interruption.
+//! A range is read in the [`Form`] in which this node or another member has it. If nobody has it,
+//! the whole blob's task is used, provided that rounding the range up to that task's pieces adds
+//! little. Long reads and whole downloads then share their bytes. Otherwise the excerpt is used.
+//! [`continuation`] decides where a read goes after an interruption.
 
 pub(super) mod continuation;
 #[cfg(test)]
@@ -54,7 +55,7 @@ pub(super) struct Knowledge {
     pub(super) is_verified_elsewhere: bool,
     /// Whether this node serves no byte before the digest has matched.
     pub(super) verifies_first: bool,
-    /// Whether the upstream ignores ranges.
+    /// Whether the upstream ignores ranges, and so sends only the whole blob.
     pub(super) is_whole_only: bool,
     /// Whether this node has every byte before the range.
     pub(super) has_start: bool,
@@ -64,11 +65,13 @@ pub(super) struct Knowledge {
     /// Whether the range is the rest of a blob that this node stopped storing because of a slow
     /// disk.
     pub(super) is_start_discarded: bool,
-    /// The length of the scan, or series of consecutive ranges, that the range continues. It is
-    /// `None` for a whole download, for one of several ranges, and after a failure.
+    /// The length of the scan, or series of consecutive ranges, that the range continues. The
+    /// length is in bytes. It is `None` for a whole download, for one of several ranges of a
+    /// request, and after a failure.
     pub(super) scanned_bytes: Option<u64>,
-    /// The bytes that the range would cost its upstream in the form of a whole download
-    /// ([`RangeRead::usual_form`]), and in the excerpt.
+    /// The bytes that the upstream would have to send for the range: first if it is read in the
+    /// form of a whole download ([`RangeRead::usual_form`]), and second if it is read from the
+    /// excerpt.
     pub(super) cost: Option<(u64, u64)>,
     /// The forms in which this node has the range.
     pub(super) local_forms: Vec<Form>,
@@ -94,10 +97,10 @@ pub(super) enum Failure {
 pub(super) enum Check {
     None,
     /// The client has sent `no-cache`, and a second copy of the range exists in this form. That
-    /// copy is compared with the client's bytes, because others may read it.
+    /// copy is compared with the client's bytes, because other clients may read that copy.
     OtherCopy(Form),
-    /// The client resumes a download. The end is withheld until its earlier bytes are found to be
-    /// free of known damage.
+    /// The client resumes a download. The end is withheld until the agent has checked that no wrong
+    /// bytes are known among those that the client received earlier.
     BeforeEnd(Reread),
 }
 
@@ -105,7 +108,7 @@ pub(super) enum Check {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reread {
     Never,
-    /// If a search finds a member that may have served the start.
+    /// Only if a search finds a member that may have served the client the start of the file.
     IfServed,
     Always,
 }
@@ -127,7 +130,8 @@ pub(super) enum Resumption {
     Open,
     /// A range that names the last byte, and is not the read of an archive's table of contents.
     Closed,
-    /// A short range that names the last byte: a table of contents, or the last of many chunks.
+    /// A short range that names the last byte: a table of contents, or the last request of a client
+    /// that downloads the file in many short ranges.
     LastChunk,
 }
 
@@ -178,8 +182,9 @@ impl RangeRead {
         }
     }
 
-    /// Returns whether the range counts as a request for the whole blob, which its digest then
-    /// verifies. It is a resumed download, or one of containerd's parallel requests for a layer.
+    /// Returns whether the range is long, open-ended and in a blob with a digest. The whole blob is
+    /// then pulled, so that its digest can verify it. Such a range is a resumed download, or one of
+    /// containerd's parallel requests for a layer.
     pub(super) fn is_long_tail(&self, sizes: &Sizes) -> bool {
         self.has_digest
             && self.intent.is_open_ended
@@ -199,8 +204,9 @@ impl RangeRead {
 
     /// Returns whether the range is of a kind that an excerpt can serve.
     pub(super) fn suits_excerpt(&self, sizes: &Sizes) -> bool {
-        // A range from the start may begin a download that resumes later. No audit compares the
-        // excerpt of a file in parts with its digest.
+        // A range from the start may begin a download that resumes later, so the digest must cover
+        // its bytes. The module `audit` compares excerpts with digests, but not for a file in
+        // parts.
         let needs_digest =
             self.range.start == 0 && self.has_digest && self.usual_form(sizes) == Form::Parts;
         (1..=sizes.excerpt_bytes_max).contains(&self.bytes())
@@ -258,8 +264,8 @@ impl Planner<'_> {
     /// Returns the form to use if the excerpt is not used.
     fn blob_form(&self) -> Decided<Form> {
         Ok(match self.read.usual_form(self.sizes) {
-            // Release 0.1.0 keeps a file of any length whole. It shares no file
-            // under a digest.
+            // A member of release 0.1.0 stores a file of any length whole. That release shares no
+            // file under a digest, so the members are asked only about other files.
             Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
             _ if self.known.is_start_discarded && self.sizes.is_splittable(self.read.length) => {
                 Form::Parts
@@ -332,8 +338,8 @@ impl Planner<'_> {
             Some(Resumption::LastChunk) if !is_unverified => return Ok(Check::None),
             Some(Resumption::LastChunk) if known.has_start && form == Form::Whole => Reread::Always,
             Some(Resumption::LastChunk) => Reread::Never,
-            // This may be a read of the last tensor of a large model, which must not fetch the
-            // rest.
+            // This may be a read of the last tensor of a large model, which must not fetch the rest
+            // of the model.
             Some(Resumption::Closed) if form == Form::Parts => Reread::Never,
             Some(_) if !is_unverified => Reread::Never,
             Some(_) if known.may_have_served_start || read.is_long_tail(sizes) => Reread::Always,

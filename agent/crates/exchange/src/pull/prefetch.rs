@@ -1,10 +1,10 @@
 //! Fetches layers before their client requests them, as [`darter_swarm::prefetch`] decides, and
 //! connects to their homes.
 //!
-//! One loop owns the pulls that it starts. Each is an ordinary pull without a reader, and uses few
-//! resources ([`darter_swarm::task::Downloader::handle_background`]) until its
-//! client arrives. A blob that completes earlier stays in the cache until the client arrives or is
-//! no longer expected. Requested blobs take priority when space is short.
+//! One loop owns the pulls that it starts. Each of them is an ordinary pull without a reader, and
+//! uses few resources ([`darter_swarm::task::Downloader::handle_background`]) until its client
+//! arrives. A blob that completes earlier stays in the cache until the client arrives or is no
+//! longer expected. Requested blobs take priority when space is short.
 
 pub(super) mod state;
 
@@ -174,7 +174,8 @@ async fn run(pulls: Arc<Pulls>) {
 fn poll_actions(pulls: &Pulls) -> (Vec<PrefetchAction<UpstreamRequest>>, Option<Instant>) {
     let now = clock::now();
     let mut planner = lock(&pulls.prefetch.planner);
-    // A holder with only some of a layer shows that the cluster is downloading it now.
+    // Gossip says how many quarters of a layer each holder has. A holder with only some of them
+    // shows that the cluster is downloading it now.
     let is_spreading = |task: &TaskId| {
         let mut holders = pulls.announced_holders(task).into_iter();
         holders.any(|(_, quarters)| quarters < QUARTERS_ALL)
@@ -191,7 +192,7 @@ fn poll_actions(pulls: &Pulls) -> (Vec<PrefetchAction<UpstreamRequest>>, Option<
     (actions, deadline)
 }
 
-/// Keeps a pull running without a reader until it is dropped.
+/// Keeps a pull running without a reader, until this guard is dropped.
 pub(super) struct BackgroundGuard {
     handle: Arc<PullHandle>,
 }
@@ -259,7 +260,8 @@ async fn fetch(
         _ = guard.handle.wait_for_end() => false,
         () = stop.cancelled() => true,
     };
-    // The bytes are not wasted if another client is reading them.
+    // The planner counts the returned bytes as wasted if the expected client never comes. They are
+    // not wasted if another client is reading them.
     let has_readers = !guard.handle.read_positions().is_empty();
     let bytes = if has_readers {
         0

@@ -55,12 +55,15 @@ pub(super) struct PullReader {
     reader: BlobReader,
     /// Set while the reader depends on a pull.
     registration: Option<ReaderRegistration>,
-    /// The time at which the first read fails if nobody is likely to deliver its piece. It comes
-    /// just before the headers are due, so the client can still get the upstream's own status.
+    /// The time at which the first read fails if nobody is likely to deliver its piece. That is
+    /// just before the proxy has to send the response's headers, so the client can still get the
+    /// upstream's own status.
     early_failure_at: Option<Instant>,
-    /// Whether a rate limit fails the first read before that time. The client then gets the 429.
+    /// Whether the upstream's rate limit fails the first read even before `early_failure_at`. The
+    /// client then gets the 429.
     fails_at_rate_limit: bool,
-    /// If this is set, the stream ends early when its blob is truncated, and says where.
+    /// If this is set, the stream ends early when the cache truncates the blob, which means that a
+    /// slow disk stops it from storing further pieces. The channel then receives the offset.
     early_end: Option<oneshot::Sender<EarlyEnd>>,
 }
 
@@ -76,7 +79,8 @@ impl PullReader {
         }
     }
 
-    /// Reads `range` of a blob whose pull fetches `needed` for that.
+    /// Reads `range` of a blob that is being pulled. The pull fetches the ranges `needed` for this
+    /// reader.
     pub(super) fn pulled(
         handle: Arc<PullHandle>,
         range: Range<u64>,
@@ -101,7 +105,8 @@ impl PullReader {
         self.early_failure_at = None;
     }
 
-    /// Makes the reader wait out a rate limit, if that ends before the headers are due.
+    /// Makes the reader wait out the upstream's rate limit, if the limit ends before the response's
+    /// headers are due.
     pub(super) fn wait_out_short_rate_limits(&mut self) {
         self.fails_at_rate_limit = false;
     }

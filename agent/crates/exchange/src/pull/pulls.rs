@@ -78,7 +78,7 @@ pub struct Pulls {
     pub(super) history: PullHistory,
     /// The agent that finishes the reads after a hot restart.
     pub successor: Successor,
-    /// The bytes that each peer has sent.
+    /// The number of bytes that each peer has sent to this node.
     pub peer_traffic: PeerTraffic,
     // Uploads share these two with pulls.
     pub(crate) vouchers: Arc<Vouchers>,
@@ -176,7 +176,8 @@ impl Pulls {
         self.running.stopping().run_until_cancelled(ended).await;
     }
 
-    /// Returns the peers that have announced a task, each with the quarters of it that it has.
+    /// Returns the peers that have announced a task in gossip, each with the number of quarters of
+    /// the task that it has.
     pub(super) fn announced_holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         match &self.context.gossip {
             Some(gossip) => gossip.holders(task),
@@ -196,17 +197,18 @@ impl Pulls {
         stored.is_some_and(|(_, held)| !held.is_empty()) || !self.announced_holders(task).is_empty()
     }
 
-    /// Chooses between two IDs of one file: `task`, and the ID that `earlier` releases give it.
-    /// Returns `earlier` if a member is known to hold it, unless this node has all of `task`. The
-    /// client must have a grant for both.
+    /// Chooses between two IDs of one file: `task`, and `earlier`, which earlier releases give the
+    /// file. Returns `earlier` if a member is known to hold that task, unless this node has all of
+    /// `task`. The client must have a grant for both.
     #[must_use]
     pub fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId {
         let is_earlier = self.is_known_to_be_held(&earlier) && self.find_complete(&task).is_none();
         if is_earlier { earlier } else { task }
     }
 
-    /// Returns the note, a short text, that the home of `name` stores for the cluster. If there is
-    /// a `text`, it replaces the note first.
+    /// Returns the note, a short text, that the home of `name` stores for the cluster. `name` is
+    /// only the note's key, and need not be the ID of any content. If there is a `text`, that text
+    /// replaces the note first.
     pub async fn note(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         let context = &self.context;
         let home = context.tracker.home(&name).zip(context.gossip.as_ref());

@@ -1,11 +1,12 @@
 //! [`RangeReader`], which tracks the position of a read and continues it after an interruption.
 //!
 //! The reader decides nothing: [`continuation`] names each place to try, and the reader opens the
-//! rest there.
+//! rest there. The *supplier* is whoever delivers the bytes at the moment: this agent's cache, the
+//! agent's successor after a hot restart, or the upstream.
 //!
 //! A file in parts has one reader for the client's range, and below it one for each part. The
-//! file's digest is computed between the two, in `parts::reader`. It therefore keeps running when a
-//! part continues at the successor or at the upstream.
+//! file's digest is computed between the two, in `parts::reader`. The hashing therefore goes on
+//! when a part continues at the successor or at the upstream.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -43,7 +44,8 @@ pub(super) enum Consumer {
     File(Arc<Download>),
     /// A caller that needs exactly this task.
     Task,
-    /// A retired agent, which has the client.
+    /// The agent that this one has replaced in a hot restart. The client is still connected to that
+    /// agent.
     Predecessor,
 }
 
@@ -56,7 +58,8 @@ pub(super) struct RangeReader {
     opened_at: Instant,
     /// The bytes of `read` that have been returned. This is the reader's position.
     delivered_bytes: u64,
-    /// Their CRC, if they are unverified and another supplier would have to compare them.
+    /// The CRC of the returned bytes, if they are the start of a whole blob that is not verified
+    /// yet. A new supplier compares it with the start of its own copy (see `remainder`).
     checksum: Option<crc32fast::Hasher>,
     supplier: Supplier,
     /// The supplier's bytes from the position on.
@@ -121,7 +124,8 @@ impl RangeReader {
     async fn next(&mut self) -> Result<Option<Bytes>, PullError> {
         loop {
             if self.refresh.is_some() && self.rest().is_empty() {
-                // The client has the upstream's bytes, whatever the cache finds in its own.
+                // The client has the upstream's bytes, so it does not matter whether the cache's
+                // copy passes its own checks.
                 return Ok(None);
             }
             let (cause, stage, error) = match self.next_before_deadline().await {
@@ -168,8 +172,8 @@ impl RangeReader {
         if let Some(checksum) = &mut self.checksum {
             checksum.update(&chunk);
         }
-        // The client's next request must not find the wrong pieces, so they are reported before
-        // the last chunk leaves.
+        // The client's next request must not find the wrong pieces, so the members are told to
+        // discard them before the last chunk leaves.
         if self.rest().is_empty()
             && let Some(refresh) = &mut self.refresh
             && refresh.has_wrong_pieces()
@@ -181,7 +185,7 @@ impl RangeReader {
         Ok(fresh.unwrap_or(chunk))
     }
 
-    /// Opens `self.read` in the cache, or else wherever the plan continues it.
+    /// Opens `self.read` in the cache, or else wherever [`continuation`] says.
     async fn open_read(&mut self) -> Result<(), PullError> {
         loop {
             let refresh = self
@@ -251,7 +255,8 @@ impl RangeReader {
         Ok(())
     }
 
-    /// Carries out the plan's steps until one succeeds. `error` is the failure behind `cause`.
+    /// Carries out the steps of [`continuation`] until one succeeds. `error` is the failure behind
+    /// `cause`.
     async fn recover(
         &mut self,
         cause: Cause,
@@ -454,8 +459,9 @@ impl RangeReader {
         self.scope().may_change_supplier()
     }
 
-    /// Returns the request, if this reader applies the client's intent to it. Otherwise the readers
-    /// of the parts do, or the predecessor does.
+    /// Returns the request, if this reader is the one that acts on its [`Intent`], such as
+    /// `no-cache`. Otherwise the readers of the parts do that, or the agent that this one has
+    /// replaced.
     fn own_request(&self) -> Option<&BlobRequest> {
         match &self.read {
             TaskRead::Blob(request) if self.may_change_supplier() => Some(request),
@@ -478,8 +484,8 @@ impl RangeReader {
     }
 }
 
-/// Returns the stream if it opens within `limit`. Its error is dropped, because the client is told
-/// of the failure that has interrupted its read.
+/// Returns the stream if it opens within `limit`. An error of `opening` is dropped, because the
+/// client is told of the failure that has interrupted its read.
 async fn within(
     limit: Option<Duration>,
     opening: impl Future<Output = Result<BlobStream, PullError>>,

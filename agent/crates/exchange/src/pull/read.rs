@@ -28,7 +28,8 @@ use super::task_read::TaskRead;
 use super::withhold::withhold_end;
 use super::{audit, excerpt};
 
-/// The ranges of one request that are planned at a time. Each part of a large file needs a search.
+/// The ranges of one request that are planned at a time. Planning a range of a large file asks the
+/// members for each of its parts.
 const CONCURRENT_PLANS_MAX: usize = 32;
 
 /// Opens the ranges of a request, whose bytes then follow each other in one stream. Most failures
@@ -89,8 +90,8 @@ impl Pulls {
     }
 }
 
-/// Opens several ranges. All are fetched from the start, so that they share requests to their
-/// upstream.
+/// Opens several ranges. The fetching of all of them begins at once, so that they share requests to
+/// their upstream.
 async fn open_several(
     blob: RequestedBlob,
     ranges: Vec<Range<u64>>,
@@ -229,7 +230,8 @@ impl OtherCopy {
 
     async fn refresh_unless_equal(&self, expected_checksum: u32) {
         if self.client_reads_verified_blob {
-            // This needs no upstream. A pull of the excerpt ends in an audit against the digest.
+            // This needs no upstream. The other copy is the excerpt. At the end of a pull of the
+            // excerpt, the module `audit` checks it against the digest.
             let BlobRequest { task, length, .. } = *self.blob.request;
             let pulls = self.blob.pulls.clone();
             let range = self.range.clone();
@@ -288,7 +290,8 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         let mut bytes = open_checked(PlannedRange::new(whole, 0..length, None).await).await?;
         while bytes.try_next().await?.is_some() {}
     }
-    // The client may have its first bytes from the excerpt.
+    // The client may have its first bytes from the excerpt, so the check of the excerpt against the
+    // digest must end first.
     if let Some(audit) = audit::latest(pulls, task) {
         audit.await;
     }

@@ -1,8 +1,8 @@
 //! What this node remembers about the reads of its clients: which ranges they have read, which
 //! members have those ranges, and which files are being read in parts or segments.
 //!
-//! `plan` decides later reads from this. All of it is bounded, and a forgotten entry costs at most
-//! a repeated request.
+//! `plan` decides later reads from these records. All of them are bounded, and a forgotten entry
+//! costs at most a repeated request.
 
 use std::ops::Range;
 use std::path::Path;
@@ -31,7 +31,8 @@ const TASKS_MAX: usize = 512;
 /// The number of consecutive ranges after which a client is expected to keep reading in order.
 const SCAN_READS_MIN: u32 = 3;
 
-/// The number of large files whose status stays available. The oldest is forgotten.
+/// The number of files in parts whose length and received bytes are remembered. The oldest is
+/// forgotten.
 const LARGE_FILES_MAX: usize = 64;
 
 /// The number of blobs for which this node remembers whether only container runtimes have read them
@@ -63,7 +64,7 @@ struct RecentReads {
     whole_only_until: Option<Instant>,
     /// Whether a copy has been streamed without being stored, because the disk was too slow.
     was_stream_only: bool,
-    /// The stored pieces when `audit` started.
+    /// The numbers of stored pieces when the audit in the field `audit` started.
     audited: StoredPieces,
     audit: Option<Audit>,
 }
@@ -75,13 +76,14 @@ pub(super) struct StoredPieces {
     pub(super) of_excerpt: u32,
 }
 
-/// Completes when an audit ends.
+/// Completes when an *audit* ends, which is the check of a blob's excerpt against its digest.
 pub(super) type Audit = Shared<BoxFuture<'static, ()>>;
 
 /// One search for the members' pieces of a task, which concurrent reads share.
 pub(super) struct CachedSearch {
     started_at: Instant,
-    /// The holders in gossip when the search started.
+    /// The holders in gossip when the search started, each with the number of quarters of the task
+    /// that it had.
     announced: Vec<(NodeId, u8)>,
     /// The pieces that at least one member has.
     pub(super) held: OnceCell<Bitmap>,
@@ -127,8 +129,9 @@ impl Reads {
         access(recent.get_or_insert_mut(task, RecentReads::default))
     }
 
-    /// Records the read of a range. Returns the length of the scan (the series of consecutive
-    /// ranges) that it continues, or 0 if there is none or it has too few ranges.
+    /// Records the read of a range. Returns the length in bytes of the scan (the series of
+    /// consecutive ranges) that the range continues, or 0 if there is no scan or the scan has too
+    /// few ranges.
     pub(super) fn record_scan(&self, task: TaskId, range: &Range<u64>) -> u64 {
         self.with_recent(task, |reads| {
             if reads.scan.end != range.start {
@@ -188,8 +191,7 @@ impl Reads {
         self.with_recent(task, |reads| reads.audited = StoredPieces::default());
     }
 
-    /// Returns the recently read blob that an excerpt belongs to. Any other task is its own
-    /// original.
+    /// Returns the recently read blob that an excerpt belongs to. Returns any other task unchanged.
     pub(super) fn original_of(&self, task: TaskId) -> Option<TaskId> {
         if !excerpt::is_excerpt(&task) {
             return Some(task);
@@ -263,8 +265,8 @@ impl Reads {
         Arc::strong_count(&self.parts_in_use) as u64 - 1
     }
 
-    /// Records a request for a blob. A request without a client, such as a preheat, counts as one
-    /// that is not from a container runtime.
+    /// Records a request for a blob. A request without a client, such as one of `darter preheat`,
+    /// counts as one that is not from a container runtime.
     pub(super) fn record_use(&self, task: TaskId, client: Option<&ClientIdentity>) {
         if task.content().is_none() {
             return;

@@ -2,7 +2,8 @@
 //!
 //! A container runtime does not ask for a layer twice, so the cached copy serves only other nodes.
 //! A task's home already picks a few holders to advertise it, which means to announce it in gossip.
-//! Those keep the layer whatever others do, so no order of decisions loses the last copy.
+//! Those holders store the layer whatever other nodes do, so the last copy is never lost, in
+//! whichever order the nodes decide.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
 //! Fetches a range, or a file without a digest, again for `Cache-Control: no-cache`.
 //!
-//! No digest covers these, so wrong bytes from the upstream can stay in the cluster. The client
-//! receives the upstream's bytes, which are compared with the cluster's. If the upstream twice
-//! sends the same different bytes, the members discard the copies that contain the old ones.
+//! No digest covers a range or such a file, so wrong bytes from the upstream can stay in the
+//! cluster. The client receives the upstream's bytes, which are compared with the cluster's. If the
+//! upstream twice sends the same different bytes, the members discard the copies that contain the
+//! old bytes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -91,11 +92,13 @@ pub(super) struct RefreshedRange {
     /// The upstream's response, from the first piece that was not fetched for this request, and the
     /// offset at which it ends.
     response: Option<(RangeBody, u64)>,
-    /// Whether the upstream may serve ranges.
+    /// Whether the upstream is assumed to serve ranges. It is cleared once the upstream ignores
+    /// one.
     has_ranges: bool,
-    /// The piece that is being compared.
+    /// The piece that is being compared, and the digest of its cached bytes.
     compared: Option<(PieceIndex, PieceDigest)>,
-    /// The pieces to report, each with its digest unless it was still arriving.
+    /// The pieces that differ from the upstream's bytes, and that the members must be told of. Each
+    /// has the digest of its cached bytes, unless it was still arriving.
     wrong: BTreeMap<PieceIndex, Option<PieceDigest>>,
 }
 
@@ -194,7 +197,8 @@ impl RefreshedRange {
         upstream.fetch_urgent(origin, range, *length).await
     }
 
-    /// Returns a future that reports the wrong pieces, and that can outlive the response.
+    /// Returns a future that tells the members of the wrong pieces, and that can outlive the
+    /// response.
     fn report(&self) -> impl Future<Output = ()> + use<> {
         let pulls = self.pulls.clone();
         let blob = self.blob.clone();

@@ -6,7 +6,8 @@ use darter_tracker::{NodeId, RegisterRequest, TaskId, Tracker as _};
 use super::pulls::Pulls;
 
 impl Pulls {
-    /// Registers a stored blob with its current home, and announces it if the home requests that.
+    /// Registers a stored blob with its current home, and announces it in gossip if the home
+    /// requests that.
     pub async fn announce_to_home(&self, task: TaskId) {
         if let Some(home) = self.context.tracker.home(&task) {
             self.announce_stored(home, task, true).await;

@@ -2,9 +2,9 @@
 //! supplier has delivered its start.
 //!
 //! A client that reads a whole blob relies on the agent to verify it, but the first supplier has
-//! left before that check. So the new supplier also reads the whole blob a second time. The
-//! client's end is withheld until that read has passed its checks and has matched the client's
-//! bytes.
+//! left before that check. So the new supplier also reads the whole blob a second time. The last
+//! bytes are withheld from the client until that second read has passed its checks, and has matched
+//! the bytes that the client has received.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(super) async fn from_upstream(
     let open_at_upstream = |read| {
         let pulls = pulls.clone();
         async move {
-            // The other reads have no request that could fetch a range.
+            // The other kinds of `TaskRead` have no request that could fetch a range.
             let TaskRead::Blob(request) = read else {
                 return Err(PullError::Stopping);
             };
@@ -82,7 +82,7 @@ fn compare_at_end(bytes: BlobStream, checked: BlobStream) -> BlobStream {
         hasher.update(&chunk);
         ready(Ok(hasher))
     });
-    // The check has a task of its own, so that it does not wait for the client.
+    // The check has a tokio task of its own, so that it does not wait for the client.
     let expected = AbortOnDropHandle::new(tokio::spawn(expected));
     let start = (bytes, Box::new(blake3::Hasher::new()), expected);
     let chunks = stream::try_unfold(start, |(mut bytes, mut hasher, expected)| async move {

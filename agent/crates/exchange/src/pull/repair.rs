@@ -1,5 +1,6 @@
 //! Fetches data from peers without a client request: pieces that are corrupt on disk, and tasks
-//! that an operator orders.
+//! that an operator's command asks for. It also *scrubs* the cache, which means reading and
+//! verifying the stored blobs to find corrupt pieces.
 //!
 //! The upstream is not used, because no client has supplied credentials. Pieces that no peer has
 //! are fetched when the next client requests the blob.
@@ -79,7 +80,8 @@ impl Pulls {
         false
     }
 
-    /// Fetches a task from peers only. A segment's bytes are counted towards `file`.
+    /// Fetches a task from peers only. If the task is a segment of a file of unknown length, its
+    /// bytes are counted towards that `file`.
     pub(super) async fn fetch_from_peers_for(
         self: &Arc<Self>,
         task: TaskId,

@@ -32,11 +32,12 @@ pub struct BlobRequest {
     /// normally stays whole.
     #[serde(default)]
     pub is_file: bool,
-    /// What the client means by its request.
+    /// What the client's ranges and other headers say about its purpose.
     #[serde(default)]
     pub intent: Intent,
     /// Whether the client can no longer be sent an error status. The read then waits for a failing
-    /// upstream as long as the pull does. Otherwise it fails before the headers are due.
+    /// upstream as long as the pull does. Otherwise the read fails before the proxy has to send the
+    /// response's headers.
     #[serde(rename = "holds_out")]
     pub is_committed: bool,
     /// The client, if it can be identified. Layers of manifests that it received may be prefetched.
@@ -74,8 +75,9 @@ impl BlobRequest {
 /// Lets the upstream send the rest of a response, with one request, when the swarm cannot finish
 /// it.
 ///
-/// This is for requests whose signature expires. A response that has begun outlasts its signature,
-/// but a pull keeps sending new requests, which the upstream would then refuse.
+/// This is for signed requests, such as those to S3, whose signature expires. An upstream's
+/// response that has begun outlasts the signature, but a pull keeps sending new requests, which the
+/// upstream would then refuse.
 #[derive(Debug)]
 pub struct Takeover {
     deadline: Option<Instant>,
@@ -128,7 +130,8 @@ pub struct Intent {
     /// Whether the client may append its one range to bytes from an earlier response, without
     /// verifying the result.
     pub may_resume: bool,
-    /// Whether the client resumes a download with a closed range, such as `bytes=100-199`.
+    /// Whether the client's program is known to resume a download with a closed range, such as
+    /// `bytes=100-199`.
     pub resumes_closed: bool,
     /// Whether the client has sent `no-cache`. It then gets the upstream's bytes, unless the
     /// cluster's are verified by a digest.

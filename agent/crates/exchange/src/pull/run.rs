@@ -1,4 +1,7 @@
-//! Fetches a run from the upstream, and reports to the node's loop in events.
+//! Fetches a run, which is consecutive pieces, from the upstream with one range request. Sends its
+//! progress to the node's loop as events.
+//!
+//! A *batch* is consecutive pieces of a run that are stored together.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -48,12 +51,14 @@ pub(super) enum RunError {
     Unwanted,
 }
 
-/// A piece that has been read. Readers follow its arrival until it is stored, so they see no gap.
+/// A piece that has been read. Clients read its bytes from the `PieceArrival`, which therefore
+/// lives until the piece is in the store.
 type ReadPiece<'a> = (PieceArrival<'a>, Vec<Bytes>);
 
 impl Run {
-    /// Fetches `pieces` with one range request. The node's loop paces the run: its `credits` are
-    /// the lengths of the batches that may be read. Returns an event if the run has failed.
+    /// Fetches `pieces` with one range request. The node's loop controls the run's speed through
+    /// `credits`: each credit allows the next batch, and is its number of pieces. Returns an event
+    /// if the run has failed.
     pub(super) async fn fetch(
         &self,
         pieces: PieceRange,
@@ -101,11 +106,12 @@ impl Run {
             credit -= 1;
             let began = clock::now();
             self.extend_batch(&mut unstored, &mut body, piece).await?;
-            // The batch must also be stored by then.
+            // This estimates when the next piece would be done. It allows twice the time of this
+            // piece, and a moment to store the batch.
             let next_piece_due = clock::now() + 2 * clock::since(began) + times::PULSE;
-            // The run ends between two pieces if the agent would stop within the next. It does not
-            // end before its last piece, which may be short, because a signed URL may allow no
-            // further request.
+            // The run ends between two pieces if the agent would stop within the next piece. It
+            // does not end before its last piece, which may be short, because a signed URL may
+            // allow no further request.
             let has_several_left = piece.0 + 2 < pieces.end();
             if has_several_left && self.pulls.running.stops_before(next_piece_due) {
                 break;
@@ -158,7 +164,8 @@ impl Run {
         }
     }
 
-    /// Waits for the response headers, and periodically reports that the upstream is still working.
+    /// Waits for the response headers, and periodically tells the node's loop that the request is
+    /// still waiting.
     pub(super) async fn await_headers<T>(&self, response: impl Future<Output = T>) -> T {
         let events = &self.handle.events;
         let still_waiting = || PullEvent::RunAwaitsHeaders(self.id);
@@ -206,7 +213,7 @@ impl Run {
         Ok(bytes)
     }
 
-    /// Stores and reports the consecutive pieces in `unstored`, if there are any.
+    /// Stores the consecutive pieces in `unstored`, if there are any, and tells the node's loop.
     async fn store_batch(&self, unstored: &mut Vec<ReadPiece<'_>>) -> Result<(), RunError> {
         let Some((arrival, _)) = unstored.first() else {
             return Ok(());
@@ -219,7 +226,7 @@ impl Run {
         self.store(pieces, chunks.concat()).await
     }
 
-    /// Signs and stores pieces, and reports them.
+    /// Signs and stores pieces, and tells the node's loop.
     pub(super) async fn store(
         &self,
         pieces: PieceRange,
@@ -270,8 +277,8 @@ pub(super) async fn sign_and_store(
     let geometry = *blob.geometry();
     let buffers = context.store.buffers().clone();
     let mut joined = None;
-    // The iterator is lazy. It runs on the writing thread, which so hashes the bytes while they are
-    // in its CPU cache.
+    // The iterator is lazy. It runs on the writing thread, which therefore hashes the bytes while
+    // they are in its CPU cache.
     let signed = pieces.iter().map(move |piece| {
         let bytes = joined.get_or_insert_with(|| buffers.join(&chunks));
         let bytes = bytes.split_to(geometry.piece_length(piece) as usize);

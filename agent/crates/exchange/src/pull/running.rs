@@ -159,7 +159,8 @@ impl RunningPulls {
         self.stopping.is_cancelled()
     }
 
-    /// Stops every pull and waits for their ends. Without a successor, responses are aborted.
+    /// Stops every pull and waits for their ends. Their clients' responses are aborted, unless a
+    /// successor continues them after a hot restart.
     pub async fn stop(&self) {
         self.stopping.cancel();
         self.jobs.close();
@@ -175,7 +176,8 @@ pub(super) struct Demand<'a> {
     pub(super) ranges: &'a [Range<u64>],
     /// The request with which the pull may contact the upstream. Without one, only peers are used.
     pub(super) client: Option<PullClient>,
-    /// The download of the file that the task is a part or a segment of.
+    /// The download of the whole file, if the task is one slice of it: a part (see `parts`) or a
+    /// segment (see `segments`).
     pub(super) file: Option<Arc<Download>>,
     /// The number of running pulls at which no further one starts.
     pub(super) pulls_max: usize,
@@ -293,8 +295,8 @@ fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64
             }
         }
     }
-    // Claiming the whole length fails for a blob that cannot fit, which is then read in parts. That
-    // is better even if this client wants little of it.
+    // Claiming the whole length fails for a blob that cannot fit, which is then read in parts.
+    // Parts are better for such a blob, even if this client wants little of it.
     if missing_bytes > 0 && pulls.sizes().is_splittable(*length) && !is_excerpt(task) {
         *length
     } else {
@@ -302,7 +304,7 @@ fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64
     }
 }
 
-/// A pull's entry in [`RunningPulls`]. Dropping it removes the pull.
+/// A pull's entry in [`RunningPulls`]. Dropping the entry removes the pull.
 pub(super) struct PullEntry {
     pub(super) pulls: Arc<Pulls>,
     pub(super) handle: Arc<PullHandle>,
@@ -351,14 +353,16 @@ pub(super) struct PullHandle {
     pub(super) download: Arc<Download>,
     /// Whether the pull began for some ranges only, and so has claimed no space for the whole blob.
     began_with_ranges: bool,
-    /// Whether the task is a segment or a part of a file. The file's reader then reports the
-    /// outcome.
+    /// Whether the task is a segment or a part of a file. The file's reader then logs and records
+    /// the outcome, in place of the pull.
     pub(super) belongs_to_file: bool,
     /// Whether no byte is served before the whole blob is verified.
     verifies_first: bool,
-    /// The fetcher and the recipients of each piece.
+    /// For each piece, the member that fetched it from the upstream, and the peers that this node
+    /// has sent it to.
     pub(super) piece_log: PieceLog,
-    /// Whether a client has received bytes. Its response can then no longer be replaced.
+    /// Whether a client has received bytes. The proxy can then no longer forward its request to the
+    /// upstream instead.
     pub(super) has_served: AtomicBool,
     /// The number of prefetches and background fetches that keep the pull running without a reader.
     pub(super) prefetchers: AtomicUsize,

@@ -1,5 +1,6 @@
 //! Shares the blobs of this node's container runtime with peers. The blobs are read one at a time,
-//! and this node signs their pieces as if they had come from an upstream.
+//! and this node signs their pieces as if they had come from an upstream. The store calls that an
+//! *import*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ pub struct RuntimeBlobSharer {
     limit: RateLimit,
     /// The blobs still to read, in reverse order.
     pending: Vec<RuntimeBlob>,
-    /// The blobs that must not be read again.
+    /// The blobs that cannot be shared, and so are not read again.
     rejected: BTreeSet<TaskId>,
     /// A download that the runtime began after this time could have used this agent.
     started_at: SystemTime,
@@ -89,7 +90,8 @@ impl RuntimeBlobSharer {
                 && !sharer.rejected.contains(&task)
                 && sharer.share(blob).await
             {
-                // The home may have stopped waiting, or be of a release that does not search.
+                // The home may have stopped waiting, or be of a release that does not search the
+                // members for holders. So this node registers the blob with the home.
                 let pulls = sharer.pulls.clone();
                 let announce = async move { pulls.announce_to_home(task).await };
                 sharer.pulls.running.spawn(announce);
@@ -116,7 +118,8 @@ impl RuntimeBlobSharer {
             );
         }
         self.last_error = message;
-        // A blob that the runtime has downloaded while this agent was running may have bypassed it.
+        // A blob that the runtime has downloaded while this agent was running may have bypassed the
+        // agent.
         let bypasses = &self.pulls.context.metrics.bypasses;
         for blob in found.iter().filter(|blob| blob.began > self.started_at) {
             bypasses.record_stored(*blob.task.digest(), blob.length, blob.changed);

@@ -1,5 +1,6 @@
 //! Fetches a *scattered run*, which is one lease for many short ranges of an excerpt, with one
-//! request if the upstream allows that.
+//! request if the upstream allows that. An excerpt is a second task with a blob's bytes in small
+//! pieces. Below, each of the ranges is called a run.
 //!
 //! Many upstreams serve only one range at a time, or limit the length of a header. They get fewer
 //! ranges per request, and several requests at once.
@@ -40,7 +41,7 @@ impl Run {
             limits.get(&self.upstream_request)
         };
         // A lower limit is remembered only if the server has declined the ranges as such. Any other
-        // failure must not hold its other clients to fewer ranges.
+        // failure must not limit the server's other clients to fewer ranges.
         let mut is_server_limit = true;
         while rest.len() > 1 && limit > 1 {
             let (runs, later) = rest.split_at(limit.min(rest.len()));

@@ -5,8 +5,9 @@
 //! be shared.
 //!
 //! A segment's offset determines its length, so every member splits a file alike. Only the last
-//! segment is shorter. To guarantee that a shorter one exists, each segment ends with one padding
-//! byte.
+//! segment is shorter. A short segment thus marks the end of the file. Each segment ends with one
+//! padding byte, so that the last segment is never empty, even if the file ends exactly where a
+//! full segment does.
 
 pub(super) mod readers;
 mod source;
@@ -54,7 +55,7 @@ const CONCURRENT_SEGMENTS_MAX: usize = 3;
 /// *claim*: the permission to read the upstream for the cluster.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// Reads of the upstream that may fail after a client has received the first bytes.
+/// The number of reads of the upstream that may fail after a client has received the first bytes.
 const FAILURES_MAX: u32 = 4;
 
 /// Chunks that are read from the store ahead of a client.
@@ -102,7 +103,7 @@ struct SegmentedFile {
 }
 
 impl SegmentedFile {
-    /// Streams the whole file to a client and reports the outcome.
+    /// Streams the whole file to a client, and logs and records the outcome.
     async fn deliver(self, client: &mpsc::Sender<Result<Bytes, PullError>>) {
         let pulls = &self.pulls;
         let started_at = Instant::now();
@@ -114,8 +115,8 @@ impl SegmentedFile {
         };
         let was_reading = lock(&delivery.upstream_read).take().is_some();
         let has_read_upstream = was_reading || delivery.failures.load(Ordering::Relaxed) > 0;
-        // The successor of a stopping agent continues the read, and so does another client's
-        // delivery.
+        // The stored segments are discarded only if nobody continues the read. The successor of a
+        // stopping agent continues it, and so does another client's delivery.
         let is_unfinished = ended
             .as_ref()
             .is_err_and(|error| *error != PullError::Stopping);
@@ -158,7 +159,7 @@ impl SegmentedFile {
         TaskId::file(*hasher.finalize().as_bytes())
     }
 
-    /// Returns the length of a segment if this node or another member has it.
+    /// Returns the length of the segment at `offset` if this node or another member has it.
     async fn length(&self, offset: u64) -> Option<u64> {
         let segment = self.segment(offset);
         let context = &self.pulls.context;
@@ -195,7 +196,7 @@ impl SegmentDelivery {
             upstream_read: Mutex::default(),
             failures: AtomicU32::new(0),
             next_offset: AtomicU64::new(0),
-            // Jitter keeps all members from reading the upstream at once.
+            // Jitter prevents the members from all reading the upstream at once.
             claim_timeout: times::LONGEST_WAIT.mul_f64(1.0 + rand::rng().random::<f64>()),
         }
     }
@@ -279,7 +280,7 @@ impl SegmentDelivery {
         let mut attempts = 0;
         loop {
             if let Some(blob) = pulls.find_complete(&segment) {
-                // The offsets of later segments depend on the announced length.
+                // The offsets of later segments depend on the `length` that `find` has returned.
                 if blob.geometry().length() != length {
                     return Err(UpstreamError::Changed.into());
                 }
@@ -291,7 +292,8 @@ impl SegmentDelivery {
                     .fetch_from_peers_for(segment, length, Some(self.file.download.clone()))
                     .await
                 {
-                    // A client that has received nothing yet can be passed through to the upstream.
+                    // If the client has received nothing yet, the proxy can forward its request to
+                    // the upstream.
                     Err(error) if offset == 0 => return Err(error),
                     Err(_) => sleep(RETRY_DELAY).await,
                     Ok(_) => {}
@@ -308,8 +310,8 @@ impl SegmentDelivery {
         }
     }
 
-    /// Waits until this node has read a segment from the upstream. Returns `false` if it is not
-    /// going to.
+    /// Waits until this node has read a segment from the upstream. Returns `false` if no read of
+    /// this node is going to store that segment.
     async fn wait_for_upstream_read(&self, offset: u64) -> Result<bool, PullError> {
         let read = {
             let mut current = lock(&self.upstream_read);
@@ -332,7 +334,8 @@ impl SegmentDelivery {
         let before = self
             .failures
             .fetch_add(u32::from(is_new), Ordering::Relaxed);
-        // A client that has received nothing yet can be passed through to the upstream.
+        // If the client has received nothing yet, the proxy can forward its request to the
+        // upstream.
         if self.next_offset.load(Ordering::Relaxed) == 0 || before >= FAILURES_MAX {
             return Err(error);
         }

@@ -1,4 +1,8 @@
 //! The saved list of the tasks that this node has read in parts or short ranges.
+//!
+//! Such bytes are stored under other IDs: those of the parts, or of the task's excerpt. These IDs
+//! are hashes and cannot be traced back, so `by_digest` needs this list to find the bytes of a
+//! digest.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -17,7 +21,7 @@ const FILE: SavedFile = SavedFile {
 };
 
 /// The limit on the listed tasks. Beyond it the oldest small task is forgotten, or else the oldest.
-/// A forgotten task can be found only by its own ID, and not by its digest.
+/// The parts and the excerpt of a forgotten task can no longer be found by its digest.
 const SPLIT_TASKS_MAX: usize = 4096;
 
 /// The tasks with a digest that this node has read in parts or short ranges, oldest first.

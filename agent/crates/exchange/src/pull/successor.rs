@@ -1,8 +1,8 @@
 //! The connection to the successor, which finishes this agent's reads after a hot restart.
 //!
 //! The successor supplies the rest of one task. Everything above that, such as the digest of a file
-//! in parts, stays with the agent that has the client. `serve` is the successor's side, and `wire`
-//! has the messages.
+//! in parts, stays with this agent, to which the client is still connected. `serve` is the
+//! successor's side, and `wire` has the messages.
 
 mod serve;
 mod wire;
@@ -54,7 +54,8 @@ impl Successor {
         self.send(&Request::Read(read, delivered)).await
     }
 
-    /// Has the successor run `wrong_bytes::notify` with these arguments, and returns the result.
+    /// Has the successor handle a notice about wrong bytes, and send it to `member_count` other
+    /// members (`wrong_bytes::notify`). Returns whether any of them has replied with `true`.
     pub(super) async fn notify(
         &self,
         task: TaskId,

@@ -1,5 +1,6 @@
 //! The input and output of one pull: its streams, upstream responses and readers. The node's loop
-//! owns it, passes its events to the [`Node`], and has it carry out the node's outputs.
+//! owns a [`PullIo`] for each pull. The loop passes the pull's events to the [`Node`], and has the
+//! `PullIo` carry out the node's outputs.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -96,8 +97,8 @@ pub(crate) struct PullIo {
     clients: PullClients,
     readers: PullReaders,
     status: PullStatus,
-    /// The request that shows whether the upstream serves ranges, before a slow disk makes the
-    /// clients continue in parts.
+    /// The job that tests whether the upstream serves ranges. Only if it does may the clients
+    /// continue in parts when the disk is too slow (see `slow_disk`).
     parts_probe: Option<AbortHandle>,
 }
 
@@ -336,8 +337,8 @@ impl PullIo {
 
 /// Creates the tracing span of a pull.
 fn span_for(task: &TaskId) -> tracing::Span {
-    // Many lines have the whole ID as a field. The span has its start, which for a layer is the
-    // twelve digits that container runtimes show.
+    // Many log lines have the whole ID as a field. The span has only the start of the ID, which for
+    // a layer is the twelve digits that container runtimes show.
     let mut short_id = task.to_string();
     short_id.truncate("sha256:".len() + 12);
     // A span of level `ERROR` is shown with every line, whatever the log filter's level.

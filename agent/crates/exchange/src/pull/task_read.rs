@@ -27,7 +27,7 @@ pub(super) enum TaskRead {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Delivered {
     pub(super) length: u64,
-    /// Their CRC-32, if they begin a whole blob that has not been verified.
+    /// The CRC-32 of those bytes, if the client reads a whole blob that has not been verified.
     pub(super) checksum: Option<u32>,
 }
 
@@ -59,8 +59,8 @@ impl TaskRead {
         range.start.saturating_add(delivered_bytes)..range.end
     }
 
-    /// Returns whether this reads all of a blob or file. A part does not count, because it is
-    /// checked with its file.
+    /// Returns whether this reads all of a blob or file. All of a part (see `parts`) does not
+    /// count, because the digest of its file checks it.
     pub(super) fn is_whole(&self) -> bool {
         match self {
             Self::Blob(request) => request.is_whole() && request.origin.part.is_none(),

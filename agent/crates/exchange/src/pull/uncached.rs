@@ -37,7 +37,8 @@ pub(super) async fn open(
         Some(digest) if request.is_whole() => {
             verify_digest(chunks.boxed(), digest, || PullError::Poisoned)
         }
-        // The upstream's own checksum may still fail the body at its end.
+        // The upstream may have sent a checksum in its headers. A mismatch fails the body only at
+        // its end.
         _ => withhold_last_chunk(chunks.boxed()),
     })
 }

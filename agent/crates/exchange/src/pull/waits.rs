@@ -27,7 +27,7 @@ pub enum Wait {
     Limit,
     /// The piece has arrived, and this node is verifying and storing it.
     Storing,
-    /// A later release has reported a wait that this one does not know.
+    /// A later release has reported a wait that this release does not know.
     #[serde(other)]
     Unknown,
 }

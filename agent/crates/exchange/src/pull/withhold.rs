@@ -1,7 +1,7 @@
 //! Holds back the end of a download until its check has passed.
 //!
-//! A check only has to fail its stream after the last bytes. The client then never gets those, so
-//! wrong bytes never look like a complete download.
+//! A check reports a mismatch by ending its stream with an error after the last bytes. The client
+//! then never gets those last bytes, so wrong bytes never look like a complete download.
 
 use bytes::Bytes;
 use darter_store::verify::BlobHasher;

@@ -1,4 +1,8 @@
-//! Sends a piece or a batch to a peer that holds a turn.
+//! Sends a piece, or a *batch* of consecutive pieces, to a peer that holds a turn.
+//!
+//! Two kinds of [`Shortcuts`] may go along, which make a piece cheaper to verify. *Midstates* are
+//! internal states of SHA-256 within a piece, so that its sections can be hashed in parallel. A
+//! *voucher* is one signature for the proofs of a whole batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,7 +127,8 @@ impl Uploader {
             }
             sent_bytes += u64::from(length);
         }
-        // The slot is held until the bytes are delivered, so that uploads take turns on the link.
+        // The slot is held until the bytes are delivered, so that the next upload does not compete
+        // with them for the link.
         stream.finish_and_wait().await?;
         let duration = began.map_or(Duration::ZERO, |began| began.elapsed());
         context.limits.upload.count(sent_bytes);

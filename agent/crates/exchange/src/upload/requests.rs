@@ -17,7 +17,7 @@ pub(crate) enum PeerRequest {
     /// A call to this node in its role as a home.
     Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
     /// A peer opens a session. If this node is not pulling the task, the response returns the
-    /// stream with an offer of the stored pieces.
+    /// stream, with this node's own [`Offer`], which lists its stored pieces.
     Session(
         NodeId,
         Box<(Offer, PeerStream)>,
@@ -57,7 +57,7 @@ pub(crate) struct QueuedTurn {
 
 /// The permission to send pieces.
 pub(crate) struct UploadPermit {
-    /// Fires when a slot is free, with the pieces to send.
+    /// Fires when the limit on parallel uploads allows this one, with the pieces to send.
     pub(crate) started: oneshot::Receiver<PieceRange>,
     /// Closes when the upload must stop.
     pub(crate) stopped: oneshot::Receiver<Infallible>,

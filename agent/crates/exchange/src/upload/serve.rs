@@ -21,8 +21,8 @@ use crate::introductions::MemberNames;
 use crate::pull::Pulls;
 use crate::{command, members};
 
-/// Streams served at a time. Further streams wait in the transport. A stream costs a few kilobytes,
-/// and the node bounds the number of piece buffers.
+/// The limit on the streams that are served at a time. Further streams wait in the transport. A
+/// stream costs a few kilobytes, and the node bounds the number of piece buffers.
 const STREAMS_MAX: usize = 4096;
 
 /// Serves a stream that began with [`Open::Images`].
@@ -57,7 +57,7 @@ pub struct Uploader {
     pub(super) pulls: Arc<Pulls>,
     pub(super) node: PeerRequests,
 
-    /// Tracks the uploads that are sending or waiting for a slot, so that a shutdown can drain
+    /// Tracks the uploads that are sending or waiting to send, so that a shutdown can wait for
     /// them.
     pub(super) active: TaskTracker,
     introductions: Arc<MemberNames>,
@@ -112,7 +112,7 @@ impl Uploader {
                     }
                     drop(permit);
                 });
-                // Reap the finished tasks, so that the set does not grow.
+                // Reap the finished tokio tasks, so that the set does not grow.
                 while streams.try_join_next().is_some() {}
             }
             // Wait only for uploads, because a peer can keep a session open indefinitely.
@@ -213,7 +213,8 @@ impl Uploader {
         let Some((ours, stream)) = self.node.ask(session).await.flatten() else {
             return Ok(());
         };
-        // This node is not pulling the task, so the offer of the stored pieces is final.
+        // This node is not pulling the task, so it gets no further pieces, and the list in its
+        // offer is final.
         let (mut sender, mut receiver) = stream.split();
         let serving = ours.have.is_some();
         sender.send(&SessionFrame::Offer(ours)).await?;

@@ -17,7 +17,8 @@ use crate::members::with_member_timeout;
 /// used or have expired.
 const RECENT_TURNS: usize = 5;
 
-/// A stream on which a peer requests turns for one task. It is closed if the peer stops reading.
+/// A stream on which a peer requests turns for one task. The stream is closed if the peer stops
+/// reading.
 struct TurnServer<'a> {
     uploader: &'a Uploader,
     transport: &'a Transport,
@@ -121,7 +122,7 @@ impl TurnServer<'_> {
                 () = sleep(times::PULSE) => {}
             }
             // Any traffic to the peer shows that this node is alive. A keepalive is sent only if
-            // there was none, so one covers all streams of that peer.
+            // there was none, so one keepalive covers all streams of that peer.
             let count = self.transport.sent(self.peer);
             let now = Instant::now();
             let (before, since) = last_traffic.get_or_insert((count, now - times::PULSE));
@@ -137,8 +138,8 @@ impl TurnServer<'_> {
 
 /// Waits for a turn and returns the piece to suggest, or `None` if the node has cancelled the turn.
 ///
-/// At the rate limit, the turn is delayed instead of the piece. The peer can then use other members
-/// in the meantime.
+/// At this node's upload rate limit, the turn is delayed instead of the piece. The peer can then
+/// use other members in the meantime.
 async fn wait_for_offer(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<PieceIndex>> {
     let suggested = turn.offered.await.ok()?;
     let limit = &uploader.pulls.context.limits.upload;

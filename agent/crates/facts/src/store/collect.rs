@@ -25,8 +25,8 @@ impl FactStore {
     pub async fn collect(&self, filter: &FactFilter) -> Self {
         let sizes = lock(&self.exchange.table).sizes;
         let collected = Self::open(None, self.credentials_ttl, MemberClient::new(None), sizes);
-        // A rejected password ends only the grants that a table already has, so the facts of server
-        // scopes are set aside and merged last.
+        // Rejected passwords are recorded in the scopes of whole servers. Merging one ends only the
+        // grants that the table already has, so those scopes are set aside and merged last.
         let passwords = Mutex::new(FactTable::default());
         let add = |scope: Scope, facts: Facts| {
             let mut table = if scope.repository.is_empty() {
@@ -48,7 +48,8 @@ impl FactStore {
             let request = MemberRequest::SelectFacts(filter.clone());
             let asked_at = WallTime::now();
             let mut stream = members.send(member, request).await?;
-            // Frames may wait in the stream, so only the first one shows the clocks' offset.
+            // Frames may wait in the stream, so only the arrival of the first one shows the offset
+            // between the member's clock and this node's.
             let mut arrived_at = None;
             while let Some((scope, facts)) = stream
                 .receive::<Option<(Scope, SentFacts)>>()

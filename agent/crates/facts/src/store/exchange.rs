@@ -34,7 +34,7 @@ const HOMES: usize = 2;
 /// How long a member has to reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a home has for a survey, which may have to wait for another.
+/// How long a home has for a survey, which may have to wait for an earlier survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a survey's result is reused while the members stay the same. A fact that invalidates
@@ -61,7 +61,7 @@ struct ScopeSurveys {
 
 #[derive(Default)]
 struct RecentSurveys {
-    /// The members at the time of these surveys. Any change of them discards the results.
+    /// The members at the time of these surveys. Any change of the members discards the results.
     roster: Option<Arc<Roster>>,
     /// When the survey of each subject ended, and whether every member answered.
     subjects: BTreeMap<Subject, (Instant, bool)>,
@@ -98,7 +98,7 @@ impl FactExchange {
         }
     }
 
-    /// Merges facts into the table, and wakes the tasks that save and trim it.
+    /// Merges facts into the table, and wakes the loops that save and trim the table.
     pub(super) fn merge(&self, scope: &Scope, facts: impl IntoIterator<Item = (Subject, Fact)>) {
         let mut table = lock(&self.table);
         let now = WallTime::now();
@@ -131,7 +131,8 @@ impl FactExchange {
         self.survey(scope, &subjects).await;
     }
 
-    /// Sends a fact to the scope's homes, and merges theirs as each replies.
+    /// Sends this node's fact about `subject` to the scope's homes, and merges their facts as each
+    /// replies.
     pub(super) async fn compare_with_homes(&self, scope: &Scope, subject: Subject) {
         let own = &self.local_facts(scope, vec![subject]);
         let compare = |home| async move {
@@ -141,7 +142,8 @@ impl FactExchange {
         join_all(self.homes(scope).into_iter().flatten().map(compare)).await;
     }
 
-    /// Sends changed facts to their homes, and to all members those that invalidate an earlier one.
+    /// Sends changed facts to their homes, and sends those that invalidate an earlier fact to all
+    /// members.
     pub(super) async fn publish(&self, scope: Scope, changes: BTreeMap<Subject, FactChange>) {
         let scope = &scope;
         let homes = self.homes(scope);
@@ -169,7 +171,7 @@ impl FactExchange {
         }
     }
 
-    /// Has a member store facts. Returns what it knew before.
+    /// Has a member store facts. Returns the facts that the member had before.
     pub(super) async fn store_at(
         &self,
         member: Member,
@@ -224,7 +226,8 @@ impl FactExchange {
     /// Converts the times of a request's facts to this node's clock.
     ///
     /// An old timestamp may mean a slow clock or a delayed request, and only a round trip to the
-    /// sender tells which. If that fails, no value is made newer, and no withdrawal older.
+    /// sender tells which. If the round trip fails, no value is made newer, and no withdrawal
+    /// older.
     async fn receive(&self, sender: NodeId, scope: &Scope, mut facts: SentFacts) -> Facts {
         let now = WallTime::now();
         if facts.has_times() && facts.offset(now, now) != ClockOffset::default() {
@@ -344,8 +347,9 @@ impl FactExchange {
 fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
     match (subject, before.value()) {
         (Subject::Witness, _) => false,
-        // A description has counters that change with every call. What it is about is a revision,
-        // whose own fact says when that has moved.
+        // A hub's description of a model has counters that change with every request. The
+        // description belongs to a revision, such as a branch, and the revision's own fact says
+        // when it has moved.
         _ if subject.is_hub_metadata() => false,
         (_, Some(value)) => after.value() != Some(value),
         // Every pull from a registry with tokens begins with this refusal, so it is not sent to all

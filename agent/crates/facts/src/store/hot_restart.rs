@@ -1,5 +1,5 @@
-//! Forwards the facts that a retired agent still learns to its successor, which has already read
-//! the file of saved facts. These are the *late* facts.
+//! Forwards *late* facts: those that the old agent still learns after a hot restart. They go to its
+//! successor, which has already read the file of saved facts and would otherwise miss them.
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;

@@ -5,10 +5,12 @@
 //! remember the credentials keys of former secrets, and pass them on to members that are new or
 //! were away. Such a key only finds facts, and authenticates nobody.
 //!
-//! The file has the credentials keys encrypted under each current secret, so the cache directory
-//! alone does not let anybody test a guessed password. It also has the node's own key, which no
-//! member learns. With that key, the proxy signs URLs and seals tokens that stay valid on this node
-//! after a rotation.
+//! The file `keys` in the cache directory has the credentials keys, encrypted under each of the
+//! configured secrets, so that the directory alone does not let anybody test a guessed password.
+//! The file also has the node's own key, which no member learns. With that key, the proxy signs
+//! URLs and encrypts tokens, which then stay valid on this node after a rotation.
+//!
+//! During a rotation several secrets are configured. The first of them is the *present* secret.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -87,7 +89,8 @@ impl LastingKeys {
         };
         let mut copies = file.iter().flat_map(|file| &file.credentials_keys);
         let stored = copies.find_map(|copy| secrets.iter().find_map(|secret| unseal(secret, copy)));
-        // The next secret's key must not reach a member that has only the present one.
+        // Only the first secret's key is added. A further secret may be the next one, and its key
+        // must not reach a member that has only the present secret.
         let present = secrets.first().map(|secret| UsedCredentialsKey {
             key: credentials_key(secret.expose()),
             used_at: WallTime::now(),
@@ -130,7 +133,8 @@ impl LastingKeys {
         });
     }
 
-    /// Saves the keys that this node learns, and passes the former ones on. Never returns.
+    /// Saves the keys that this node learns, and passes those of former secrets on to its
+    /// followers. Never returns.
     pub async fn share(&self, members: &MemberClient) {
         let mut changes = self.used.subscribe();
         loop {

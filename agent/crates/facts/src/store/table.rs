@@ -1,4 +1,4 @@
-//! The facts of one node, within limits on their size. It does no IO and reads no clock.
+//! The facts of one node, within limits on their size. The table does no IO and reads no clock.
 //!
 //! Grants sort before all other subjects of a scope, and several functions rely on that.
 
@@ -87,7 +87,8 @@ impl FactTable {
         let mut merged = before.clone().unwrap_or_default();
         merged.clamp_times(now);
         merged.merge(fact);
-        // Eviction runs in another task. Until it has, the table may grow to twice its limit.
+        // Eviction runs in another tokio task. Until it has run, the table may grow to twice its
+        // limit.
         let has_room = self.bytes < 2 * self.sizes.facts_bytes_max
             && text_bytes(scope, &subject, &merged) <= TEXT_BYTES_MAX;
         let is_skipped = match &before {
@@ -132,11 +133,12 @@ impl FactTable {
                 _ => return true,
             };
             // A refusal is kept for long, because a member that was away may bring back the grant
-            // that it has ended.
+            // that the refusal has ended.
             let records_an_end = fact.value().is_none() || subject.password(scope).is_some();
             let lifetime = match credentials_ttl {
                 Some(credentials_ttl) => credentials_ttl,
-                // Credentials with a lasting grant for an image need their other facts as well.
+                // Credentials with a lasting grant for an image need their other facts for as long
+                // as that grant.
                 None if owners.contains(&grantee) => Duration::MAX,
                 None if records_an_end => ABSENT_IMAGE_TTL,
                 None => CREDENTIALS_TTL,
@@ -160,9 +162,9 @@ impl FactTable {
 
     /// Evicts facts until an eighth of the table is free.
     ///
-    /// Facts about content that this node does not hold go first, and those that its images need go
-    /// last. Among facts of equal importance, the largest repositories lose their oldest facts
-    /// first.
+    /// Facts about content that this node does not hold go first, and those that this node's images
+    /// need go last. Among facts of equal importance, the largest repositories lose their oldest
+    /// facts first.
     pub(super) fn evict(&mut self, is_held: impl Fn(&Digest) -> bool) {
         tracing::debug!(target: LOG_TARGET, "the table of facts is full");
         let digest = |(subject, fact): (&Subject, &Fact)| {
@@ -213,7 +215,8 @@ impl FactTable {
     }
 
     /// Ends the grants of a rejected password in every repository of `server` from which it has
-    /// pulled an image. Only grants for images tell which names belong to the password.
+    /// pulled an image. A password has a different [`Grantee`] in each repository, and only the
+    /// value of a grant for an image tells which of them belong to it.
     fn end_grants_of_password(
         &mut self,
         server: &Scope,
@@ -256,7 +259,7 @@ impl FactTable {
     }
 
     /// Evicts one grant or refusal if a repository has reached its limit. Grants for images do not
-    /// count. The oldest goes from the first of these classes that has any:
+    /// count. The oldest goes from the first of these groups that has any:
     ///
     /// 1. refusals of clients that never had a grant;
     /// 2. grants to tokens, and grants for a single file;
@@ -274,8 +277,8 @@ impl FactTable {
             return;
         }
         tracing::debug!(target: LOG_TARGET, "the table of rights is full");
-        // The path of a single file starts with a slash, and so does `MANIFESTS`. A class of
-        // files and an image's digest do not.
+        // The path of a single file starts with a slash, and so does `MANIFESTS`. The name of a
+        // class of a hub's files (see `Subject::FileAccess`) does not, nor does an image's digest.
         let is_class = |subject: &&Subject| match subject {
             Subject::FileAccess(_, class) => !class.starts_with('/'),
             _ => false,
@@ -398,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_passwords_and_tokens_displace_no_login() {
+    fn wrong_passwords_and_tokens_displace_no_grant_to_credentials() {
         let mut table = FactTable::default();
         put(&mut table, "a", login(0), yes(1));
         for number in 1..2 * GRANTS_MAX {
@@ -469,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn only_logins_expire() {
+    fn only_grants_to_credentials_expire() {
         let mut table = FactTable::default();
         for subject in [
             login(0),
@@ -494,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn a_right_lasts_as_long_as_its_image_unless_the_operator_bounds_it() {
+    fn a_grant_lasts_as_long_as_its_image_unless_the_operator_bounds_it() {
         let mut table = FactTable::default();
         let held = pull(&mut table, "a", 0);
         pull(&mut table, "b", 1);
@@ -508,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rejected_password_ends_its_rights_in_all_repositories() {
+    fn a_rejected_password_ends_its_grants_in_all_repositories() {
         let mut table = FactTable::default();
         let rejected = ["a", "b"].map(|name| (scope(name), pull(&mut table, name, 0)));
         let other = pull(&mut table, "a", 1);
@@ -543,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn evicting_a_tag_revives_no_older_meaning() {
+    fn evicting_a_tag_revives_no_older_digest() {
         let digest = |number| Digest::Sha256(bytes(number));
         let means = |number| Fact::confirmed(FactValue::Blob(digest(number), 1), at(number as u64));
         for older in [Subject::Tag("1".into()), Subject::NarrowTag("1".into())] {
@@ -562,7 +565,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_ends_the_rights_to_files() {
+    fn a_refusal_ends_the_grants_for_files() {
         let mut table = FactTable::default();
         let grantee = Grantee::Credentials(bytes(0));
         let files = |grantee| Subject::FileAccess(grantee, "files".into());
@@ -578,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_too_long_withdraws_the_earlier_one() {
+    fn a_value_that_is_too_long_withdraws_the_earlier_one() {
         let mut table = FactTable::default();
         let subject = Subject::Revision("main".into());
         for (length, seconds) in [(1, 1), (TEXT_BYTES_MAX, 2)] {

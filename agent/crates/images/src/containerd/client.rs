@@ -92,7 +92,7 @@ impl RuntimeClient {
         Ok(list.leases.into_iter().filter_map(convert).collect())
     }
 
-    /// Creates a lease. It holds everything that the returned client creates.
+    /// Creates a lease. The lease protects everything that the returned client creates.
     pub(crate) async fn create_lease(&self, id: String, until: SystemTime) -> io::Result<Self> {
         let until = humantime::format_rfc3339_seconds(until).to_string();
         let request = LeaseMessage {
@@ -205,8 +205,8 @@ impl RuntimeClient {
         Ok(list.blobs.iter().filter_map(top).collect())
     }
 
-    /// Extracts a stored layer into a new snapshot `key`, which no pull can find yet. Returns the
-    /// digest and the length of the archive that containerd has read.
+    /// Extracts a stored layer into a new snapshot with the temporary name `key`, under which no
+    /// pull can find it. Returns the digest and the length of the archive that containerd has read.
     pub(crate) async fn extract(
         &self,
         key: &str,

@@ -1,5 +1,6 @@
-//! The reasons that an image is not available offline, each with its remedy. The variants' names
-//! appear in JSON, where "login" means credentials and an "unnamed" registry is an untrusted one.
+//! The reasons that the cluster could not serve an image during an outage, each with its remedy.
+//! The variants' names appear in JSON, where "login" means credentials and an "unnamed" registry is
+//! an untrusted one.
 
 use std::fmt;
 
@@ -14,7 +15,8 @@ use super::Audience;
 pub enum OfflineGap {
     /// The setting `when_registry_down` is `deny`.
     Deny,
-    /// Its pulls bypass the swarm, because of `direct` or because no rule matches it.
+    /// Its pulls bypass the swarm, because of the setting `direct`, or because none of the
+    /// configured rules matches it.
     Direct,
     /// It is private, and the setting `login_ttl` is zero, so no grant of credentials is valid in
     /// an outage.

@@ -1,7 +1,9 @@
-//! The health check that the images which this node keeps are available offline.
+//! The health check that the images which this node keeps (see `keep`) could be served during an
+//! outage. A *gap* is a reason that an image could not.
 //!
-//! A node that keeps an image gets a copy of its facts, and hears of each withdrawal. It therefore
-//! asks the other members only about images for which its own facts are not enough.
+//! A node that keeps an image gets a copy of its facts, and hears whenever the registry deletes the
+//! image or refuses a client that it has served. The node therefore asks the other members only
+//! about images for which its own facts are not enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -26,7 +28,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// member then gets about one query a second at most.
 const PAUSE_PER_MEMBER: Duration = Duration::from_secs(1);
 
-/// Watches the kept images.
+/// Runs the health check for the kept images.
 pub(crate) struct KeptWatch<'a> {
     pub(crate) repositories: &'a Repositories,
     pub(crate) keeper: &'a Keeper,
@@ -47,7 +49,7 @@ impl KeptWatch<'_> {
                 .images()
                 .await
                 .into_iter()
-                .filter_map(to_held_image)
+                .filter_map(to_located_image)
                 .collect();
             let forecaster = Forecaster::new(self.repositories, proxy, &images);
             images.retain(|image| unwanted_gap(&forecaster, self.facts, image).is_some());
@@ -89,7 +91,7 @@ impl KeptWatch<'_> {
     }
 }
 
-fn to_held_image(image: Image) -> Option<LocatedImage> {
+fn to_located_image(image: Image) -> Option<LocatedImage> {
     let root = image.root()?.digest;
     Some(LocatedImage {
         root,

@@ -37,8 +37,8 @@ pub(super) struct KeepLedger {
 }
 
 impl KeepLedger {
-    /// Reads the ledger. A missing or unreadable file yields an empty one, which the other keepers
-    /// refill.
+    /// Reads the ledger. A missing or unreadable file yields an empty one, which the other nodes
+    /// that keep the images refill when they next send their orders.
     pub(super) fn read(directory: &Path) -> Self {
         let orders: Vec<KeepOrder> = saved::read(FILE, directory);
         let by_name = orders
@@ -62,7 +62,8 @@ impl KeepLedger {
         }
     }
 
-    /// Inserts an order. Unless the reply is `Done`, the caller must discard the ledger.
+    /// Inserts an order. Unless the reply is `Done`, the caller must discard the ledger, because it
+    /// may have lost an order. Callers therefore insert into a copy.
     pub(super) fn insert(&mut self, order: KeepOrder) -> KeepReply {
         let name = order.image.name.clone();
         let order = match self.orders.remove(&name) {
@@ -115,7 +116,7 @@ impl KeepLedger {
     /// Removes the oldest rule-based orders of a repository that exceed the limits. An *attachment*
     /// is a manifest that describes an image, such as a signature, and stays as long as that image.
     /// A few attachments may be kept without their image, because clients check a signature before
-    /// they pull.
+    /// they pull, so the signature arrives first.
     fn trim(&mut self, repository: &str) {
         let is_own = |order: &KeepOrder| order.image.name.repository() == repository;
         let subject = |order: &KeepOrder| subject_of(&order.image.name);
@@ -163,7 +164,7 @@ pub(super) fn subject_of(name: &ImageName) -> Option<Digest> {
 }
 
 /// Makes up a tag in the form that [`subject_of`] parses, for the untagged manifest with the digest
-/// `own`. That manifest's `subject` field names an image.
+/// `own`. `subject` is the digest of the image that the manifest's field of that name refers to.
 pub(super) fn attachment_name(name: &ImageName, subject: Digest, own: Digest) -> Option<ImageName> {
     let algorithm = subject.algorithm();
     let hex = subject.hex();

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use darter_exchange::gossip::Member;
 use darter_tracker::Role;
 
-/// Ranks seeds first, and takes one node from each zone before a second from any.
+/// Ranks *seeds* first, which are the agents whose role is to store blobs for the others. Takes one
+/// node from each zone before a second from any.
 ///
 /// The rank depends on the address, because a member's ID changes with each restart. All images of
 /// a repository get the same ranking of nodes, because they share layers.

@@ -2,7 +2,8 @@
 //! digest.
 //!
 //! Each part has a [`RangeReader`], which continues it after a hot restart or a failure of the
-//! cache. The digest covers the bytes that those readers return, whoever has supplied them.
+//! cache. The digest covers the bytes that those readers return, whichever *supplier* has delivered
+//! them: this agent's cache, its successor or the upstream.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,7 +41,8 @@ const PARTS_AHEAD_MAX: usize = 8;
 /// The parts ahead of one client take at most the cache's size divided by this.
 const AHEAD_DIVISOR: u64 = 8;
 
-/// The parts ahead are at most this many times what the client has read, since it may leave early.
+/// The parts ahead have at most this many times the bytes that the client has read, since the
+/// client may leave early.
 const AHEAD_FACTOR: u64 = 64;
 
 /// How long the upstream may take to show whether the file has another length.
@@ -80,7 +82,8 @@ impl PartsReader {
     }
 
     /// Opens the rest of the request's range, after the cache has truncated the blob (see
-    /// [`Truncation`]). The digest and the counts of the blob's download continue.
+    /// [`Truncation`]). The hashing and the byte counts continue from where the blob's download has
+    /// stopped.
     pub(in crate::pull) async fn open_rest(
         pulls: Arc<Pulls>,
         mut request: BlobRequest,
@@ -99,7 +102,7 @@ impl PartsReader {
         Ok(reader.into_stream())
     }
 
-    /// Opens the first part. `hasher` has hashed all bytes before the range, if there is one.
+    /// Opens the first part. A `hasher`, if there is one, has hashed all bytes before the range.
     async fn start(
         file: FileInParts,
         hasher: Option<BlobHasher>,
@@ -185,8 +188,9 @@ impl PartsReader {
         Err(PullError::Poisoned)
     }
 
-    /// Returns the digest. Bytes from the successor or the upstream say nothing about the cache's
-    /// copy of a part, so the digest is detached from that copy once any part has had such bytes.
+    /// Returns the check of the file's digest, if there is one. Bytes from the successor or the
+    /// upstream say nothing about the cache's copy of a part, so the check stops using that copy
+    /// once any part has had such bytes.
     fn current_digest(&mut self) -> Option<&mut FileDigest> {
         let digest = self.digest.as_mut()?;
         if self.file.download.has_left_cache.load(Ordering::SeqCst) {
@@ -205,7 +209,7 @@ impl PartsReader {
             }
             // Ending the part lets it be evicted, which the next part may be waiting for. The part
             // may have changed its supplier after its last chunk, before the store had compared
-            // that chunk. `current_digest` checks for that.
+            // that chunk. `current_digest` notices such a change.
             if let Some(digest) = self.current_digest() {
                 digest.end_part().await?;
             }
@@ -245,7 +249,8 @@ impl PartsReader {
             let offset = self.next_offset + self.pending_parts.len() as u64 * part_bytes;
             let bytes_in_use = (pulls.reads.parts_in_use() + 1) * part_bytes;
             let limit = pulls.context.store.bytes_in_use_max();
-            // Preheats may take the other half of the limit.
+            // The other half of the limit is left to preheats, which download content before any
+            // client asks for it.
             let exceeds_limit =
                 limit.is_some_and(|limit| limit >= part_bytes && bytes_in_use > limit / 2);
             if offset >= range.end || exceeds_limit {
@@ -284,7 +289,7 @@ impl PartsReader {
     }
 }
 
-/// Reports the outcome of the file, for which the pulls of its parts report nothing.
+/// Logs and records the outcome of the whole file. The pulls of its parts do not do that.
 impl Drop for PartsReader {
     fn drop(&mut self) {
         let FileInParts {
@@ -393,10 +398,12 @@ impl FileInParts {
         }
     }
 
-    /// Discards all parts after a mismatch, because the digest does not tell which one is wrong.
+    /// Discards all parts after the file has failed its digest, because the digest does not tell
+    /// which one is wrong.
     fn discard_parts(&self) {
         let Self { pulls, request, .. } = self;
-        // The start came from a truncated copy of the whole blob, which may be the wrong one.
+        // The start came from a truncated copy of the whole blob, and the wrong bytes may have been
+        // in that copy.
         if request.range.start > 0 {
             pulls.integrity.avoid_peers(request.task, Vec::new);
         }

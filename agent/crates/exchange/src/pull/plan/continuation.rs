@@ -53,9 +53,10 @@ pub(in crate::pull) struct Interruption {
 /// The reason that the bytes have stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Cause {
-    /// The cache has truncated the blob because its disk is too slow. This is no failure.
+    /// The cache stores no further pieces of the blob, because its disk is too slow. This is no
+    /// failure.
     Truncated,
-    /// The request's signature is about to expire. This is no failure.
+    /// The signature on the client's request, as for S3, is about to expire. This is no failure.
     Deadline,
     CacheFull,
     CacheFailed,
@@ -102,7 +103,8 @@ pub(in crate::pull) enum Scope {
     Range(Form),
     /// One task that has no other form, such as a part.
     Task,
-    /// One task for a retired agent, which turns to other suppliers itself.
+    /// One task for the agent that this one has replaced in a hot restart. That agent turns to
+    /// other suppliers itself.
     Predecessor,
 }
 
@@ -141,9 +143,10 @@ pub(in crate::pull) enum Progress {
 /// The next step of an interrupted read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Continuation {
-    /// Read the rest of a truncated blob in parts, and continue its digest.
+    /// Read the rest of a truncated blob in parts, and go on hashing it for its digest.
     Parts,
-    /// Read the rest of the task from the upstream, and report that the cache has failed.
+    /// Read the rest of the task from the upstream, and log that the cache has failed. The upstream
+    /// has this long to respond.
     BypassCache(Duration),
     /// Read the rest of the task from the successor, which has this long to open it.
     Successor(Option<Duration>),
@@ -187,7 +190,7 @@ impl Interruption {
             return Vec::new();
         }
         // The last resort is to wait for the successor without a timeout. After it, `cause` is the
-        // successor's error, which must not restart the list.
+        // successor's error, which must not lead to a new list of suppliers.
         if self.tried.contains(&last_resort) {
             return Vec::new();
         }
@@ -214,7 +217,8 @@ impl Interruption {
         }
     }
 
-    /// Returns the upstream's timeout, if the cache has failed a response that has begun.
+    /// Returns how long the upstream has to respond, if the cache has failed during a response and
+    /// the upstream should send the rest.
     fn cache_bypass_timeout(&self) -> Option<Duration> {
         let is_cache_failure = matches!(self.cause, Cause::CacheFull | Cause::CacheFailed);
         if self.supplier != Supplier::Cache || !is_cache_failure {
@@ -239,7 +243,8 @@ impl Interruption {
         };
         let is_opening = self.stage == Stage::Opening;
         let failure = match self.cause {
-            // Only an audit can tell whether an excerpt is wrong, and it reports that itself.
+            // Only the module `audit` can tell whether an excerpt is wrong, and that module tells
+            // the cluster itself.
             Cause::WrongBytes if !is_opening && form != Form::Excerpt => {
                 return Some(Continuation::ReportWrongBytes);
             }

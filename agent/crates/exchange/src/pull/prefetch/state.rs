@@ -18,11 +18,12 @@ pub(crate) struct Prefetcher {
     /// Decides which layers to prefetch. It keeps a client's request for one layer as the template
     /// for the URLs and headers of its other layers.
     pub(super) planner: Mutex<PrefetchPlanner<ClientIdentity, UpstreamRequest>>,
-    /// Wakes the loop after a change of the planner.
+    /// Wakes the loop in `prefetch` after a change of the planner.
     pub(super) changed: Notify,
     /// Whether the loop has been started.
     pub(super) is_running: AtomicBool,
-    /// Complete blobs that their clients have not requested yet. Holding them prevents eviction.
+    /// Complete blobs that their clients have not requested yet. These references keep them from
+    /// being evicted.
     pub(super) unread_blobs: Mutex<BTreeMap<PrefetchId, Arc<Blob>>>,
 }
 

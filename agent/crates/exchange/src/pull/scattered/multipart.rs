@@ -29,8 +29,8 @@ type Chunk = Result<Bytes, UpstreamError>;
 pub(super) enum Declined {
     /// The upstream ignores or rejects so many ranges.
     Ranges,
-    /// The upstream may be failing, may refuse the client, or may have another version. Requests
-    /// for single ranges will tell.
+    /// The upstream may be failing, may refuse the client, or may have another version of the file.
+    /// Requests for single ranges will tell.
     Unclear,
 }
 
@@ -123,7 +123,7 @@ impl PartsBody {
             self.remaining_bytes = range.end - range.start;
         }
         // A body part that is too short shows only when its delimiter is missing. So the bytes that
-        // could be the head of the next are held back until then.
+        // could be the head of the next body part are held back until the delimiter has been seen.
         let rest = usize::try_from(self.remaining_bytes).unwrap_or(usize::MAX);
         while self.buffer.len() < rest.min(2 * HEAD_BYTES_MAX) + DELIMITER.len() {
             self.fill().await?;

@@ -1,4 +1,5 @@
-//! The files of unknown length that this node is reading from their upstreams.
+//! The files of unknown length that this node is reading from their upstreams. Each is stored as it
+//! arrives in *segments*, which are slices that are shared as tasks of their own.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, Weak};
@@ -23,14 +24,14 @@ pub(crate) struct UpstreamReads {
     pub(super) recent: Mutex<VecDeque<(TaskId, Option<NodeId>)>>,
 }
 
-/// Segments that this node's clients have not received yet, by offset. Holding them prevents
-/// eviction.
+/// Segments that this node's clients have not received yet, by offset. These references keep them
+/// from being evicted.
 pub(super) type HeldSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
 
 /// The read of one file. It continues as long as one of its clients is connected.
 pub(super) struct UpstreamRead {
-    /// The offset up to which segments are stored, counted from the start of this read, or the
-    /// error that ended it.
+    /// The offset in the file up to which this read has stored segments, or the error that has
+    /// ended the read.
     pub(super) stored: watch::Receiver<Result<u64, PullError>>,
     pub(super) held: Arc<HeldSegments>,
     pub(super) _job: AbortOnDropHandle<()>,

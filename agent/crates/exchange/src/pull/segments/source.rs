@@ -1,9 +1,10 @@
 //! The member that reads a file of unknown length from its upstream on behalf of the cluster.
 //!
-//! This member holds the claim: a lease at the home of the file's ID, for a blob that is never
-//! stored. The claim is renewed during the read and released at its end. It expires if its holder
-//! is silent for a second. The next member that lacks a segment then reads the upstream from the
-//! start and stores the missing segments.
+//! This member holds the *claim*, the permission to do so. The claim is an ordinary lease from the
+//! home of the file's ID, for a one-byte blob that is never stored. The claim is renewed during the
+//! read and released at its end. It expires if its holder is silent for a second. The next member
+//! that lacks a segment then reads the upstream from the start and stores the missing *segments*,
+//! the slices in which the file is shared.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -25,11 +26,11 @@ use super::{SegmentedFile, segment_length};
 use crate::pull::error::PullError;
 use crate::pull::run::READ_BYTES;
 
-/// Files that one node reads at a time. Requests for further files are passed through to their
-/// upstreams.
+/// The limit on the files that one node reads at a time. The proxy forwards the requests for
+/// further files to their upstreams.
 const UPSTREAM_READS_MAX: usize = 8;
 
-/// The byte that ends every segment, so that a file always ends with a short segment.
+/// The byte that ends every segment, so that the short segment at the end of a file is never empty.
 const PADDING: u8 = 0;
 
 impl UpstreamReads {
@@ -45,11 +46,12 @@ impl UpstreamReads {
         reading.retain(|_, read| read.upgrade().is_some_and(|read| read.is_open()));
         let current = reading.get(&task).and_then(Weak::upgrade);
         if let Some(current) = current.filter(|read| read.will_store(offset)) {
-            // That read holds the claim, so it must not be released.
+            // That read holds this node's claim, so dropping `claim` must not release it.
             claim.is_held = false;
             return Ok(current);
         }
-        // A client that has received the first bytes cannot be passed through to the upstream.
+        // The limit applies only at the start of a file. Once a client has received bytes, its
+        // request can no longer be forwarded to the upstream.
         if offset == 0 && reading.len() >= UPSTREAM_READS_MAX {
             return Err(PullError::unsuited(
                 "too many files of unknown length are being read",
@@ -82,7 +84,7 @@ impl UpstreamReads {
 /// The permission to read an upstream for the cluster. Dropping it releases it.
 pub(super) struct UpstreamClaim {
     file: SegmentedFile,
-    /// Whether a home may consider this node the holder.
+    /// Whether a home may believe that this node has the claim.
     is_held: bool,
     /// Whether a read uses this claim.
     is_used: bool,
@@ -128,8 +130,8 @@ impl UpstreamClaim {
             .is_ok_and(|response| !response.leases.is_empty())
     }
 
-    /// Renews the claim. If another member has taken it, both keep reading. That costs one extra
-    /// copy, but no client waits.
+    /// Renews the claim. If another member has taken it, both members keep reading. That costs one
+    /// extra copy, but no client waits.
     async fn renew(&self) -> Infallible {
         loop {
             sleep(times::SIGN_OF_LIFE).await;

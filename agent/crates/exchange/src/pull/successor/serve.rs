@@ -1,4 +1,5 @@
-//! The successor's side of a hot restart: serves the rest of a read to the retired agent.
+//! The successor's side of a hot restart: serves the rest of a read to the *retired agent*, which
+//! is the one that this agent has replaced.
 
 use std::sync::Arc;
 

@@ -29,7 +29,8 @@ const FRAME_BYTES_MAX: u32 = PieceSize::MAX_BYTES;
 pub(super) enum Request {
     /// Asks for the bytes of a read that have not been delivered.
     Read(TaskRead, Delivered),
-    /// The arguments of `wrong_bytes::notify`. If that returns `true`, the reply is
+    /// The arguments of `wrong_bytes::notify`: a task, the number of members to tell, and a notice
+    /// about the task's wrong bytes. If that function returns `true`, the reply is
     /// [`PullError::Damaged`].
     Notify(TaskId, usize, DamageNotice),
 }

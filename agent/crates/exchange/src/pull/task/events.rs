@@ -1,4 +1,6 @@
 //! The events that a pull's readers and jobs send to the node's loop.
+//!
+//! A *batch* is consecutive pieces that a peer sends on one turn.
 
 use darter_store::StoreError;
 use darter_swarm::node::{PeerRefusal, RequestNumber};
@@ -16,7 +18,8 @@ use crate::pull::origins::PullClient;
 
 /// Something that has happened to a pull.
 pub(crate) enum PullEvent {
-    /// A client joins, with a URL and headers to fetch with. The pull confirms that.
+    /// A client joins, with a URL and headers to fetch with. The pull confirms on the channel that
+    /// it has added the client.
     ClientJoined(Box<PullClient>, oneshot::Sender<()>),
     /// Readers have come, moved or gone.
     ReadersChanged,
@@ -43,7 +46,8 @@ pub(crate) enum PullEvent {
     Storing(NodeId),
     /// A batch from this peer has been stored.
     Pieces(NodeId, PieceRange),
-    /// A batch has arrived, and `ThrottleOver` follows when the rate limit allows another.
+    /// A batch has arrived, and `ThrottleOver` follows when this node's download rate limit allows
+    /// another.
     ThrottledPieces(NodeId, PieceRange),
     ThrottleOver(NodeId, PieceIndex),
     /// The batch that starts at this piece has failed.
@@ -55,9 +59,10 @@ pub(crate) enum PullEvent {
     /// The upstream has not yet responded to the request for a run.
     RunAwaitsHeaders(RunId),
     RunFailed(RunId, Box<UpstreamError>),
-    /// The upstream has responded to a probe for this client, or the probe has failed.
+    /// A test request with this client's URL and headers has ended (see `PullIo::probe_others`).
+    /// The error is `None` if the upstream has served it.
     Probed(Box<PullClient>, Option<Box<UpstreamError>>),
-    /// A request for a snapshot.
+    /// A status page asks for the pull's current state.
     Snapshot(oneshot::Sender<PullSnapshot>),
     /// A write has failed.
     StoreFailed(Box<StoreError>),

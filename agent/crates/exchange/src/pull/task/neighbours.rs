@@ -26,7 +26,7 @@ pub(crate) struct SessionId(u64);
 pub(super) struct Sessions {
     open: BTreeMap<(NodeId, SessionId), mpsc::Sender<SessionFrame>>,
     next: u64,
-    /// The sending tasks. Each ends when its session is dropped.
+    /// The tokio tasks that send the frames. Each ends when its session is dropped.
     senders: JoinSet<()>,
 }
 
@@ -78,7 +78,8 @@ impl Sessions {
 pub(super) struct PendingTurns {
     /// Pending requests for turns.
     pub(super) requests: BTreeMap<NodeId, AbortHandle>,
-    /// Turn streams kept for reuse, with the time since which each is idle.
+    /// The streams on which this node asks peers for turns. They are kept for reuse, with the time
+    /// since which each is idle.
     streams: BTreeMap<NodeId, (TurnStream, Instant)>,
     /// Batches in transit, by their first piece.
     pub(super) pieces: BTreeMap<(NodeId, PieceIndex), AbortHandle>,
@@ -120,7 +121,8 @@ impl PendingTurns {
         self.streams.insert(peer, (turn_stream, now));
     }
 
-    /// Closes turn streams that have been idle for a while. The peer's timeout is longer.
+    /// Closes turn streams that have been idle for a while. The peer would close them too, but only
+    /// later.
     pub(super) fn drop_idle_streams(&mut self) {
         self.streams
             .retain(|_, (_, since)| clock::since(*since) < times::PAUSE);

@@ -42,8 +42,8 @@ impl PullIo {
         if lost_pieces > 0 {
             return Some(Err(PullError::store("a piece is corrupt on disk")));
         }
-        // A busy loop may not have been told of a new reader yet, so the shared list is checked
-        // too.
+        // A busy loop may not have been told of a new reader yet, so the readers in the
+        // `PullHandle` are checked too.
         let is_idle = self.readers.idle_deadline().is_some_and(|end| now >= end);
         if (is_idle || self.pull_handle().blob.is_stream_only())
             && self.pull_handle().read_positions().is_empty()

@@ -17,7 +17,7 @@ use crate::pull::piece_ranges::union;
 
 impl PullIo {
     /// Tells the readers which of their pieces neither the upstream nor a peer is likely to
-    /// deliver, and whether they only wait for a rate limit.
+    /// deliver, and whether they only wait for the upstream's rate limit to end.
     pub(super) fn publish_unavailable_pieces(&self, node: &Node) {
         if let Some(pull) = node.pull(&self.id().task) {
             let awaited = self.readers.positions.values().copied();
@@ -49,8 +49,8 @@ impl PullIo {
             self.pull_handle().blob.mark_wanted(None);
             downloader.set_wanted_pieces(None, now);
         } else if !current.is_empty() || (had_readers && downloader.is_partial_read()) {
-            // When the last reader of a range leaves, nothing is wanted any more. Its client will
-            // request a different range next.
+            // When the last reader of a range leaves, nothing is wanted any more. That reader's
+            // client will request a different range next.
             self.pull_handle().blob.mark_wanted(wanted.as_ref());
             downloader.set_wanted_pieces(wanted, now);
         }

@@ -90,8 +90,9 @@ impl PullIo {
                 return run.failure_event(run.fetch_scattered(&runs).await);
             }
             let event = run.fetch(pieces, is_awaited, granted).await;
-            // The bytes have failed the upstream's own checksum. No digest protects such a file, so
-            // clients and peers may already have wrong bytes at any offset.
+            // The bytes do not match the checksum that the upstream has sent in its response's
+            // headers. No digest protects such a file, so clients and peers may already have wrong
+            // bytes at any offset.
             if let Some(PullEvent::RunFailed(_, error)) = &event
                 && matches!(**error, UpstreamError::Mismatch)
             {
@@ -120,7 +121,7 @@ impl PullIo {
         );
     }
 
-    /// Adds a client. A new one need not wait for the backoff that another client has caused.
+    /// Adds a client. A new client need not wait for the backoff that another client has caused.
     pub(super) fn add_client(&mut self, client: PullClient, node: &mut Node, now: Instant) {
         if self.clients.add(client, now) {
             self.reset_backoff(node, now);
@@ -144,9 +145,9 @@ impl PullIo {
         }
     }
 
-    /// While a run gets no response, requests one byte for each other client. If neighbours wait
-    /// for the run, also requests its range once more. The run stays open, because its upstream may
-    /// only be slow.
+    /// While a run gets no response, *probes* the upstream: requests one byte with the URL and
+    /// headers of each other client. If neighbours wait for the run, also requests its range once
+    /// more. The run stays open, because its upstream may only be slow.
     pub(super) fn probe_others(&mut self, run: RunId, node: &Node, now: Instant) {
         let pull = node.pull(&self.id().task);
         let is_awaited = pull.is_some_and(|pull| pull.task.neighbours().next().is_some());
@@ -172,8 +173,8 @@ impl PullIo {
                 let probe =
                     |range| upstream.fetch_urgent(&client.request, range, geometry.length());
                 let error = if is_retry {
-                    // Only a quick response to the same range shows that the run hangs. Anything
-                    // else may be due to the run itself.
+                    // Only a quick response to the same range shows that the run hangs. A failure
+                    // or a delay proves nothing, because the open run may be its cause.
                     let response = probe(bytes_of(pieces, geometry));
                     let response = tokio::time::timeout(times::TIMEOUT, response).await;
                     match response {
@@ -188,7 +189,8 @@ impl PullIo {
         }
     }
 
-    /// Handles the result of a probe. A client that got a response takes over the silent runs.
+    /// Handles the result of a probe. If the client has got a response, the runs that have received
+    /// nothing are aborted, so that the pull repeats them with that client's request.
     pub(super) fn handle_probe_result(
         &mut self,
         client: &PullClient,
@@ -237,7 +239,8 @@ impl PullIo {
         let error_class = error.error_class();
         self.status.last_error = error_chain(&error);
         let is_trial = node.pull(&task).is_some_and(|pull| pull.task.is_trial(run));
-        // This is most likely a pull-through cache that lacks the blob, and serves it only whole.
+        // An upstream that ignores the range is most likely a pull-through cache that lacks the
+        // blob, and so serves it only whole.
         let is_uncached = matches!(error_class, ErrorClass::WholeOnly)
             && pieces.count < self.pull_handle().blob.geometry().pieces()
             && !is_excerpt(&task);
@@ -275,7 +278,8 @@ impl PullIo {
     }
 
     /// Adds what the node does not know to a call to the home: the tag ([`PullClient::tag`]) of the
-    /// client whose request is used, and whether that request is about to expire.
+    /// client whose request is used, and whether the next request may be the last that succeeds
+    /// (`PullClients::may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
         match call {
             Call::PullPiece(request) => {
@@ -328,7 +332,8 @@ impl PullIo {
                     *paused = Added::default();
                     *retry_after = Duration::ZERO;
                 } else if best.is_some() && left > times::GONE {
-                    // An upstream that is only preparing its response causes shorter pauses.
+                    // Only a long pause counts as the upstream's own. The home also announces short
+                    // pauses while an upstream is preparing its response to another member.
                     node.with_downloader(&self.id().task, now, |downloader| {
                         downloader.handle_origin_paused(left, now)
                     });

@@ -14,9 +14,10 @@ use crate::pull::live::PullSnapshot;
 use crate::pull::{audit, ended};
 
 impl PullIo {
-    /// Announces this node's progress to the cluster.
+    /// Announces in gossip how many `quarters` of the blob this node has.
     pub(crate) fn announce(&self, geometry: Geometry, quarters: u8) {
-        // Parts and segments are not announced, because a large file has thousands.
+        // The slices of a file (its parts or segments) are not announced, because a large file has
+        // thousands.
         let gossip = self.context().gossip.as_ref();
         if let Some(gossip) = gossip
             && !self.pull_handle().belongs_to_file
@@ -72,7 +73,8 @@ impl PullIo {
         }
     }
 
-    /// Records the outcome and ends the node's pull. Discards a poisoned blob.
+    /// Records the outcome and ends the node's pull. Discards a *poisoned* blob, which is one that
+    /// has failed its digest.
     pub(crate) fn report(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
         let _entered = self.span.enter();
         self.record_summary(step.node, outcome);
@@ -92,7 +94,8 @@ impl PullIo {
                 .integrity
                 .record_damage(task, resume_offset_max, step.now);
             distrust::discard_poisoned(&pulls, &self.pull_handle().blob);
-            // A client whose connection broke earlier has no response that would report this.
+            // A client whose connection broke earlier may have wrong bytes, and may resume its
+            // download. No open response would tell the members of that, so the pull does.
             let report = async move {
                 wrong_bytes::found_wrong(&pulls, task, Evidence::sent_before(resume_offset_max))
                     .await
@@ -120,7 +123,7 @@ impl PullIo {
         let mut sessions = self.sessions;
         let calls = self.calls;
         let mut jobs = self.jobs;
-        // The entry makes the agent's stop wait for this task.
+        // The agent's stop waits for this tokio task, because the task owns the `PullEntry`.
         tokio::spawn(async move {
             let closing = async {
                 sessions.close().await;

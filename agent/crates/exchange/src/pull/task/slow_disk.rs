@@ -1,9 +1,9 @@
 //! Stops storing a blob whose clients wait for the cache's disk.
 //!
-//! A blob with a single reader becomes transient: each piece is freed once it has been read.
-//! If it has several readers, or neighbours that may depend on this node, it is *truncated*
-//! instead: the cache stores no further pieces, and its readers continue in parts. A part that has
-//! been read makes room for the next, and the cluster still fetches each part only once.
+//! A blob with a single reader becomes transient: each piece is freed once it has been read. If the
+//! blob has several readers, or neighbours that may depend on this node, it is *truncated* instead:
+//! the cache stores no further pieces, and its readers continue in parts. A part that has been read
+//! makes room for the next, and the cluster still fetches each part only once.
 
 use darter_common::clock::{self, WallTime};
 use darter_common::lock::lock;
@@ -49,8 +49,9 @@ impl PullIo {
             self.span
                 .in_scope(|| record_stream_only(pulls, task, &name));
         } else if let Some(upstream_request) = upstream_request {
-            // Other members have the blob whole and not in parts, so the upstream must be up and
-            // serve ranges.
+            // Other members have the blob whole and not in parts, so the parts can only come from
+            // the upstream. The blob is therefore truncated only if the upstream is up and serves
+            // ranges.
             self.parts_probe = Some(self.spawn(move |pulls, pull_handle| async move {
                 let probe = pulls
                     .context

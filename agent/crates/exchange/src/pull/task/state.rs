@@ -1,4 +1,4 @@
-//! The parts of a pull's state: its readers, its open responses and its progress.
+//! A pull's state: its readers, its open requests to the upstream, and its progress.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -18,8 +18,8 @@ pub(super) struct PullReaders {
     pub(super) positions: BTreeMap<ReaderId, PieceIndex>,
     /// Whether the blob is being prefetched.
     pub(super) prefetching: bool,
-    /// The time until which the whole blob stays wanted after a client has read it that way. The
-    /// client may return for the rest, perhaps in chunks.
+    /// The time until which the whole blob stays wanted after a client has requested all of it. The
+    /// client may return for the rest, perhaps in several ranges.
     pub(super) whole_until: Option<Instant>,
     /// The time since which the pull has had neither a reader nor a prefetch.
     idle_since: Option<Instant>,
@@ -72,7 +72,7 @@ impl PullReaders {
 
 /// A request to the upstream that has not ended.
 pub(super) struct OpenRun {
-    /// Each credit is the number of pieces in a batch that the job may read.
+    /// Each *credit* allows the job to read that many further pieces, which it stores together.
     pub(super) credits: mpsc::Sender<u32>,
     pub(super) job: AbortHandle,
     /// The client whose URL and headers the request has.
@@ -81,7 +81,8 @@ pub(super) struct OpenRun {
     pub(super) started_at: Instant,
     /// The time at which bytes last arrived.
     pub(super) received_at: Option<Instant>,
-    /// Whether it has been retried for the members that wait for it.
+    /// Whether the request has been repeated, because it gets no response and neighbours wait for
+    /// its pieces.
     pub(super) is_retried: bool,
 }
 
