@@ -1,6 +1,8 @@
 //! Makes this node hold the images, models and files that the configuration's section `hold` lists.
-//! Each of them is an *entry*. An entry *selects* a node if its `nodes` match that node's labels. A
-//! *revision* is one version of its content, such as a model's commit.
+//! To *hold* content is to have it on the node at all times, either pinned in the cache or as a
+//! *folder* of plain files that pods can mount. Each listed item is an *entry*. An entry *selects*
+//! a node if its `nodes` match that node's labels. A *revision* is one version of its content, such
+//! as a model's commit.
 //!
 //! Each agent acts alone, as a client of its own proxy with the entry's credentials. The nodes
 //! share their downloads through the swarm, so the upstream sends each blob once.
@@ -54,11 +56,12 @@ use crate::preheat::PreheatContext;
 
 /// Maintains the entries for as long as the future is polled, and removes those that are no longer
 /// listed. Blocking work on the disk is spawned on `jobs`, so that the agent can wait for it before
-/// a successor starts.
+/// the agent that replaces it starts.
 ///
 /// `follows_file` is set if the list comes from a mounted ConfigMap. The agent then deletes no
-/// entry's files before it has read that file again. It may be a standby with an old list, whose
-/// successor has already fetched the entries of a newer one.
+/// entry's files before it has read that file again. The reason is that this agent may be taking
+/// over again from a failed successor. It then starts with an old list, although the successor may
+/// already have fetched the entries of a newer one.
 pub fn run(
     config: &Config,
     follows_file: bool,
@@ -132,7 +135,8 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     }
 
     let restart = async {
-        // A stopped entry must not publish its folder after the new list has withdrawn it.
+        // A stopped entry's work on the disk may still be running. That work must not make the
+        // entry's folder visible to pods after the new list has withdrawn the folder.
         context.finish_disk_work().await;
         let shared = context.clone();
         let started = context

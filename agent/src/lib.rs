@@ -9,9 +9,9 @@
 //! for all crates.
 //!
 //! In this crate, [`app`] starts and stops the components, [`admin`] serves operators and their
-//! tools, [`preheat`] fetches images ahead of time, and [`hold`] keeps what the configuration
-//! lists. `rollout` reads the state of the agents' pods from Kubernetes. [`cli`] defines the
-//! command line, and [`program`] dispatches it.
+//! tools, [`preheat`] fetches images ahead of time, and [`hold`] keeps on the node the images,
+//! models and files that the configuration lists. `rollout` reads the state of the agents' pods
+//! from Kubernetes. [`cli`] defines the command line, and [`program`] dispatches it.
 
 pub mod admin;
 pub mod app;

@@ -40,8 +40,8 @@ pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
 /// The most concurrent preheats. Further ones are refused and can be retried.
 const RUNNING_MAX: usize = 16;
 
-/// The most preheats that may wait for nodes to unpack their image without counting towards
-/// [`RUNNING_MAX`].
+/// The most preheats that may wait for nodes to unpack their image into containerd's snapshots
+/// without counting towards [`RUNNING_MAX`].
 const UNPACKING_MAX: usize = 256;
 
 /// The most unfinished preheats of all kinds.
@@ -50,7 +50,8 @@ const UNFINISHED_MAX: usize = 512;
 /// The most preheats to remember. The oldest is forgotten, whatever its state.
 const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// How long a finished preheat is not repeated. After that, its tag may point to another image.
+/// For this long after a preheat has succeeded, an identical request is answered without running it
+/// again. After that, its tag may point to another image.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The timeout for a preheat, longer than any image takes.
@@ -73,7 +74,7 @@ pub enum PreheatError {
     /// Too many preheats are running. A retry may succeed.
     #[error("{RUNNING_MAX} preheats are running already")]
     Busy,
-    /// The agent is stopping. Its successor takes the request.
+    /// The agent is stopping. The caller can send the request to the agent that replaces it.
     #[error("the agent is stopping")]
     Stopping,
 }
@@ -146,7 +147,7 @@ impl Preheats {
         &self.context
     }
 
-    /// Returns the URL of the hub that models come from.
+    /// Returns the URL of the model hub that models come from.
     #[must_use]
     pub fn hub(&self) -> Option<String> {
         self.context.hub.as_ref().map(redact)
@@ -170,8 +171,8 @@ impl Preheats {
         if let Some(record) = records.get(&id) {
             match &record.ended {
                 None => return Ok(PreheatOutcome::Started(id)),
-                // A request to keep is always repeated, because the image may have been released
-                // since.
+                // A request to keep the image on a number of nodes is always run again, because
+                // `darter images --release` may have ended the keeping since.
                 Some((at, Ok(())))
                     if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < REPEAT_AFTER) =>
                 {
@@ -319,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_logins_of_one_image_count_once() {
+    fn preheats_of_one_image_with_different_credentials_count_once() {
         let credentials = |count| vec![("image", false); count];
         assert!(has_room(credentials(RUNNING_MAX), "another"));
         assert!(!has_room(credentials(UNFINISHED_MAX), "image"));

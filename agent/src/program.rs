@@ -94,8 +94,8 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
-/// Runs the agent. An invalid configuration exits with 2, unless systemd has passed listeners; see
-/// `app::pass_through`.
+/// Runs the agent. An invalid configuration exits with 2, unless systemd has passed listeners. The
+/// agent then runs anyway, and only forwards requests; see `app::pass_through`.
 fn agent(args: &cli::AgentArgs) -> ExitCode {
     // This must happen before any thread starts.
     let activated = match activation::take() {

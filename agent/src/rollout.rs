@@ -1,8 +1,9 @@
 //! The agents' own DaemonSet, as the Kubernetes API server reports it.
 //!
 //! An agent that does not run cannot say why, so `problems` explains it from the state of its pod.
-//! `make_room` lets a rollout proceed on a node that has no room for two agent pods, and
-//! `rollback` notices that a failed successor is gone.
+//! `make_room` lets a rollout proceed on a node that has no room for two agent pods, and `rollback`
+//! notices that the pod of a failed successor is gone. A *successor* is the new agent that was to
+//! replace this one.
 
 pub(crate) mod make_room;
 pub(crate) mod problems;

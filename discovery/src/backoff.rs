@@ -1,5 +1,8 @@
 //! Retry delays for a failing source of bootstrap addresses. The caller supplies the jitter and
 //! does the waiting.
+//!
+//! A *bootstrap address* is one that an agent contacts to join the cluster, and a *source* is one
+//! way to find such addresses, such as a DNS name.
 
 use std::time::Duration;
 
@@ -7,8 +10,8 @@ use std::time::Duration;
 /// agent.
 pub const DELAY_MIN: Duration = Duration::from_millis(250);
 
-/// The maximum delay. It matches the refresh interval of a healthy source, so a dead one costs no
-/// more.
+/// The maximum delay. It matches the refresh interval of a healthy source, so a dead source causes
+/// about as many requests as a healthy one.
 pub const DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Delays that double from [`DELAY_MIN`] up to a limit of at most [`DELAY_MAX`]. Jitter scales each

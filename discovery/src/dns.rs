@@ -1,6 +1,9 @@
 //! Bootstrap addresses from DNS, as a headless Kubernetes service publishes them: SRV records, or
 //! else A and AAAA records with the gossip port.
 //!
+//! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
+//! cluster.
+//!
 //! [`DnsQuery`] describes the lookup, `run` schedules it, and `lookup` performs it. A name is
 //! resolved again when its records expire. The last successful result is kept while the resolver is
 //! unavailable. An empty result counts as successful.
@@ -23,7 +26,7 @@ use lookup::{DnsClient, LookupRound};
 const ROUND_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// The maximum retry delay. It is shorter than for other sources, because a query is a single
-/// packet and agents that start together with the cluster's DNS depend on it.
+/// packet and agents that start together with the cluster's DNS depend on quick retries.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// How long an empty result is cached. Negative TTLs can be hours, but a new service's name appears
@@ -107,8 +110,8 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
                 wait
             }
             Err(failure) => {
-                // Log only the first of consecutive failures. The index keeps the previous
-                // addresses.
+                // Log only the first of consecutive failures. No update is sent, so `SeedIndex`
+                // keeps the previous addresses.
                 if !std::mem::replace(&mut failing, true) {
                     tracing::warn!(
                         name = query.name,

@@ -1,4 +1,7 @@
 //! Addresses as operators write them: an IP address or host name, and a port.
+//!
+//! They are *bootstrap addresses*, or *seeds* in this crate: an agent contacts them to join the
+//! cluster.
 
 use std::fmt;
 use std::net::SocketAddr;

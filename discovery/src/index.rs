@@ -1,6 +1,6 @@
 //! The bootstrap addresses of each source, and their union. This module uses no tasks or clocks. A
 //! *source* is one configured way to find addresses, such as a DNS name, and a *seed* here is a
-//! bootstrap address.
+//! bootstrap address, which an agent contacts to join the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,6 +1,9 @@
 //! Bootstrap addresses from a Kubernetes API server: the endpoints of a service, or all nodes. This
 //! module builds the requests and extracts the addresses from the objects.
 //!
+//! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
+//! cluster.
+//!
 //! - `api` sends requests and classifies their failures, and `types` describes the responses.
 //! - `follow` runs the list-and-watch loop, and `objects` holds its addresses.
 //! - `node` reads the labels of the agent's own node, and removes its startup taint.

@@ -49,8 +49,8 @@ use seeds::SourceResults;
 use update::SourceUpdate;
 
 /// How long a source without a result can delay the *first round*, which ends when every source has
-/// answered once. A node whose DNS is down is still a working proxy, so it must become ready within
-/// a kubelet's first probes.
+/// answered once. A node whose DNS is down is still a working proxy, so its agent must become ready
+/// within a kubelet's first probes.
 pub const FIRST_ROUND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The earlier name of [`FIRST_ROUND_TIMEOUT`].
@@ -83,8 +83,8 @@ pub enum SeedSource {
     Dns(dns::DnsQuery),
     /// Objects of a Kubernetes API server.
     Kubernetes(kubernetes::KubernetesQuery),
-    /// Members known from a previous run. They are contacted, but [`Seeds::found`] does not count
-    /// them.
+    /// Members that the agent knew before its last restart. They are contacted, but
+    /// [`Seeds::found`] does not count them.
     Remembered {
         /// Their gossip addresses.
         addresses: Vec<SeedAddress>,

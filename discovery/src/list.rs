@@ -1,5 +1,9 @@
 //! An address list from any source, whose host names are resolved periodically.
 //!
+//! The addresses are *seeds*, which an agent contacts to join the cluster. A *source* is where the
+//! list comes from: the configuration, a file, a web server, or the members that the agent has
+//! remembered.
+//!
 //! A name keeps its last addresses if a later lookup fails, so a resolver outage loses none.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,8 +61,8 @@ impl SeedList {
         while self.sleep(REFRESH).await {}
     }
 
-    /// Replaces the list and reports it immediately, so literal addresses do not wait for lookups.
-    /// Names that are in both lists keep their addresses.
+    /// Replaces the list and sends it to the `SeedCollector` immediately, so literal addresses do
+    /// not wait for lookups. Names that are in both lists keep their addresses.
     pub(crate) async fn replace(&mut self, addresses: Vec<SeedAddress>) {
         self.literals.clear();
         self.names.clear();

@@ -1,5 +1,7 @@
 //! The delay before a DNS name with bootstrap addresses is resolved again. The caller supplies the
 //! jitter and does the waiting.
+//!
+//! A *bootstrap address* is one that an agent contacts to join the cluster.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Gossip's handle to discovery. It provides the bootstrap addresses, lists the sources that yield
 //! none, and notifies the sources when the agent has joined.
+//!
+//! A *bootstrap address* is one that an agent contacts to join the cluster, and a *source* is one
+//! way to find such addresses, such as a DNS name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

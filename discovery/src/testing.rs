@@ -1,4 +1,5 @@
-//! Helpers shared by the tests of all sources.
+//! Helpers shared by the tests of all sources of *seeds*, which are the addresses that an agent
+//! contacts to join the cluster.
 
 #![allow(clippy::unwrap_used)]
 
@@ -37,7 +38,7 @@ pub(crate) async fn until(
     started.elapsed()
 }
 
-/// Waits until the first round is over.
+/// Waits until every source has answered once, or `FIRST_ROUND_TIMEOUT` has passed.
 pub(crate) async fn first_round(discovery: &Discovery) {
     let mut over = discovery.first_round.clone();
     tokio::time::timeout(DEADLINE, over.wait_for(|over| *over))

@@ -1,5 +1,8 @@
 //! The update that a source of bootstrap addresses sends to the `SeedCollector` after each query,
 //! and the formatting of a source's errors.
+//!
+//! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,5 +1,8 @@
 //! Bootstrap addresses from a web server, such as a host inventory. The response is a list with one
 //! address per line, as in the module `file`, or a JSON array of addresses.
+//!
+//! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
+//! cluster.
 
 use std::net::SocketAddr;
 use std::task::{Context, Poll};

@@ -1,8 +1,9 @@
 //! Decides what this node gossips about its tasks.
 //!
-//! Every member relays every event, so the cluster as a whole has a budget. Each member hears all
-//! events and therefore keeps the same account. While the budget is spent, new tasks go
-//! unannounced. No download depends on an announcement.
+//! An *event* is one gossiped message, such as that this node has started or completed a task.
+//! Every member relays every event, so the cluster as a whole has a budget of events. Each member
+//! hears all events and therefore computes the same *balance*, which is what remains of the budget.
+//! While the budget is spent, new tasks go unannounced. No download depends on an announcement.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,16 +16,17 @@ use crate::holdings::QUARTERS_ALL;
 /// The sustained rate of the whole cluster, in events per second. An event costs each member about
 /// 3 KiB of traffic.
 const CLUSTER_RATE: f64 = 1.5;
-/// The size of the cluster's budget, in events. It is enough for three holders of a large image.
+/// The size of the cluster's budget, in events. It is enough for three members to announce all
+/// layers of a large image.
 const CLUSTER_BURST: f64 = 256.0;
 /// Above this balance, the progress of a pull is announced too, and not only its start and end.
 const PROGRESS_BALANCE_MIN: f64 = CLUSTER_BURST * 0.75;
-/// Below this balance, the chance of an announcement falls with it. Members would otherwise all
-/// announce at once, before they hear of each other.
+/// Below this balance, the chance of an announcement falls in proportion to the balance. Members
+/// would otherwise all announce at once, before they hear of each other.
 const LOW_BALANCE: f64 = CLUSTER_BURST * 0.25;
-/// A new member does not know how much of the budget the cluster has spent. In a cluster larger
-/// than this, it charges itself proportionally more per event, until an empty budget would have
-/// been refilled.
+/// A new member does not know how much of the budget the cluster has spent. In a cluster with more
+/// members than this, it counts each of its own events as the number of members divided by this. It
+/// does so for as long as an empty budget takes to refill.
 const MEMBERS_AT_COST: f64 = 16.0;
 
 /// The sustained rate of one node, in events per second.
@@ -34,7 +36,7 @@ const NODE_BURST: f64 = 50.0;
 /// Queued events, each on a different subject. Beyond this the oldest is dropped.
 const WAITING_MAX: usize = 256;
 
-/// A token bucket whose balance may fall as far below zero as its size.
+/// A token bucket whose balance stays between `-size` and `size`.
 #[derive(Debug)]
 struct Bucket {
     rate: f64,
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spent_budget_leaves_only_the_ends_of_what_was_announced() {
+    fn a_spent_budget_allows_only_completions_and_removals_of_announced_tasks() {
         let now = Instant::now();
         let mut rng = StdRng::seed_from_u64(1);
         let mut announcer = Announcer::new(now);

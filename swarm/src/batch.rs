@@ -1,9 +1,13 @@
 //! Batches: consecutive pieces that travel on one turn.
 //!
+//! A *turn* is a sender's offer to upload to one peer now. A *run*, which is one range request to
+//! an upstream, also reads its pieces in batches.
+//!
 //! On a fast link, a turn costs more CPU time than the bytes of a small piece. The piece layout
 //! cannot follow the link, because all members must agree on it. So a receiver takes as many pieces
-//! at once as its peer delivers in [`Tuning::batch_time`](crate::tuning::Tuning::batch_time).
-//! Batches lie within aligned groups of a power of two, so that they stay together from hop to hop.
+//! at once as its peer delivers in [`Tuning::batch_time`](crate::tuning::Tuning::batch_time). A
+//! batch lies within a group of pieces whose size is a power of two, and which starts at a multiple
+//! of that size. Its pieces thus stay together as they pass from member to member.
 
 use std::time::Duration;
 
@@ -12,8 +16,9 @@ use darter_tracker::{Geometry, PieceIndex, PieceRange, PieceSizeRule};
 /// Limit on the bytes of a batch of several pieces. A receiver holds them all in memory.
 pub const BYTES_MAX: u32 = 4 * 1024 * 1024;
 
-/// Limit on the bytes of a batch that a run reads from an upstream. Many runs hold one at a time.
-/// It is the size of a huge page, which costs less CPU time than as many small pages.
+/// Limit on the bytes of a batch that a run reads from an upstream. Many runs may each have a batch
+/// in memory at the same time. The limit is the size of a huge page, which costs less CPU time than
+/// as many small pages.
 const RUN_BATCH_BYTES_MAX: u32 = 2 * 1024 * 1024;
 
 /// Limit on the pieces of a batch. More save no noticeable time.
@@ -47,8 +52,9 @@ pub fn count_max(geometry: &Geometry) -> u32 {
 
 /// Returns the fewest pieces that a batch should have, for a part of a file of `file_length` bytes.
 ///
-/// A part has the small pieces of a short blob, and members of earlier releases rely on that layout.
-/// Its batches are therefore as large as the pieces that the whole file would have.
+/// A *part* is a slice of a large file that is shared as a task of its own. It has the small pieces
+/// that suit its own length, and members of earlier releases rely on that layout. A part's batches
+/// are therefore as large as the pieces that the whole file would have.
 pub(crate) fn count_min(geometry: &Geometry, file_length: u64) -> u32 {
     let file_piece_bytes = PieceSizeRule::Auto.piece_size(file_length).bytes();
     size(geometry, file_piece_bytes / geometry.piece_size().bytes())

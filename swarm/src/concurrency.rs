@@ -1,8 +1,8 @@
 //! Sets the number of a node's concurrent runs from one upstream.
 //!
-//! A node tries a few more runs, and opens many at once if they gain something (`probe`). A rate
-//! limit reduces their number. The homes still limit the runs of each task, and with them the
-//! cluster's total.
+//! A *run* is one range request for consecutive pieces. A node tries a few more runs, and opens
+//! many at once if they raise the total rate (`probe`). A rate limit reduces their number. The
+//! homes still limit the runs of each task, and with them the cluster's total.
 
 mod probe;
 
@@ -25,7 +25,7 @@ pub(crate) struct UpstreamSample {
     pub(crate) bytes: u64,
     /// The run length that amortises the time to first byte (`run_length`).
     pub(crate) run_bytes: Option<u64>,
-    /// The longest pause that the upstream has asked for.
+    /// The longest pause that the upstream has asked for, usually with `Retry-After`.
     pub(crate) pause: Option<Duration>,
 }
 
@@ -51,14 +51,14 @@ pub(crate) struct Concurrency {
     probe: Probe,
     /// The latest estimate of the run length that amortises the time to first byte.
     run_bytes: u64,
-    /// The most runs that rate limits have left, and the earliest time for more.
+    /// The number of runs to which rate limits have reduced this node, and the earliest time at
+    /// which that number may grow again.
     reduced: Option<(usize, Instant)>,
     /// When a rate limit last halved the runs.
     halved_at: Option<Instant>,
     /// Until when the upstream counts as rate-limiting.
     limited_until: Option<Instant>,
-    /// Until when the upstream rate-limits the credentials that [`Self::split_off_limited`] has
-    /// last seen limited.
+    /// The end of the rate limit for which [`Self::split_off_limited`] was last called.
     split_off_limited_until: Option<Instant>,
     used_at: Instant,
 }
@@ -100,8 +100,8 @@ impl Concurrency {
     }
 
     /// Returns a separate controller for the credentials that have just been rate-limited. This
-    /// controller keeps the halved number of runs, but only for a short time. Returns `None` if other
-    /// credentials are limited already, since the limit then seems to apply to all.
+    /// controller keeps the halved number of runs, but only for a short time. Returns `None` if
+    /// other credentials are limited already, since the limit then seems to apply to all.
     pub(crate) fn split_off_limited(&mut self, now: Instant) -> Option<Self> {
         let earlier = std::mem::replace(&mut self.split_off_limited_until, self.limited_until);
         if earlier.is_some_and(|until| now < until) {
@@ -119,7 +119,8 @@ impl Concurrency {
             && self.limited_until.is_none_or(|until| now >= until)
     }
 
-    /// Records a sample, and the `rates` of all runs that are open at the upstream.
+    /// Records a sample, and the `rates` in bytes per second of all runs that are open at the
+    /// upstream.
     pub(crate) fn record(&mut self, sample: UpstreamSample, rates: &[f64], now: Instant) {
         self.used_at = now;
         self.run_bytes = sample.run_bytes.unwrap_or(self.run_bytes);
@@ -129,8 +130,8 @@ impl Concurrency {
         }
     }
 
-    /// Halves the runs after a rate limit. They do not exceed the `open` ones, which the upstream
-    /// has not refused.
+    /// Halves the runs after a rate limit. The new limit is also at most `open`, the number of runs
+    /// that the upstream has not refused, but at least one.
     fn back_off(&mut self, pause: Duration, open: usize, now: Instant) {
         // Many runs may be refused at once, which counts once.
         let is_new = self.halved_at.is_none_or(|at| now >= at + times::PAUSE);

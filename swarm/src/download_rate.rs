@@ -12,7 +12,7 @@ pub(crate) const RATE_USUAL_MIN: u64 = 50_000_000 / 8;
 /// The measurements of one node. Rates are in bytes per second.
 #[derive(Debug)]
 pub(crate) struct DownloadRate {
-    /// The start of the current window.
+    /// The start of the current *window*, which is the period over which one rate is measured.
     since: Instant,
     /// The bytes that peers have sent in this window.
     pub(crate) from_peers: u64,
@@ -24,7 +24,7 @@ pub(crate) struct DownloadRate {
     was_slow: bool,
     /// The highest total rate of any window. The node's link carries at least this much.
     best_rate: u64,
-    /// The peers' rate when they were last slow twice in a row, and that time.
+    /// The peers' rate when they were last slow in two consecutive windows, and that time.
     slow: Option<(u64, Instant)>,
 }
 
@@ -41,9 +41,10 @@ impl DownloadRate {
         }
     }
 
-    /// Returns an upper bound on the rate of all peers together, if the node's link probably
-    /// carries far more. Call this every pulse. `in_flight` is the number of requested bytes, or
-    /// `None` if the node is not waiting for peers.
+    /// If the peers are slow, returns an upper bound on the rate of all of them together. They are
+    /// slow if the node's link probably carries far more. Call this every `times::PULSE`.
+    /// `in_flight` is the number of requested bytes, or `None` if the node is not waiting for
+    /// peers.
     pub(crate) fn poll(&mut self, in_flight: Option<u64>, now: Instant) -> Option<u64> {
         let elapsed = now.saturating_duration_since(self.since);
         let was_busy = std::mem::replace(&mut self.is_busy, in_flight.is_some());
@@ -55,8 +56,9 @@ impl DownloadRate {
             let usual = RATE_USUAL_MIN.max(self.best_rate / u64::from(FAR_FASTER));
             // Count the pieces in flight as received, since they may be almost complete.
             let at_most = rate(self.from_peers + in_flight.unwrap_or(0));
-            // A far longer window shows that this node has stalled. A rate of zero is silence,
-            // which has timeouts of its own.
+            // Two cases do not count as slow peers. A far longer window than usual shows that this
+            // process has stalled. A rate of zero means that the peers do not respond at all, and
+            // other timeouts handle that.
             let is_slow = was_busy && elapsed < 2 * times::GONE && (1..usual).contains(&at_most);
             if is_slow && self.was_slow {
                 self.slow = Some((at_most, now));
@@ -80,10 +82,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn busy_peers_are_slow_beside_any_link_or_beside_the_best_rate() {
+    fn peers_are_slow_below_the_usual_minimum_or_far_below_the_best_rate() {
         let mut now = Instant::now();
         let mut download_rate = DownloadRate::new(now);
-        for (peers_mb, sources_mb, in_flight, seconds, is_slow) in [
+        for (peers_mb, upstreams_mb, in_flight, seconds, is_slow) in [
             (1, 0, 0, 9, false),
             (1, 0, 1, 3, false),
             (1, 0, 1, 2, true),
@@ -97,7 +99,7 @@ mod tests {
             let mut rate = None;
             for _ in 0..seconds * 10 {
                 download_rate.from_peers += peers_mb * 100_000;
-                download_rate.from_upstreams += sources_mb * 100_000;
+                download_rate.from_upstreams += upstreams_mb * 100_000;
                 now += times::PULSE;
                 rate = download_rate.poll((in_flight > 0).then_some(in_flight), now);
             }

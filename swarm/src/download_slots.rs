@@ -1,6 +1,9 @@
 //! Limits the pieces in flight to this node across all tasks, and decides which pull requests the
 //! next one. All pulls share the node's link, and a piece stays in memory until it is complete.
 //!
+//! A *slot* is the permission for one transfer from a peer: one piece, or a batch of consecutive
+//! pieces.
+//!
 //! A sender serves several pieces at a time, and the members together send as much as they receive.
 //! A higher limit delays every piece and ties up senders that could serve other peers. A lower
 //! limit leaves the link idle whenever one sender is slow.
@@ -27,14 +30,14 @@ const WINDOW_TIME: Duration = times::REPEAT_DELAY_MIN;
 pub struct DownloadSlots<W> {
     tuning: Tuning,
     /// The number of slots in use.
-    pieces: usize,
+    used_slots: usize,
     /// The bytes that those slots have reserved.
     bytes: u64,
     /// The current limit on `bytes`.
     window_bytes: u64,
     /// The slots that are added for high latency.
     extra_slots: usize,
-    /// Arrival times and sizes of the latest pieces.
+    /// Arrival times and sizes of the latest batches.
     arrivals: VecDeque<(Instant, u32)>,
     /// The waiting pulls in FIFO order, each with the size of its largest piece.
     waiting: VecDeque<(W, u32)>,
@@ -57,7 +60,7 @@ impl<W> DownloadSlots<W> {
     pub fn new(tuning: Tuning) -> Self {
         Self {
             tuning,
-            pieces: 0,
+            used_slots: 0,
             bytes: 0,
             window_bytes: BYTES_MAX,
             extra_slots: 0,
@@ -71,12 +74,13 @@ impl<W> DownloadSlots<W> {
 
 impl<W: PartialEq> DownloadSlots<W> {
     /// Takes a slot for a piece of at most `bytes`, to be returned with [`Self::release`]. Returns
-    /// false if none is free, in which case the caller passes up its turn.
+    /// false if none is free, in which case the caller declines the turn, which is the sender's
+    /// offer to upload.
     #[must_use]
     pub fn take(&mut self, bytes: u32) -> bool {
         let available = self.free_slots() > 0 && self.fits(bytes);
         if available {
-            self.pieces += 1;
+            self.used_slots += 1;
             self.bytes += u64::from(bytes);
             self.unoffered_slots = self.unoffered_slots.min(self.free_slots());
         }
@@ -118,8 +122,8 @@ impl<W: PartialEq> DownloadSlots<W> {
     /// Returns the next pull that may request a piece. Call this after every change until it
     /// returns `None`.
     ///
-    /// If the first pull needs more bytes than are free, the others wait too. Otherwise it would
-    /// starve.
+    /// If the first pull needs more bytes than are free, the others wait too. Otherwise pulls with
+    /// smaller pieces would keep taking the free bytes, and the first pull would starve.
     pub fn poll_capacity(&mut self) -> Option<W> {
         let promised_bytes = self.promised_bytes;
         let fits = |bytes: u32| {
@@ -146,12 +150,12 @@ impl<W: PartialEq> DownloadSlots<W> {
 
     /// Whether `bytes` more fit within the byte limit. A single piece always fits.
     fn fits(&self, bytes: u32) -> bool {
-        self.pieces == 0 || self.bytes + u64::from(bytes) <= self.window_bytes
+        self.used_slots == 0 || self.bytes + u64::from(bytes) <= self.window_bytes
     }
 
     /// Releases a slot that was taken for `bytes`, after its piece has arrived or failed.
     pub fn release(&mut self, bytes: u32) {
-        self.pieces = self.pieces.saturating_sub(1);
+        self.used_slots = self.used_slots.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(u64::from(bytes));
         self.unoffered_slots += 1;
     }
@@ -193,7 +197,7 @@ impl<W: PartialEq> DownloadSlots<W> {
         self.unoffered_slots += self.free_slots().saturating_sub(before);
     }
 
-    /// The time spanned by the latest pieces.
+    /// The time spanned by the latest arrivals, or `None` if they are too few or too old.
     fn sample_span(&self, now: Instant) -> Option<Duration> {
         let (first, _) = *self.arrivals.front()?;
         let (last, _) = *self.arrivals.back()?;
@@ -206,7 +210,7 @@ impl<W: PartialEq> DownloadSlots<W> {
     pub fn free_slots(&self) -> usize {
         let further_batches = (self.window_bytes - BYTES_MAX) / u64::from(batch::BYTES_MAX);
         let extra_slots = self.extra_slots.max(further_batches as usize);
-        (self.tuning.downloads + extra_slots).saturating_sub(self.pieces)
+        (self.tuning.downloads + extra_slots).saturating_sub(self.used_slots)
     }
 }
 
@@ -340,7 +344,7 @@ mod tests {
         assert!(waits(&mut slots), "of the other");
         assert!(slots.take(1) && !waits(&mut slots));
         slots.leave(&1);
-        // A slot that is taken before any pull waits is not announced.
+        // A slot that is taken before any pull waits is not offered to a later waiter.
         slots.release(1);
         assert!(woken(&mut slots).is_empty() && slots.take(1) && !waits(&mut slots));
     }
@@ -393,7 +397,7 @@ mod tests {
                 .collect();
             assert!(!taken.is_empty());
             taken.into_iter().for_each(|bytes| slots.release(bytes));
-            assert_eq!((slots.bytes, slots.pieces), (0, 0));
+            assert_eq!((slots.bytes, slots.used_slots), (0, 0));
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Tracks which members hold or are pulling each task, based on gossip events.
 //!
 //! An event's *author* is the member that published it. Progress is counted in *quarters* of a
-//! task's pieces. Each author has two registers per task: its progress (Start, Progress, Remove)
-//! and the piece layout (Length). Both are last-writer-wins by (epoch, sequence). Reordered or
-//! repeated events therefore yield the same state, as long as no limit is reached. A member that is
-//! down is hidden rather than removed, because it may have been declared dead by mistake.
+//! task's pieces. Each author has two *registers* per task, each of which stores one value: its
+//! progress (Start, Progress, Remove) and the piece layout (Length). In both, the event with the
+//! highest (epoch, sequence) wins. The *epoch* grows with each start of the author, and the
+//! *sequence* counts its events since that start. Reordered or repeated events therefore yield the
+//! same state, as long as no limit is reached. A member that is down is hidden rather than removed,
+//! because it may have been declared dead by mistake.
 //!
 //! Signatures are verified before an event gets here. Neighbours exchange piece availability
 //! directly, and the store tracks this node's own blobs.
@@ -16,7 +18,7 @@ use darter_tracker::{Bitmap, EventBody, Geometry, GossipEvent, NodeId, TaskId};
 use crate::lru::LruMap;
 
 /// Limit on tracked tasks, enough for the layers of a few thousand images. A task takes under 1 KiB
-/// with the few authors that its home has nominated to announce it. At the limit, the least
+/// if only the few members that its home has chosen for that announce it. At the limit, the least
 /// recently announced task is evicted, and members that want it ask its home.
 pub const TASKS_MAX: usize = 16_384;
 /// Limit on authors per task. The home nominates about 3, with some turnover. At the limit, the
@@ -163,7 +165,7 @@ impl Holdings {
         let tasks: Vec<TaskId> = self.tasks.iter().map(|(task, _)| *task).collect();
         for task in tasks {
             // This marks the task as recently used although it is not. The order hardly matters,
-            // since this happens once in a thousand deaths.
+            // since this happens only while more than `DOWN_MAX` members are down.
             let emptied = self.tasks.get_mut(&task).is_some_and(|authors| {
                 authors.remove(&node);
                 authors.len() == 0

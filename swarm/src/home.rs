@@ -7,8 +7,10 @@
 //! - [`swarm`] tracks the members of one task: their pieces, neighbours and complaints.
 //! - `withholding` detects fetchers that do not pass their pieces on.
 //!
-//! All state is soft: a member that loses its home reports its pieces to the next in rank. The
-//! caller supplies the time and the random seed.
+//! All state is soft: a member that loses its home reports its pieces to the next in *rank*, which
+//! is the order of a task's possible homes that `rendezvous` computes. A *run* is a range of pieces
+//! that one member, its *fetcher*, gets from the upstream with one request. A *complaint* is a
+//! member's message that a peer has failed it. The caller supplies the time and the random seed.
 
 pub mod introductions;
 pub mod lease;
@@ -57,7 +59,8 @@ pub struct Home {
     tasks: BTreeMap<TaskId, Swarm>,
     tags: TagCache,
     next_lease: u64,
-    /// When the next call of [`Self::handle_pulse`] is due. A late event reveals a local stall.
+    /// When the next call of [`Self::handle_pulse`] is due. A request or pulse that is handled much
+    /// later shows that this process has stalled.
     next_pulse_at: Option<Instant>,
     /// When to check next for updates to send to other homes. `None` means immediately.
     next_update_at: Option<Instant>,
@@ -102,7 +105,8 @@ impl Home {
         self.cluster_size = members.max(1);
     }
 
-    /// Sets the zones. A member moves to its new zone at its next call. Unlisted members have no zone.
+    /// Sets the zones. A member moves to its new zone at its next call. Unlisted members have no
+    /// zone.
     pub fn set_zones(&mut self, zones: BTreeMap<NodeId, Zone>) {
         self.zones = zones;
     }
@@ -177,7 +181,8 @@ impl Home {
             &mut self.next_lease,
             &mut self.rng,
         );
-        // A request for the length alone creates no pieces.
+        // A member that registers without a piece layout, only to learn the blob's length, leaves
+        // the task without pieces.
         if new && swarm.pieces() > 0 {
             // Notify other possible homes immediately, before much is leased.
             self.next_update_at = None;
@@ -258,8 +263,8 @@ impl Home {
         swarm.report_error(from, request, now)
     }
 
-    /// Returns messages for members that may also be homes of this home's tasks. The result is
-    /// usually empty.
+    /// Returns messages for members that may also be homes of this home's tasks. A task has several
+    /// homes while members disagree about the membership. The result is usually empty.
     ///
     /// Call this after every request and periodically. `rank` returns a task's members in rank
     /// order, excluding this one.
@@ -299,7 +304,7 @@ impl Home {
     }
 
     /// Returns the members whose liveness matters: lease holders, members whose leases just expired
-    /// for silence, and the subjects of complaints.
+    /// because they showed no sign of life, and the subjects of complaints.
     #[must_use]
     pub fn watched(&self, now: Instant) -> BTreeSet<NodeId> {
         self.tasks
@@ -364,8 +369,8 @@ impl Home {
     }
 
     /// Adds a holder that has not registered: this member, or one that a search among all members
-    /// has found (`node::search`). A member whose pieces are known keeps them, so that a search
-    /// does not undo a complaint.
+    /// has found (`node::search`). If the home knows the member's pieces already, it leaves them as
+    /// they are. A complaint may have removed some, and a search must not bring them back.
     pub fn learn_holder(&mut self, task: TaskId, holder: &Holder, now: Instant) {
         if !self.tasks.contains_key(&task) {
             self.enforce_task_limit(now);

@@ -1,7 +1,8 @@
-//! The background downloads of a seed. A seed stores each blob that it is home of, so that it can
-//! serve other members. It downloads the blob from its peers as soon as one of them has all of it.
+//! The background downloads of a seed. A *seed* is an agent that ranks before ordinary nodes when a
+//! blob's home is chosen. It stores each blob that it is home of, so that it can serve other
+//! members. It downloads the blob from its peers as soon as one of them has all of it.
 //!
-//! It never uses the registry, because it has no client's credentials.
+//! A seed's background download never uses the registry, because it has no client's credentials.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ const PULLS_MAX: usize = 4;
 /// The most queued blobs. Further ones are skipped, unless a member pulls them again later.
 const WAITING_MAX: usize = 1024;
 
-/// Fetches the blobs whose home this node is, once a member has reported them as `completed`.
+/// Fetches the blobs whose home this node is, as they arrive on `completed`. A blob arrives there
+/// when a member has told this home that it has all of the blob.
 pub(super) async fn run(
     mut completed: broadcast::Receiver<(TaskId, Geometry)>,
     pulls: Arc<Pulls>,

@@ -1,4 +1,10 @@
 //! The main loop of the process. It reloads its agent, hands over to another process, or stops.
+//!
+//! The *agent* here is the set of running components, which the process can replace without
+//! exiting. In a *hot restart*, the agent of another process, the *successor*, takes over the
+//! listening sockets. The *drain* is the time in which a stopping agent waits for its clients'
+//! transfers. An agent whose configuration is unusable may run in *pass-through mode*, in which it
+//! only forwards requests.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,8 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// this many times as long as the attempt took.
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
-/// How long the failure of a successor in another container is reported. The kubelet restarts that
-/// container within five minutes, unless its rollout was undone.
+/// How long the health checks show the failure of a successor in another container. The kubelet
+/// restarts that container within five minutes, unless its rollout was undone.
 const CONTAINER_FAILURE_TTL: Duration = Duration::from_secs(6 * 60);
 
 /// The handlers for SIGTERM, SIGINT and SIGHUP.
@@ -74,7 +80,7 @@ pub(super) struct Service {
     pub(super) signals: Signals,
     pub(super) socket: HotRestartSocket,
     pub(super) credential_watch: CredentialWatch,
-    /// `None` unless the file is a mounted ConfigMap.
+    /// `None` unless the configuration file is a mounted ConfigMap.
     pub(super) hold_watch: Option<HoldWatch>,
     /// The end of the drain, after a stop signal.
     pub(super) stop_by: Option<Instant>,
@@ -155,7 +161,8 @@ impl Service {
         Ok(self.agent.setup.passes_through)
     }
 
-    /// Passes a changed section `hold` to the running agent.
+    /// Passes a change of the configuration's section `hold` to the running agent. That section
+    /// lists the images, models and files that this node must always have.
     async fn follow_hold(&mut self) {
         let Some(watch) = &mut self.hold_watch else {
             return;
@@ -219,7 +226,7 @@ impl Service {
             successor.send_inheritance(&self.agent.inheritance).await?;
             successor.expect_step(Step::Prepared).await?;
             let start = async {
-                // If the successor has ended, the next line reports that.
+                // If the successor has ended, the wait for its next step fails.
                 let _ = successor.send_step(Step::Released).await;
                 successor.expect_step(Step::Started).await
             };

@@ -1,4 +1,5 @@
-//! An agent in a container that has handed over, and waits in case its successor fails.
+//! The *standby*: an agent in a container that a new agent, its *successor*, has replaced in a hot
+//! restart. The standby waits in case its successor fails.
 //!
 //! Kubernetes keeps the old pod until the new one has run for a while. If the old pod became
 //! unready in that time, the DaemonSet controller would delete it and go on to the next node. A bad
@@ -27,14 +28,15 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the standby serves the admin port for a hung successor, before it probes again.
 const ANSWER_TIME: Duration = Duration::from_secs(15);
 
-/// What a retired agent keeps, so that it can start again.
+/// What a retired agent, which is one that has been replaced, keeps so that it can start again.
 pub(super) struct Standby {
     pub(super) setup: Setup,
     /// The listening sockets. Clients wait in their backlog while neither agent accepts them.
     listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
-    /// The key of [`Inheritance`].
+    /// The key of [`Inheritance`], which keeps the tokens of clients valid from one agent to the
+    /// next.
     key: [u8; 32],
-    /// The back channel, which closes when no successor is left.
+    /// The sending end of the channel to the current agent. It closes when no successor is left.
     successor: BackChannelSender,
     admin: Arc<AdminState>,
 }
@@ -80,8 +82,9 @@ impl Standby {
 
     /// Serves the admin port while the successor does not. Never returns.
     ///
-    /// Both pods' probes go to that port. A retired agent passes the old pod's probes and fails the
-    /// new pod's startup probe, so the kubelet restarts only the successor.
+    /// The kubelet's probes for both the old and the new pod go to that port. A retired agent
+    /// passes the old pod's probes and fails the new pod's startup probe, so the kubelet restarts
+    /// only the successor.
     async fn answer_for_hung_successor(&self) {
         let address = self.setup.config.admin.listen;
         let mut listeners = self.listeners.iter();

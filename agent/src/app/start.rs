@@ -104,7 +104,9 @@ pub(super) async fn start(
         proxy.await_successors(reports.clone());
     }
     backend.serve_peers(peers, admin.clone());
-    // An agent in pass-through mode does not have the operator's entries of `hold`.
+    // An agent in pass-through mode could not use the operator's configuration, and only forwards
+    // requests. It lacks the section `hold`, which lists what this node must always have, so it
+    // would take all of that content for removed.
     if !setup.passes_through {
         backend.start_holding(setup, &admin);
     }
@@ -115,8 +117,9 @@ pub(super) async fn start(
     if let Some(pod) = &setup.pod.pod_name {
         let tasks = &backend.tasks;
         tasks.spawn(rollback::run(pod.clone(), admin.clone()));
-        // An agent that intercepts TLS is docker's proxy. It must not leave early, because docker
-        // could not pull the new pod's image without it.
+        // An agent that intercepts TLS is docker's proxy. It must not give up its place to a new
+        // pod that has no room on the node, because docker could not pull the new pod's image
+        // without it.
         if config.hijack.hosts.is_empty() {
             tasks.spawn(make_room::run(pod.clone(), admin.clone()));
         }
@@ -184,9 +187,10 @@ async fn start_backend(
         metrics: metrics.clone(),
         traces: start_traces(config, &node, upstream, &tasks),
     });
-    // A node may drop the layers that other nodes store. A seed does not, because it exists to
-    // store blobs. Nor does a node with shared or kept repositories, because such an image is only
-    // available if one node has all of it.
+    // A node may drop the layers that other nodes store. An agent in the role of a seed does not,
+    // because it exists to store blobs for the others. Nor does a node with shared repositories,
+    // which are served even if the registry lacks an image, or with repositories whose images a
+    // number of nodes must keep. Such an image is only available if one node has all of it.
     if config.node.role == Role::Node && !config.repositories.shares_or_keeps() {
         pulls.drop_redundant_layers();
     }
@@ -252,7 +256,7 @@ fn listener_roles(setup: &Setup) -> anyhow::Result<Vec<ListenerKind>> {
     Ok(roles)
 }
 
-/// Joins the cluster. Returns `None` without a secret.
+/// Joins the cluster. Returns `None` if no cluster secret is configured.
 async fn join(
     config: &Config,
     keys: &Arc<ClusterKeys>,
@@ -347,8 +351,8 @@ impl Backend {
         key: [u8; 32],
     ) -> anyhow::Result<Proxy> {
         let mut settings = proxy_settings::proxy(config)?;
-        // The proxy's own drain timeout is made longer than the agent's, because stopping the pulls
-        // ends their responses first.
+        // The drain timeout is how long a stop waits for clients' transfers. The proxy's own is
+        // made longer than the agent's, because stopping the pulls ends their responses first.
         settings.drain += STOP_MAX - DRAIN_MIN;
         settings.sealed_url_key = blake3::derive_key("darter ticket v1", &key);
         if config.secrets.is_empty() {
@@ -497,7 +501,7 @@ impl Backend {
             .spawn(async move { _ = stop.run_until_cancelled(holding).await });
     }
 
-    /// Starts the tasks that maintain the cache and this node's announced and saved state.
+    /// Starts the tasks that maintain the cache and the state that this node gossips or saves.
     fn start_maintenance(&self, config: &Config, readiness: Readiness) {
         let store = self.store.clone();
         let pulls = self.pulls.clone();
@@ -545,8 +549,8 @@ impl Backend {
     }
 }
 
-/// Marks the agent as ready after the first discovery round and the join. Then removes the startup
-/// taint, and starts to report blobs to their homes.
+/// Marks the agent as ready once discovery has had its first answers and the agent has joined the
+/// cluster. Then removes the startup taint, and starts to report blobs to their homes.
 async fn become_ready(
     readiness: Readiness,
     mut first_round: watch::Receiver<bool>,
@@ -569,8 +573,8 @@ async fn become_ready(
     tokio::join!(untaint, report_blobs);
 }
 
-/// Waits until this node and the other members know each other. Before that it would fetch blobs
-/// from the registry that they already have.
+/// Waits until this node and the other members know each other. Before that, this node would ask
+/// the registry for blobs that the other members already have.
 async fn wait_until_joined(mut roster: watch::Receiver<Arc<Roster>>) {
     let answered = roster.wait_for(|roster| !roster.members.is_empty());
     if tokio::time::timeout(FIRST_REPLY_TIMEOUT, answered)

@@ -57,7 +57,8 @@ impl LogHandle {
         Ok(lines(file).and_then(filter).boxed())
     }
 
-    /// Logs to `output` from now on, beginning with the warnings about its filter.
+    /// Logs to `output` from now on, beginning with a warning for each word of the filter in
+    /// `config` that may be a mistyped level.
     pub(super) fn set(&self, output: LogOutput, config: &Config) {
         if let Err(error) = self.0.reload(output) {
             tracing::error!(%error, "the log could not be changed");

@@ -1,5 +1,8 @@
 //! Finds this node's zone, from the configuration or else from its Kubernetes node.
 //!
+//! A *zone* is a group of members, such as a cloud's availability zone. Pieces are exchanged within
+//! a zone where possible.
+//!
 //! The zone from Kubernetes may arrive late, because the agent starts serving even if the API
 //! server is not reachable yet.
 
@@ -13,7 +16,7 @@ use darter_config::Config;
 use darter_exchange::gossip::zone_number;
 
 /// How long startup waits for the zone. The API server is normally faster. A node that learns its
-/// zone later has to rejoin.
+/// zone later has to join the gossip again with that zone.
 pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the number that stands for this node's zone in gossip, or 0 for no zone. Stores the

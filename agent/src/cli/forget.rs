@@ -19,7 +19,9 @@ pub struct ForgetArgs {
     pub agent: AdminArgs,
 }
 
-/// Forgets a tag that was overwritten by a push that bypassed the agents.
+/// Makes the agents forget the digest that they have cached for a tag. That is needed after a push
+/// that has not gone through an agent, because the agents otherwise serve the old image until the
+/// cached digest expires.
 ///
 /// # Errors
 /// Fails if the image has no tag or the request to the agent fails.

@@ -31,7 +31,7 @@ const EXAMPLES: &str = "\
 
 `darter COMMAND --help` explains a command, and `darter manual | man -l -` all of them.";
 
-/// Each command that has examples, with those.
+/// The name and the examples of each command that has any.
 const COMMAND_EXAMPLES: [(&str, &[&str]); 7] = [
     (
         "status",

@@ -1,4 +1,7 @@
 //! `darter hold`: shows on how many nodes each entry of `hold` is ready, or waits until all are.
+//!
+//! `hold` is a section of the configuration. Each of its *entries* is an image, a model or a file
+//! that chosen nodes must always have.
 
 use std::process::ExitCode;
 use std::sync::Once;
@@ -50,7 +53,8 @@ pub struct HoldArgs {
 
 /// The conditions under which `--wait` accepts an entry as ready.
 pub(super) struct Freshness {
-    /// The longest time since each node has last checked the upstreams.
+    /// The longest allowed time since a node last asked the entry's upstream for its current
+    /// version.
     age_max: Duration,
     /// The hash of the configuration file whose entries the agent must have applied.
     config: Option<blake3::Hash>,
@@ -61,9 +65,9 @@ pub(super) struct Freshness {
 /// Prints the entries, after waiting for them if so asked.
 ///
 /// # Errors
-/// Fails if the agent does not answer or lacks an entry, or if the wait times out. The first two
-/// may be due to an upgrade, so `--wait` retries them, unless the pod's ConfigMap lacks the entry
-/// too.
+/// Fails if the agent does not answer or lacks an entry, or if the wait times out. A missing answer
+/// or entry may be due to an upgrade, so `--wait` then tries again, unless the pod's ConfigMap
+/// lacks the entry too.
 pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let mut next_report = began + POLL_INTERVAL;
@@ -180,8 +184,8 @@ pub(super) async fn entries(
     Ok(views)
 }
 
-/// Says how much space the folders take on the agent's node, if they take any. An earlier release
-/// does not report that.
+/// Says how much space the entries that are stored as folders of plain files take on the agent's
+/// node. Returns `None` if they take none, or if the agent is of a release that does not say.
 pub(super) async fn folder_space(agent: &AdminArgs) -> Option<String> {
     let space = agent.get("/api/v1/folders").await.ok()?;
     Some(sanitized(space["summary"].as_str()?).into_owned())

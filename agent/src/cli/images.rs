@@ -1,5 +1,8 @@
 //! `darter images`: lists the images in the cluster with what an outage would do to each, and
 //! releases kept ones.
+//!
+//! A *kept* image is one that a number of nodes have pinned after `darter preheat --keep`.
+//! *Releasing* it ends that.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -79,8 +79,9 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
                     copy.display()
                 ));
             }
-            // The saved problems may be outdated. The next init container saves them again, unless
-            // the pod no longer configures the node.
+            // `darter pod containerd` saves its problems with configuring the runtime in the cache
+            // directory, and those of an earlier pod may be outdated. That command runs in the next
+            // init container and saves them again, unless the pod no longer configures the node.
             let done = chown(*owner, directory).and_then(|()| forget_problems(directory));
             if let Err(error) = done {
                 print_error(&format!(

@@ -34,11 +34,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many restarts of the agent may interrupt a preheat before the command fails.
 const RESTARTS_MAX: usize = 32;
 
-/// How long the command waits for a stopped agent's successor.
+/// How long the command waits for a stopped agent's successor, which is the agent that replaces it.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the command waits for an agent that says it is stopping. This exceeds the default
-/// `drain`.
+/// How long the command waits for an agent that says it is stopping. This exceeds the default of
+/// the setting `drain`, for which a stopping agent waits for its clients' transfers.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The local port in the ssh example. Any free port would do.
@@ -166,8 +166,8 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
 
 /// Builds the request, with the credentials that it needs.
 async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
-    // `secrets` describes each secret that the request would carry, for the warning about
-    // unencrypted connections.
+    // `secrets` describes each secret that the request would carry, for the error about an
+    // unencrypted connection.
     let mut secrets = Vec::new();
     let mut hub = None;
     let mut authorization = None;
@@ -176,7 +176,9 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     } else if args.what.starts_with(model::SCHEME) {
         args.what.parse::<Model>().map_err(anyhow::Error::msg)?;
         let mut user = UserHub::from_environment().map_err(anyhow::Error::msg)?;
-        // A token that the user has not chosen must not stop the preheat of a public model.
+        // The user has not chosen a saved token for this command. Such a token is left out if it
+        // would go to another host unencrypted, because the refusal to send it would stop the
+        // preheat of a public model.
         if user.is_saved_token && !args.unencrypted && !is_local(args.agent.admin) {
             user.authorization = None;
         }
@@ -342,7 +344,8 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
     }
 }
 
-/// Describes the nodes' progress, with a line for each state of those that are still unpacking.
+/// Describes the nodes' progress, with a line for each state of those that are still unpacking the
+/// image's layers into containerd's snapshots.
 fn progress(status: &PreheatStatus) -> String {
     let PreheatStatus {
         nodes,
@@ -407,8 +410,8 @@ fn read_credentials(user: &str, input: impl io::Read) -> anyhow::Result<String> 
     Ok(basic(user, password))
 }
 
-/// Returns the user's token as an `Authorization` header, if it is for the model hub that the agent
-/// uses.
+/// Returns the user's token as an `Authorization` header, if the token is for the model hub that
+/// the agent uses.
 async fn hub_authorization(mut user: UserHub, agent: &AdminArgs) -> anyhow::Result<Option<String>> {
     let (_, hub) = agent.call(Method::GET, "/api/v1/hub", &Value::Null).await?;
     let warning = user.prepare_for_agent(hub["url"].as_str()).await;
@@ -469,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_given_login_is_checked() {
+    fn given_credentials_are_checked() {
         assert_eq!(read_credentials("a", &b"b\r\n"[..]).unwrap(), "Basic YTpi");
         let long = "x".repeat(16 * 1024 + 1);
         for (user, password, told) in [

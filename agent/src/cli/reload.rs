@@ -1,4 +1,5 @@
-//! `darter reload`: starts a successor for a running agent, and waits until it has taken over.
+//! `darter reload`: starts a *successor*, which is a new agent that replaces a running one, and
+//! waits until the successor has taken over.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -29,7 +30,7 @@ pub struct ReloadArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Fails unless the successor takes over. The running agent then goes on.
+/// Fails unless the successor takes over. After a failure, the running agent goes on.
 pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     let process = PathBuf::from(format!("/proc/{}", args.process));
     let owner = fs::metadata(&process)
@@ -75,7 +76,8 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
         }
         ensure!(line != GAVE_UP, "{GAVE_UP}; darter status says why");
     }
-    // The successor has crashed before it could tell the running agent, so this command does that.
+    // The successor has crashed before it could tell the running agent, so this command tells the
+    // running agent of the failure.
     let reason = "the new agent has ended half-way";
     if let Some(mut running) = HotRestart::connect(&args.handover_dir).await? {
         running.fail(reason).await;

@@ -1,5 +1,5 @@
-//! Compares the commands' output with the files in `snapshots/`, and with the manual's quotations of
-//! those files.
+//! Compares the commands' output with the files in `snapshots/`, and with the manual's quotations
+//! of those files.
 //!
 //! A page quotes a snapshot in a code block that follows the line `<!-- snapshot: NAME -->`.
 

@@ -121,7 +121,8 @@ fn savings(from_peers: u64, from_upstreams: u64, bypassed: u64) -> String {
         ByteSize(from_peers),
         ByteSize(from_upstreams)
     );
-    // Less than that would be shown as a fraction of a kibibyte.
+    // Bypassed bytes are those that the agent has only forwarded, without the cache and the peers.
+    // Less than a kibibyte of them is not worth a sentence.
     if bypassed >= 1024 {
         text += &format!(" Another {} bypassed darter.", ByteSize(bypassed));
     }

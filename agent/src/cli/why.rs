@@ -1,7 +1,8 @@
 //! `darter why`: explains the recent pulls of an image, file or model on all nodes.
 //!
-//! The agent collects the nodes' records (`admin::why`). `answer` writes the first lines from them,
-//! for the latest `rollout`, and `details` writes the rest.
+//! The agent collects the nodes' records of their pulls and failed requests (`admin::why`).
+//! `rollout` finds the latest group of pulls that belong together. `answer` writes the first lines,
+//! which are about that group, and `details` writes the rest.
 
 mod answer;
 mod details;
@@ -45,8 +46,9 @@ pub struct WhyArgs {
 /// # Errors
 /// Fails if the name is malformed, or if a request to the agent fails.
 pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
-    // Agents know a file by its name without secrets, but an image by its whole name, even if that
-    // resembles a secret.
+    // Agents record a file under its URL with the secrets redacted, so the query must be redacted
+    // too. They record an image under its whole name, even if a part of that name resembles a
+    // secret.
     let what = match args.what.parse::<ImageReference>() {
         Ok(_) => args.what.clone(),
         Err(_) => redact(&args.what),

@@ -1,5 +1,5 @@
-//! Holds an entry of `hold` in the cache. The entry is preheated on this node, and its blobs are
-//! then pinned.
+//! Holds an entry of `hold` in the cache. The entry is preheated on this node, which downloads it
+//! into the cache. Its blobs are then *pinned*, which exempts them from eviction.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,8 @@ use crate::preheat::client::{PreheatClient, PreheatProgress};
 use crate::preheat::error::FetchError;
 use crate::preheat::job::{PreheatJob, PreheatQueues};
 
-/// Prepares a client for an entry's downloads. `before` has those of the previous revision, which are
-/// not read again if they are still cached.
+/// Prepares a client for an entry's downloads. `name` is the entry's name. `before` has the
+/// downloads of the entry's previous revision, which are not read again if they are still cached.
 pub(super) fn prepare(
     context: &HoldContext,
     name: &str,
@@ -104,7 +104,7 @@ pub(super) fn pin(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]
         .all(|(task, length)| pulls.cached_tasks(*task, *length).is_some())
 }
 
-/// Unpins an entry, and evicts its downloads unless they have another use.
+/// Unpins an entry, and evicts its downloads unless something else has pinned them too.
 pub(super) async fn release(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) {
     let store = context.preheats.store.clone();
     let tasks = tasks(context, downloads);
@@ -121,7 +121,8 @@ pub(super) async fn release(context: &HoldContext, name: &str, downloads: &[(Tas
     let _ = evict.await;
 }
 
-/// Returns the tasks under which the cache has `downloads`. A large file is cached as its parts.
+/// Returns the tasks under which the cache has `downloads`. A large file is cached as its *parts*,
+/// which are slices with a task each.
 fn tasks(context: &HoldContext, downloads: &[(TaskId, u64)]) -> BTreeSet<TaskId> {
     let cached =
         |(task, length): &(TaskId, u64)| context.preheats.pulls.cached_tasks(*task, *length);

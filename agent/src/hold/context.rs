@@ -43,8 +43,9 @@ pub(super) enum HoldError {
 }
 
 impl HoldError {
-    /// Returns whether the upstream has rejected the name or the credentials. Many upstreams do not
-    /// say which of the two.
+    /// Returns whether the upstream has rejected the name of the content or the credentials. Many
+    /// upstreams do not say which of the two. A response that is not the requested file counts too,
+    /// because it may be a sign-in page.
     pub(super) fn is_refusal(&self) -> bool {
         let refusals = [
             StatusCode::UNAUTHORIZED,

@@ -15,12 +15,13 @@ use crate::preheat::docker_credentials::basic;
 /// The size limit for a file with credentials, which is also the limit for a Kubernetes Secret.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The chart names each entry's Secret by a path below this, as ENTRY/SECRET/KEY. For earlier
-/// releases, the Secret is mounted there. This release asks the API server if the file is missing,
-/// because a new mount would need a new pod.
+/// The Helm chart sets an entry's `login_file` to ENTRY/SECRET/KEY below this directory, which
+/// names a Secret and a key in it. When the chart runs an earlier release, it mounts the Secret
+/// there. This release asks the API server if the file is missing, because a new mount would need a
+/// new pod.
 const CHART_CREDENTIALS: &str = "/etc/darter/logins/";
 
-/// The key of a pull Secret, which is the chart's default for an image.
+/// The key under which a pull Secret has its data. It is the chart's default key for an image.
 const PULL_SECRET_KEY: &str = ".dockerconfigjson";
 
 /// The key of a pull Secret of the older type `kubernetes.io/dockercfg`.
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_gets_only_its_own_login() {
+    fn an_upstream_gets_only_its_own_credentials() {
         let image = HoldSource::Image("r.example/app".parse().unwrap());
         let model = HoldSource::Model("hf://org/model".parse().unwrap());
         let config = |host| format!(r#"{{"auths": {{"{host}": {{"auth": "YTpi"}}}}}}"#);

@@ -1,4 +1,5 @@
-//! The layout of held folders on disk. All functions here block.
+//! The layout of held folders on disk. A *held folder* is a directory with the plain files of one
+//! entry of the configuration's section `hold`, for pods to mount. All functions here block.
 //!
 //! ```text
 //! NAME                                 a link to the entry's current revision
@@ -20,10 +21,13 @@
 //!
 //! NAME is the name of an entry of `hold`, and a revision is one version of its files. KEY is
 //! `HeldFile::key`. SLOT is the hash of a file's path in the folder, and REV is a hash of the
-//! revision's file list. A complete file and a revision never change. A file is deleted once no
-//! revision links to it. Outside `.darter`, only the symlinks that point into it are ever removed.
+//! revision's file list. A file is *staged* when it is linked into `staged` for the next revision.
+//! A revision is *published* when the link NAME points at it. A complete file and a revision never
+//! change. A file is deleted once no revision links to it. Outside `.darter`, only the symlinks
+//! that point into it are ever removed.
 //!
-//! `progress` records the complete files of an unfinished revision, and `retention` deletes old ones.
+//! `progress` records the complete files of an unfinished revision, and `retention` deletes old
+//! ones.
 
 mod progress;
 mod retention;
@@ -181,7 +185,8 @@ impl FolderDisk {
             .collect())
     }
 
-    /// Returns whether the file `key` has been written to its end, and not been found damaged since.
+    /// Returns whether the file `key` has been written to its end, and not been found damaged
+    /// since.
     pub(super) fn is_complete(&self, key: &str) -> bool {
         let path = self.file(key);
         path.is_file() && path.with_extension(HASH_EXTENSION).exists()
@@ -194,8 +199,8 @@ impl FolderDisk {
     }
 
     /// Prepares the directories for a new revision, and reserves disk space for the `bytes` that
-    /// must be downloaded. The space is reserved first, because the cache also takes some during
-    /// the download.
+    /// must be downloaded. The space is reserved before the download, because the cache also grows
+    /// during the download and could take that space.
     pub(super) fn begin(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
         // This fails early if something else has the folder's name.
         self.current(name)?;
@@ -204,7 +209,7 @@ impl FolderDisk {
         make_directory(&staged, PRIVATE_DIRECTORY_MODE)?;
         make_directory(&self.files(), PRIVATE_DIRECTORY_MODE)?;
         let bytes = bytes.saturating_sub(self.unfinished_bytes(&staged)?);
-        // Revisions that no pod uses give way before the cache does.
+        // Revisions that no pod uses are deleted before the cache is asked to evict blobs.
         if bytes > self.room()? {
             self.delete_unused_revisions()?;
         }
@@ -259,9 +264,9 @@ impl FolderDisk {
         Ok(free.saturating_sub(self.min_free.bytes(total)))
     }
 
-    /// Adds the file `key` to the next revision as `path`, and allocates its `length`. Returns it
-    /// open for writing, or `None` if it is complete already. An incomplete file is not truncated,
-    /// because peers may be reading the bytes of an earlier attempt.
+    /// Adds the file `key` to the next revision as `path`, and allocates its `length`. Returns the
+    /// file open for writing, or `None` if it is complete already. An incomplete file is not
+    /// truncated, because peers may be reading the bytes of an earlier attempt.
     pub(super) fn stage(
         &self,
         name: &str,
@@ -307,7 +312,8 @@ impl FolderDisk {
         Ok(true)
     }
 
-    /// Replaces an entry's documents, and returns the key of each.
+    /// Replaces an entry's documents, which are the model hub's listing and descriptions of its
+    /// revision. Returns the key of each.
     pub(super) fn store_documents(
         &self,
         name: &str,
@@ -386,8 +392,9 @@ impl FolderDisk {
         saved.is_ok_and(|saved| saved == hash.as_bytes())
     }
 
-    /// Removes a damaged file from `files`, so that it is fetched again. The revisions that link to
-    /// it keep it, so they are unpublished, and no new pod gets them.
+    /// Removes a damaged file from `files`, so that it is fetched again. A revision that has a hard
+    /// link to the file still has the damaged bytes. Each entry with that file is therefore
+    /// unpublished, so that no new pod gets them.
     pub(super) fn forget(&self, key: &str) -> io::Result<()> {
         let _revisions = lock(&self.revisions);
         for name in self.names()? {
@@ -458,7 +465,7 @@ impl FolderDisk {
         Ok(())
     }
 
-    /// Returns the current revision, relative to the root.
+    /// Returns the directory of the current revision, relative to the root.
     pub(super) fn current(&self, name: &str) -> Result<Option<PathBuf>, DiskError> {
         let link = self.root.join(name);
         match fs::read_link(&link) {
@@ -470,8 +477,8 @@ impl FolderDisk {
         }
     }
 
-    /// Returns whether the entry's folder has all of `files`, at their lengths. A file does not count
-    /// once it has been found damaged, even if another entry has fetched it again.
+    /// Returns whether the entry's folder has all of `files`, at their lengths. A file does not
+    /// count once it has been found damaged, even if another entry has fetched it again.
     pub(super) fn has_folder(&self, name: &str, files: &[HeldFile]) -> bool {
         let has = |held: &HeldFile| {
             let published = self.root.join(name).join(&held.path).metadata();
@@ -498,7 +505,7 @@ impl FolderDisk {
         }
     }
 
-    /// Returns the link through which a namespace mounts an entry's folder.
+    /// Returns the link through which the pods of a Kubernetes namespace mount an entry's folder.
     fn volume(&self, entry: &HoldEntry, namespace: &str) -> PathBuf {
         self.volumes().join(format!("{}.{namespace}", entry.name))
     }
@@ -545,7 +552,8 @@ impl FolderDisk {
         fs::rename(self.entry(name), self.entry(new_name))
     }
 
-    /// Removes the files that no revision has.
+    /// Removes the files that have no other hard link: no revision has them, and they are neither
+    /// staged nor an entry's documents.
     pub(super) fn remove_unlinked(&self) -> io::Result<()> {
         let _links = lock(&self.links);
         // A file's hash has an extension, and is removed with the file.
@@ -563,7 +571,7 @@ impl FolderDisk {
 /// Extends a file to `length` with space on the disk, if its file system can reserve any.
 fn allocate(file: &File, length: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, length) {
-        // A length of 0 is invalid.
+        // `fallocate` answers a length of 0 with `EINVAL`.
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::INVAL) => Ok(()),
         Err(errno) => Err(errno.into()),
     }

@@ -1,5 +1,11 @@
-//! Downloads one file of a held folder. The swarm then serves the file from the folder, so the
-//! cache needs no copy.
+//! Downloads one file of a *held folder*, which is the directory of plain files that an entry of
+//! the configuration's section `hold` keeps on this node. The swarm then serves the file from the
+//! folder, so the cache needs no copy.
+//!
+//! A *revision* is one version of the folder's files. A file's *key* is its name among the stored
+//! files of all folders (`HeldFile::key`). A model's file is *small* if it is too short for the
+//! swarm (`HubDocuments::is_small_file`). The cluster saves such a file under a task that its
+//! SHA-256 names.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -48,8 +54,8 @@ struct FileWriter {
     reserved: u64,
     /// The hash with which the file is checked later.
     hash: blake3::Hasher,
-    /// Computes the file's SHA-256. It is only set for a small file, and if the proxy does not check
-    /// the digest that the hub lists.
+    /// Computes the file's SHA-256. It is set in two cases: for a small file, and for a file whose
+    /// listed digest the proxy does not check.
     sha256: Option<DigestHasher>,
     /// Whether the swarm serves the written bytes from this file.
     is_served: bool,
@@ -75,8 +81,9 @@ impl Destination for Download<'_> {
                 .total
                 .fetch_add(held.length, Ordering::Relaxed);
         }
-        // A response with neither a task nor the listed length may be a sign-in page, which must
-        // not give access to a stored file.
+        // A response with neither a task nor the length that the hub lists may be a sign-in page.
+        // It does not show that this entry may have the file, so the entry must not get a copy that
+        // the node has stored already.
         let is_the_file =
             held.task.is_some() || body.length.is_some() && body.length == listed.size;
         // The proxy saves a small file only if all of it is read.
@@ -103,8 +110,8 @@ impl Destination for Download<'_> {
             serve_from_file(self.context, &held, false).await?;
             return Ok(held);
         };
-        // A hub's file without a digest has another task in each commit, even if it is unchanged.
-        // Its key is therefore the hash of its contents.
+        // A hub's file without a digest has a different task in each commit, even if it is
+        // unchanged. Its key is therefore the hash of its contents.
         let has_lasting_task = listed.digest.is_some() || listed.size.is_none();
         let needs_digest = is_small || listed.digest.is_some() && held.task.is_none();
         let task = held.task.filter(|_| has_lasting_task);
@@ -146,7 +153,7 @@ impl<'a> Download<'a> {
         })
     }
 
-    /// Notes the entry's last revision, unless that was of another model or URL than `next` is.
+    /// Notes the entry's last revision, unless it is of a different model or URL than `next`.
     pub(super) fn set_previous(&mut self, previous: &'a HoldRecord, next: &HoldRecord) {
         let files = previous
             .files
@@ -164,7 +171,8 @@ impl<'a> Download<'a> {
         files.len() == self.previous.len() && files.iter().all(had)
     }
 
-    /// Describes a file by its response, without a key yet. Fails if the response cannot be the file.
+    /// Describes a file by its response, without a key yet. Fails if the response cannot be the
+    /// file.
     fn describe(&self, listed: &RevisionFile, body: &FileBody) -> Result<HeldFile, HoldError> {
         listed.verify(body.length, None)?;
         let (task, has_version) = match body.served_from {
@@ -202,8 +210,8 @@ impl<'a> Download<'a> {
         })
     }
 
-    /// Returns the last revision's file at the same path, if its digest or task shows that it is the
-    /// same.
+    /// Returns the last revision's file at the same path, if its digest or task shows that it is
+    /// the same.
     fn unchanged(&self, file: &HeldFile) -> Option<&'a HeldFile> {
         let previous = *self.previous.get(file.path.as_str())?;
         let has_same_digest = file.sha256.is_some() && file.sha256 == previous.sha256;
@@ -211,8 +219,8 @@ impl<'a> Download<'a> {
         (has_same_digest || has_same_task).then_some(previous)
     }
 
-    /// Makes a written file durable under its final key, and lets the swarm serve it. If the node has
-    /// the same bytes already, whichever credentials have fetched them, only that copy stays.
+    /// Makes a written file durable under its final key, and lets the swarm serve it. If the node
+    /// has the same bytes already, whichever credentials have fetched them, only that copy stays.
     async fn finish(
         &self,
         mut held: HeldFile,
@@ -228,7 +236,8 @@ impl<'a> Download<'a> {
         let pulls = self.context.preheats.pulls.clone();
         let finished = self.context.on_disk(move |disk| {
             disk.finish(&written_as, &writer.file, whole.length, &hash)?;
-            // The swarm may serve the file under the name that is about to go.
+            // The swarm may be serving the file from the path of its temporary key, which the
+            // rename removes.
             if let Some(task) = whole
                 .task
                 .filter(|_| written_as != whole.key && writer.is_served)
@@ -333,7 +342,8 @@ fn known_key(url: &Uri, file: &HeldFile) -> Option<String> {
 }
 
 /// Lets the swarm serve a complete file from the folder, and drops the cache's copy. Unless the
-/// file `is_verified`, it is hashed first, because this node will sign proofs for its pieces.
+/// file `is_verified`, it is hashed first, because this node will sign the hashes of its pieces,
+/// and peers rely on those signatures.
 pub(super) async fn serve_from_file(
     context: &HoldContext,
     held: &HeldFile,

@@ -1,5 +1,9 @@
 //! Maintains one entry of `hold`: fetches it while its label selector selects this node,
 //! and removes it when it does not.
+//!
+//! An *entry* is an image, a model or a file that the configuration's section `hold` lists, and a
+//! *revision* is one version of its content. An entry is stored either in the cache or as a
+//! *folder* of plain files.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,7 +33,8 @@ use crate::preheat::model::HubModel;
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// The nodes of a cluster share a rate limit, so they spread their requests over this time after it.
+/// The nodes of a cluster share a rate limit, so they spread their requests over this time after
+/// the limit has ended.
 const RATE_LIMIT_JITTER: Duration = Duration::from_secs(10);
 
 /// How often a node checks that it still has an entry.
@@ -45,13 +50,15 @@ pub(super) struct HeldEntry {
     entry: HoldEntry,
     record: HoldRecord,
     state: EntryState,
-    /// Whether this run of the agent has listed the recorded commit, and got all its documents. The
-    /// record of an earlier release may lack files and documents.
+    /// Whether the agent has, since its start, listed the files of the commit in `record`, and got
+    /// all of that commit's documents. Those are the model hub's listing and descriptions, which
+    /// clients need in an outage. The record of an earlier release may lack files and documents.
     has_checked_listing: bool,
 }
 
 impl HeldEntry {
-    /// Reads what an earlier run has fetched, and pins it before the cache can evict it. Blocking.
+    /// Reads what was fetched for the entry before this start, and pins it before the cache can
+    /// evict it. Blocking.
     pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
         let record = context.disk.record(&entry.name).unwrap_or_default();
         let is_cached = cached::pin(&context, &entry.name, &record.cached);
@@ -187,8 +194,9 @@ impl HeldEntry {
         // Whether the upstream has shown a revision that differs from the one on this node.
         let has_upstream_moved = match &record.commit {
             Some(_) => record.commit != self.record.commit,
-            // A file without a task is never served from the cache, so its download does not
-            // show that it has changed.
+            // Without a commit, a download that has begun is taken as the sign of a new revision.
+            // That does not hold for a file without a task, which is never served from the cache,
+            // and so is downloaded even if it is unchanged.
             None => {
                 progress.total.load(Ordering::Relaxed) > 0
                     && self.record.files.iter().all(|file| file.task.is_some())
@@ -265,8 +273,9 @@ impl HeldEntry {
         format!("the name is wrong, or the login has no access{remedy}: {error}")
     }
 
-    /// Frees the space of an attempt. After a failure, the staged files stay for the next attempt,
-    /// unless the failure was a lack of space.
+    /// Frees the space of an attempt. After a failure, the staged files, which are those collected
+    /// for the folder's next revision, stay for the next attempt, unless the failure was a lack of
+    /// space.
     async fn free_staged(&self, error: Option<&HoldError>) {
         let will_resume =
             error.is_some_and(|error| !matches!(error, HoldError::Disk(DiskError::Space { .. })));
@@ -305,8 +314,8 @@ impl HeldEntry {
                     .fetch_model(&job.client, hub, model, record, progress)
                     .await;
             }
-            // Only a new download could show a change, and the file is too long to repeat that at
-            // each refresh.
+            // The upstream does not identify the file's version, so only a new download could show
+            // a change. The file is too long to repeat that at each refresh.
             (HoldSource::File(_), _)
                 if self.state.is_ready && self.record.has_large_unversioned_file() =>
             {
@@ -320,8 +329,9 @@ impl HeldEntry {
                 record.files =
                     folder::fetch(&download, &Revision::from_url(url), &resumption).await?;
             }
-            // An unpacked image is preheated again, because that renews the lease that protects it
-            // from containerd's garbage collection.
+            // An image that is unpacked into containerd's snapshots is preheated again, because
+            // that renews the containerd lease which protects the snapshots from garbage
+            // collection.
             _ if self.holds(record) && !self.entry.unpack => record.clone_from(&self.record),
             _ => record.cached = cached::fetch(context, name, job, &source, progress).await?,
         }
@@ -381,7 +391,8 @@ impl HeldEntry {
         Ok(())
     }
 
-    /// Keeps the sweep from taking the entry for a removed one.
+    /// Marks the entry on the disk as one that this node holds. Otherwise the deletion of old
+    /// revisions (`upkeep::sweep`) could take it for a removed one.
     async fn activate(&self) -> Result<(), DiskError> {
         let entry = self.entry.clone();
         self.context

@@ -1,4 +1,6 @@
 //! Holds a revision of a model, or a single file, as a folder of plain files.
+//!
+//! A *revision* is one version of the content of an entry of `hold`. Pods mount the folder.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -12,7 +14,8 @@ use super::download::{self, Download};
 use super::record::{HeldFile, HoldRecord, hex_digits};
 use super::resume::Resumption;
 
-/// Fetches the files of a revision that the node lacks, and publishes all of them together.
+/// Fetches the files of a revision that the node lacks, and then makes the whole revision visible
+/// to pods in one step.
 pub(super) async fn fetch(
     download: &Download<'_>,
     revision: &Revision,
@@ -50,7 +53,8 @@ pub(super) async fn fetch(
     Ok(publish.await?)
 }
 
-/// Stores the hub's documents beside an entry's folder, where the cache cannot evict them.
+/// Stores the hub's documents beside an entry's folder, where the cache cannot evict them. The
+/// documents are the model hub's listing and descriptions of the revision.
 pub(super) async fn store_documents(
     context: &HoldContext,
     name: &str,
@@ -75,8 +79,8 @@ pub(super) async fn store_documents(
     Ok(stored)
 }
 
-/// Returns whether the folder has all its files, and none is known to be damaged. It also lets the
-/// swarm serve any file that it no longer serves.
+/// Returns whether the folder has all its files, and none is known to be damaged. If the swarm has
+/// stopped serving one of the files from the folder, this makes it serve the file again.
 pub(super) async fn check(
     context: &HoldContext,
     name: &str,

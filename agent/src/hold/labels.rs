@@ -14,8 +14,8 @@ use tokio::time::Instant;
 /// the permission to list all nodes.
 pub(super) const LABELS_TTL: Duration = Duration::from_secs(20);
 
-/// How long an entry's files stay after its Kubernetes label has gone. Programs that label nodes
-/// remove their labels while they restart.
+/// How long an entry's files stay after the Kubernetes node has lost a label that the entry's
+/// selector needs. Programs that label nodes remove their labels while they restart.
 const LABELS_GRACE: Duration = Duration::from_secs(300);
 
 /// Decides whether the label selector of an entry of `hold` matches this node.
@@ -42,8 +42,8 @@ impl NodeLabels {
         }
     }
 
-    /// Returns whether a selector matches this node. No selector matches a seed, because it runs no
-    /// workloads.
+    /// Returns whether a selector matches this node. No selector matches a seed, which is an agent
+    /// that only stores blobs for the others and runs no workloads.
     pub(super) async fn is_selected(&self, selector: &LabelSelector) -> Result<bool, String> {
         if self.is_seed {
             return Ok(false);

@@ -19,9 +19,10 @@ pub(super) fn prepare(context: &HoldContext, starting: &[HoldEntry]) {
     }
 }
 
-/// Unpublishes the folders whose entry now names other content, and only then links the entries'
-/// volumes. The order matters, because a pod in a newly listed namespace may already be waiting to
-/// mount its volume.
+/// Hides from new pods the folders whose entry now names other content. Only then does it create
+/// the links through which the pods of each Kubernetes namespace mount the folders. The order
+/// matters, because a pod in a newly listed namespace may already be waiting to mount its volume,
+/// and would get the old content.
 fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
     context.disk.retain_volumes(&context.status.entries())?;
     for entry in starting {
@@ -73,7 +74,8 @@ pub(super) async fn remove_unlisted(context: &HoldContext) {
     }
 }
 
-/// Removes an entry, and returns whether that has succeeded. Its files stay while they may be in use.
+/// Removes an entry, and returns whether that has succeeded. Its files stay while they may be in
+/// use.
 pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
     let owned = name.to_owned();
     let removed = context.on_disk(move |disk| {

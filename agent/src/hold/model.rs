@@ -1,5 +1,6 @@
-//! Fetches the current revision of an entry that is a model: its files, and the hub's documents that
-//! clients need to load it in an outage.
+//! Fetches the current revision of an entry that is a model: its files, and the hub's *documents*.
+//! Those are the listing and the descriptions of the revision, which clients need to load the model
+//! in an outage.
 
 use darter_tools::revision::{Revision, RevisionFile};
 
@@ -45,7 +46,8 @@ impl ModelFetch<'_> {
         record.files = folder::fetch(&download, revision, &resumption).await?;
         record.documents =
             folder::store_documents(context, name, self.model.take_documents()).await?;
-        // The proxy also caches each small file, in the background. The folder takes those over.
+        // In the background, the proxy also caches each file that is too short for the swarm. Those
+        // files are served from the folder instead, and the cache drops its copies.
         for file in &record.files {
             super::download::serve_from_file(context, file, false).await?;
         }

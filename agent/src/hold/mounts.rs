@@ -1,8 +1,11 @@
 //! Finds the revisions of folders that are mounted, in the kernel's mount tables. Blocking.
 //!
+//! A *revision* is one version of the folder of an entry of `hold`. Each is a directory of its own,
+//! and the entry's symbolic link points at the current one.
+//!
 //! The fourth field of a line is the mounted directory, as a path within its file system
-//! (<https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html>). The kernel has resolved the
-//! entry's link by then, so that path names a revision.
+//! (<https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html>). The kernel resolves the
+//! entry's link when it mounts the folder, so that path names a revision.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,10 +28,11 @@ pub(super) struct Mounts {
     pub(super) visibility: Visibility,
 }
 
-/// The mounts of which the agent has seen all.
+/// The kind of mounts of which the agent is sure to have seen every one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Visibility {
-    /// The claims of pods. The kubelet mounts those on the host, unlike a `hostPath` volume.
+    /// The persistent volume claims of pods. The kubelet mounts those on the host, unlike a
+    /// `hostPath` volume.
     Claims,
     /// The volumes of all running containers.
     Containers,
@@ -43,7 +47,8 @@ impl MountTable {
         };
         let table = read_table(path).unwrap_or_default();
         // The agent's own pod has volumes. If they are missing, the kubelet runs in another mount
-        // namespace, as on OpenShift. The format of /proc/mounts lacks the mounted directories.
+        // namespace, as on OpenShift. The file must also have the format of `mountinfo`, whose
+        // lines contain " - ", because that of /proc/mounts lacks the mounted directories.
         let shows_claims =
             table.contains(POD_VOLUME) && table.lines().all(|line| line.contains(" - "));
         Mounts {
@@ -61,7 +66,9 @@ impl Mounts {
     fn of_processes() -> Self {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let tables = entries.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
-        // In a container, the first process is the agent itself. systemd's `ProtectProc` hides it.
+        // The agent sees all processes of the host only if it can read process 1, and that is
+        // another program. In a container, process 1 is the agent itself. Under systemd's
+        // `ProtectProc`, process 1 is hidden.
         let first = fs::read("/proc/1/comm");
         let sees_host =
             first.is_ok_and(|first| fs::read("/proc/self/comm").is_ok_and(|own| own != first));
@@ -76,8 +83,9 @@ impl Mounts {
     }
 }
 
-/// Returns the lines of a mount table. It is read twice, because the kernel makes it in pieces, and
-/// before Linux 5.8 may skip a line if another mount ends between them.
+/// Returns the lines of a mount table. It is read twice, because the kernel generates the table
+/// over several reads. Before Linux 5.8, it may skip a line if something else is unmounted between
+/// two of those reads.
 fn read_table(path: &Path) -> Option<String> {
     let twice = [fs::read(path).ok()?, fs::read(path).ok()?].concat();
     Some(String::from_utf8_lossy(&twice).into_owned())

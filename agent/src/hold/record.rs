@@ -1,5 +1,9 @@
 //! What an entry of `hold` has fetched. It is saved, so that a restarted agent can hold the entry
 //! without contacting the upstream.
+//!
+//! An *entry* is an image, a model or a file that the node must always have, and a *revision* is
+//! one version of its content. An entry is stored either in the cache or as a *folder* of plain
+//! files.
 
 use darter_store::SavedFile;
 use darter_tracker::{Digest, TaskId};

@@ -1,8 +1,9 @@
-//! Completes a revision file by file, and requests only the files that the node lacks.
+//! Completes a revision, which is one version of the content of an entry of `hold`, file by file,
+//! and requests only the files that the node lacks.
 //!
 //! A file is skipped if an earlier attempt has completed it, or if the entry has it from the same
-//! commit. A repository that needs more requests than one window of the hub's rate limit allows thus
-//! arrives over several attempts.
+//! commit. A repository that needs more requests than one window of the hub's rate limit allows
+//! thus arrives over several attempts.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,7 +17,8 @@ use crate::preheat::client::{CONCURRENT_DOWNLOADS, PreheatProgress};
 
 /// The place where an entry keeps its files: a folder, or the cache.
 pub(super) trait Destination: Sync {
-    /// Adds a file that was complete earlier to the new revision. Returns `false` if it is gone.
+    /// Adds a file that was complete earlier to the new revision. Returns `false` if the file is
+    /// gone.
     fn reuse(&self, file: &HeldFile) -> impl Future<Output = Result<bool, HoldError>> + Send;
 
     /// Downloads a file.
@@ -32,7 +34,8 @@ pub(super) struct Resumption<'a> {
     /// The entry's name.
     name: &'a str,
     progress: &'a PreheatProgress,
-    /// The files by their paths. It is `None` without a commit, because a file may then change.
+    /// The files by their paths. It is `None` if the revision has no commit, because a file may
+    /// then change between two attempts.
     earlier: Option<BTreeMap<String, HeldFile>>,
 }
 
@@ -60,7 +63,8 @@ impl<'a> Resumption<'a> {
         let staged = context.on_disk(move |disk| Ok(disk.resume(&name, &revision)?));
         let is_same = previous.subject == next.subject && previous.commit == next.commit;
         let held = previous.files.iter().filter(|_| is_same).cloned();
-        // Without a task, peers could not get the file from this node. A new request may give it one.
+        // A file without a task is requested again, because peers could not get it from this node.
+        // The new response may have a task.
         let files = held
             .filter(|file| file.task.is_some() || file.length == 0)
             .chain(staged.await?);
@@ -77,7 +81,8 @@ impl<'a> Resumption<'a> {
         self.earlier(file).is_some_and(HeldFile::is_stored)
     }
 
-    /// Brings all files of `revision` to `destination`, and returns them in the order of their paths.
+    /// Brings all files of `revision` to `destination`, and returns them in the order of their
+    /// paths.
     pub(super) async fn complete(
         &self,
         revision: &Revision,

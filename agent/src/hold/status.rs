@@ -1,4 +1,8 @@
 //! The state of each entry of `hold` on this node, for operators and other members.
+//!
+//! An *entry* is an image, a model or a file that chosen nodes must always have, and a *revision*
+//! is one version of its content. A *wait* is a run of `darter hold --wait`, whose queries have an
+//! `age_max`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -21,7 +25,7 @@ use super::labels::NodeLabels;
 use crate::preheat::client::PreheatProgress;
 
 /// The length limit for the reason of a failure, so that the reasons of all entries fit into one
-/// message.
+/// message to another member.
 const REASON_CHARS_MAX: usize = 400;
 
 /// The shortest pause after an upstream has refused an entry. Repeated wrong passwords can lock an
@@ -180,7 +184,7 @@ impl HoldStatus {
         self.wanted.send_replace(list);
     }
 
-    /// Reports an invalid list, until a valid one comes.
+    /// Logs an invalid list, and shows it as a problem of this node until a valid list comes.
     pub fn reject_list(&self, problems: &Problems) {
         let problems = problems.to_string().replace('\n', "; ");
         let message = format!(
@@ -271,12 +275,13 @@ impl HoldStatus {
         (!text.is_empty()).then_some(text)
     }
 
-    /// Returns the disk space that this node's folders took at the last sweep.
+    /// Returns the disk space that this node's folders took when old revisions were last checked
+    /// for deletion.
     pub(crate) fn space(&self) -> FolderSpace {
         lock(&self.space).clone()
     }
 
-    /// Sets that space, and returns the earlier one.
+    /// Sets the disk space that this node's folders take, and returns the earlier value.
     pub(super) fn replace_space(&self, space: FolderSpace) -> FolderSpace {
         std::mem::replace(&mut lock(&self.space), space)
     }

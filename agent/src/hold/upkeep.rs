@@ -1,4 +1,8 @@
 //! The periodic work on all folders of a node: deleting old revisions, and scrubbing.
+//!
+//! A *folder* has the plain files of an entry of `hold`, and a *revision* is one version of those
+//! files. To *sweep* is to delete the old revisions that are due. To *scrub* is to read the files
+//! again and compare them with their saved hashes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -45,8 +49,9 @@ pub(super) async fn keep_sweeping(context: &HoldContext) {
     }
 }
 
-/// Rereads each file of the folders once per `interval`, because pods read them without the agent.
-/// The entry of a damaged file fetches it again at its next check. Never returns.
+/// Rereads each file of the folders once per `interval`, because pods read the files directly, and
+/// the agent would otherwise never notice damage. The entry of a damaged file fetches it again at
+/// its next check. Never returns.
 pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Duration>) {
     let Some(interval) = interval else {
         return std::future::pending().await;

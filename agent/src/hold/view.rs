@@ -28,8 +28,8 @@ pub(crate) struct EntryView {
     pub(crate) nodes: usize,
     /// The number of those nodes that hold it.
     pub(crate) ready: usize,
-    /// Whether it selects at least one node, all selected nodes hold it, and no agent is in a hot
-    /// restart.
+    /// Whether it selects at least one node, all selected nodes hold it, this agent knows all
+    /// members, and no member is being replaced by a new agent (a hot restart).
     pub(crate) is_ready: bool,
     /// A line for each state, with the nodes that are in it.
     pub(crate) states: Vec<String>,

@@ -1,5 +1,8 @@
 //! A preheat's requests to the proxy's pipeline. After a token challenge, the agent signs in with
 //! the credentials in the preheat's headers.
+//!
+//! A *preheat* downloads content before any client asks for it. The *hub* is the model hub, such as
+//! Hugging Face.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -62,17 +65,19 @@ pub(crate) struct PreheatProgress {
 /// Sends the requests of one preheat through the proxy.
 pub(crate) struct PreheatClient {
     proxy: Arc<Proxy>,
-    /// Headers for every request to the named host. They may contain credentials.
+    /// Headers for every request to the host that the preheat names. They may contain credentials.
     headers: HeaderMap,
     /// Whether the proxy is told to sign in on behalf of this client (delegation). It is set once
     /// the registry has asked for a token.
     delegates: AtomicBool,
-    /// What it has got from the cluster while the upstream was down or rate-limited.
+    /// Whether this client has got stale responses, which the agent builds from stored content
+    /// while the upstream is down or rate-limited.
     pub(crate) stale_responses: Arc<StaleResponses>,
     /// The most bytes to download. A download of known length that would exceed this is refused
     /// before it starts.
     pub(crate) room: u64,
-    /// The tasks that are known to be cached. They are authorized, but not read.
+    /// The tasks that are known to be cached. Their request is still sent, so that the upstream
+    /// authorizes it, but the body is not read.
     pub(crate) cached: BTreeSet<TaskId>,
     /// Whether this node is meant to keep the downloads in its cache.
     pub(crate) keeps_copy: bool,
@@ -116,8 +121,9 @@ impl PreheatClient {
         api_response(url, saved.await?.response).await.ok()
     }
 
-    /// Returns the documents of the hub's repository that `url` belongs to, if the cluster saves
-    /// them.
+    /// Returns the naming of the tasks for the documents of the hub's repository that `url` belongs
+    /// to, if the cluster saves them. The documents are the repository's listings, descriptions and
+    /// small files.
     pub(super) fn hub_documents(&self, url: Uri) -> Option<HubDocuments> {
         self.proxy.hub_documents(url, self.headers.clone())
     }
@@ -370,7 +376,7 @@ impl PreheatClient {
             .fetch_or(is_rate_limit, Ordering::Relaxed);
     }
 
-    /// Returns whether its requests carry credentials.
+    /// Returns whether this client's requests carry credentials.
     pub(super) fn has_credentials(&self) -> bool {
         self.headers.contains_key(http::header::AUTHORIZATION)
     }

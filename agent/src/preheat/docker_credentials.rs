@@ -138,7 +138,8 @@ fn remove_unused(config: &mut Value) {
 /// Returns the credentials under the first key that has any.
 fn first_match(config: &Value, keys: &[String]) -> Result<Option<String>, String> {
     use CredentialRetrievalError as Error;
-    // A helper knows only hosts.
+    // A credential helper knows only hosts, so a key with a namespace is tried only if the file has
+    // it.
     let may_exist = |key: &&String| !is_namespace(key) || config["auths"].get(key).is_some();
     let config = config.to_string();
     for key in keys.iter().filter(may_exist) {
@@ -186,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_looked_up_under_the_names_of_its_registry() {
+    fn credentials_are_looked_up_under_the_names_of_their_registry() {
         for (image, key, is_used) in [
             ("alpine", DOCKER_HUB_KEY, true),
             ("index.docker.io/alpine", DOCKER_HUB_KEY, true),
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_login_of_the_longest_namespace_is_used() {
+    fn the_credentials_of_the_longest_namespace_are_used() {
         let keys = ["r.example", "r.example/a", "r.example/a/b", "docker.io/a"];
         let auths = keys.map(|key| (key, json!({"username": key, "password": "p"})));
         let config = json!({"auths": Value::from_iter(auths)});
@@ -218,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn podmans_logins_come_after_dockers_unless_a_variable_decides() {
+    fn podmans_credentials_come_after_dockers_unless_a_variable_decides() {
         let files =
             |set: &[&str]| credential_files(|name| set.contains(&name).then(|| name.into()));
         let usual = [
@@ -237,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_helper_that_never_answers_gives_no_login() {
+    async fn a_helper_that_never_answers_gives_no_credentials() {
         let (_silent, answer) = oneshot::channel();
         let credentials =
             run_with_timeout(Duration::from_millis(10), || answer.blocking_recv().ok());

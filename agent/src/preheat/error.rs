@@ -1,4 +1,5 @@
-//! The errors of a preheat, which the entries of `hold` have too.
+//! The errors of a preheat, which downloads content before any client asks for it. The downloads
+//! for the configuration's section `hold` have the same errors.
 
 use std::time::Duration;
 
@@ -69,10 +70,10 @@ pub(crate) enum FetchError {
         wanted: usize,
         missing: String,
     },
-    /// The image is cached here, but could not be kept as requested.
+    /// The image is cached here, but could not be pinned on the requested number of nodes.
     #[error(transparent)]
     Keep(#[from] darter_images::KeepError),
-    /// The image is cached, but some nodes have failed to unpack it.
+    /// The image is cached, but some nodes have failed to unpack it into containerd's snapshots.
     #[error("it is cached, but not unpacked on {0}")]
     Unpack(String),
     /// The index has no image for the platform.

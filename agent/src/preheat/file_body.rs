@@ -1,7 +1,8 @@
 //! The body of a file that a preheat or an entry of `hold` downloads.
 //!
-//! A gateway may answer expired credentials with its sign-in page and status 200. If no listing says
-//! what the file must be, the body itself is checked, so that such a page never counts as the file.
+//! A gateway may answer expired credentials with its sign-in page and status 200. If no listing of
+//! a model hub says what the file must be, the body itself is checked, so that such a page never
+//! counts as the file.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -57,6 +58,7 @@ impl FileBody {
             return Ok(None);
         };
         // Some servers label every unknown file as HTML, so the content type alone proves nothing.
+        // The body must also begin with `<`.
         let text = chunk.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&chunk);
         if let Some(first) = text.trim_ascii_start().first()
             && std::mem::take(&mut self.may_be_sign_in_page)

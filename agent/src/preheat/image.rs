@@ -141,8 +141,8 @@ pub(super) async fn fetch(
 }
 
 /// Returns a sort key that orders the entries of an index as containerd prefers them. A node
-/// unpacks the first entry that suits it, so baseline variants come first, then other variants,
-/// then entries without a platform.
+/// unpacks the first entry that suits it, so the baseline variants of an architecture, which all of
+/// its CPUs can run, come first, then other variants, then entries without a platform.
 fn preference(entry: &ManifestEntry) -> u8 {
     let Some(platform) = &entry.platform else {
         return 2;

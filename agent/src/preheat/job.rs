@@ -1,4 +1,7 @@
 //! One preheat: its request, and the work that follows from it.
+//!
+//! A *preheat* downloads content to chosen nodes before any client asks for it. It can also have
+//! the nodes *unpack* an image, which extracts the layers into containerd's snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,8 +39,8 @@ use super::{members, unpack};
 /// How long after its start a preheat waits for unpacking, if the request asks for it.
 const UNPACK_WAIT: Duration = Duration::from_secs(3 * 3600);
 
-/// How long it waits if only the repository's setting asks for unpacking. Harbor fails a preheat
-/// after 30 minutes.
+/// How long a preheat waits if only the repository's `unpack` setting in the configuration asks for
+/// unpacking. Harbor fails a preheat after 30 minutes.
 const IMPLICIT_UNPACK_WAIT: Duration = Duration::from_secs(25 * 60);
 
 /// The kind of content to fetch.
@@ -76,7 +79,7 @@ pub struct PreheatRequest {
     /// The target nodes: `all`, a number, `zone=NAME` or labels. Defaults to this node only.
     #[serde(default)]
     pub nodes: Option<String>,
-    /// The number of nodes that keep the image until it is released.
+    /// The number of nodes that keep the image pinned until `darter images --release`.
     #[serde(default)]
     pub keep: Option<u8>,
     /// Whether the nodes also unpack the image. Harbor cannot say so, so the default is the
@@ -128,7 +131,7 @@ impl PreheatRequest {
 /// The parts of the agent that preheats use.
 #[derive(Clone)]
 pub struct PreheatContext {
-    /// Authorizes and routes their requests.
+    /// Authorizes and routes the preheats' requests.
     pub proxy: Arc<Proxy>,
     /// The model hub.
     pub hub: Option<Uri>,
@@ -138,7 +141,7 @@ pub struct PreheatContext {
     pub name: String,
     /// The names of the other members; `None` without peers.
     pub names: Option<Arc<MemberNames>>,
-    /// Finds the successors of other members; `None` without peers.
+    /// Finds the agents that replace restarted members; `None` without peers.
     pub reports: Option<Arc<MemberReports>>,
     /// Is cancelled once this agent has joined the cluster. Preheats wait for that.
     pub ready: CancellationToken,
@@ -195,9 +198,10 @@ impl PreheatSource {
     }
 }
 
-/// Serialises the commands that preheats of the same content send to other nodes.
-/// Otherwise many preheats with different credentials would use up a member's streams, and fill its
-/// queue for unpacking. No preheat waits for its upstream while it holds one of these locks.
+/// Serialises the commands that preheats of the same content send to other nodes. Otherwise many
+/// preheats with different credentials would use up the streams that a member accepts, and fill
+/// that member's queue for unpacking. No preheat waits for its upstream while it holds one of these
+/// locks.
 #[derive(Default)]
 pub(crate) struct PreheatQueues {
     fetch: Mutex<()>,
@@ -418,7 +422,7 @@ impl PreheatJob {
         progress: &PreheatProgress,
     ) -> (Vec<Member>, Result<(), FetchError>) {
         // `select_peers` derives its choice of members from the ID of one task. The smallest ID is
-        // used, so that it does not depend on the order of the downloads.
+        // used, so that the choice does not depend on the order of the downloads.
         let Some((first, _)) = tasks.iter().min() else {
             return (Vec::new(), Err(FetchError::Unshared { path: self.name() }));
         };
@@ -431,7 +435,8 @@ impl PreheatJob {
         let wanted = members.len() + 1;
         progress.nodes.store(wanted as u64, Ordering::Relaxed);
         let done = || _ = progress.nodes_done.fetch_add(1, Ordering::Relaxed);
-        // With an image's manifests and names, the other members can serve it in an outage.
+        // The other members also get an image's manifests, and the facts about its name. With
+        // those, they can serve the image in an outage.
         let name = self.source.image_name();
         let mut tasks = tasks.to_vec();
         if let Some(name) = &name {
@@ -482,7 +487,8 @@ fn describe_failures(report: &CommandReport) -> String {
 }
 
 /// Derives an ID from the content and the request's headers, so that no user gets another's result.
-/// IDs are logged, and the secret `salt` keeps them from revealing a password.
+/// IDs are logged, and the secret `salt` keeps a reader of the log from testing guessed passwords
+/// against them.
 pub(super) fn preheat_id(content: &str, request: &PreheatRequest, salt: &[u8; 32]) -> String {
     if request.headers.is_empty() {
         return content.to_owned();

@@ -1,5 +1,5 @@
 //! Sends a preheat's commands to members. If a member restarts meanwhile, the command is repeated
-//! for its successor.
+//! for its *successor*, which is the new agent at the same gossip address.
 
 use darter_exchange::command::{CommandReport, Commander};
 use darter_exchange::gossip::Member;
@@ -47,7 +47,8 @@ pub(super) async fn fetch(
     report
 }
 
-/// Has `copies` nodes keep an image. A failure is retried if a new member has appeared meanwhile.
+/// Has `copies` nodes keep an image pinned. A failure is retried if a new member has appeared
+/// meanwhile.
 pub(super) async fn keep(
     images: &Images,
     reports: Option<&MemberReports>,

@@ -1,7 +1,7 @@
 //! Fetches a revision of a model through the proxy, for a preheat or an entry of `hold`.
 //!
-//! Besides its files, a revision needs the hub's *documents*: its listing and its descriptions.
-//! Without them, no client can load it while the hub is down.
+//! Besides its files, a revision needs the model hub's *documents*: the listing of its files, and
+//! the API's descriptions of it. Without them, no client can load the model while the hub is down.
 
 mod api;
 
@@ -71,16 +71,17 @@ impl<'a> HubModel<'a> {
         }
     }
 
-    /// Returns the names of the repository's documents, if the cluster saves them.
+    /// Returns the naming of the tasks for the repository's documents, if the cluster saves them.
     pub(crate) fn document_names(&self) -> Option<&HubDocuments> {
         self.document_names.as_ref()
     }
 
-    /// Returns the commit that the model's branch or tag has now. `known_file` is the path of a file
-    /// that the model has had.
+    /// Returns the commit that the model's branch or tag has now. `known_file` is the path of a
+    /// file that the model has had.
     ///
-    /// The hub names the commit in its response for any file, even a missing one. Such requests have
-    /// a higher rate limit than those to its API: <https://huggingface.co/docs/hub/rate-limits>.
+    /// The hub names the commit in its response for any file, even a missing one. Such requests
+    /// have a higher rate limit than those to its API:
+    /// <https://huggingface.co/docs/hub/rate-limits>.
     pub(crate) async fn commit(
         &self,
         known_file: Option<&str>,
@@ -144,8 +145,9 @@ impl<'a> HubModel<'a> {
     /// download.
     pub(crate) async fn revision(&self, commit: Option<String>) -> Result<Revision, FetchError> {
         let revision = self.repository().revision(commit, self.patterns).await?;
-        // The first download makes the proxy fetch the documents that the cluster lacks, on each
-        // node by itself. So they are fetched before.
+        // The first download of a file makes the proxy fetch the documents that the cluster lacks,
+        // and each node would do that by itself. So they are fetched before any download, through
+        // `SharedApi`, which asks the hub once for the whole cluster.
         if let Some(commit) = &revision.commit {
             self.read_other_documents(commit).await;
         }
@@ -163,9 +165,10 @@ impl<'a> HubModel<'a> {
     }
 
     /// Has the hub check the credentials, by requesting a byte of a file, which should be the
-    /// largest. A gated model is one that only approved users may download, and the hub lists its
-    /// files without checking credentials. This also refreshes their grant, which an outage depends
-    /// on.
+    /// largest. Listing the files is not enough, because the hub lists even a gated model, which
+    /// only approved users may download, without checking credentials. The request also refreshes
+    /// the grant, which is the stored confirmation that these credentials may read the model. In an
+    /// outage, the model is served on that grant.
     pub(crate) async fn authorize(
         &self,
         commit: Option<&str>,
@@ -214,7 +217,8 @@ impl<'a> HubModel<'a> {
         std::mem::take(&mut lock(&self.api.documents))
     }
 
-    /// Returns whether a document is missing for a reason that may pass.
+    /// Returns whether a document is missing because the hub was down or rate-limited, so that a
+    /// later attempt may get it.
     pub(crate) fn lacks_documents(&self) -> bool {
         self.api.has_met_outage()
     }
@@ -240,7 +244,8 @@ impl<'a> HubModel<'a> {
         if !file.size.is_some_and(HubDocuments::is_small_file) {
             let cached = client.download(&file.url, file.size, progress).await?;
             let (task, length) = cached.unzip();
-            // A large file without a task has come as a short response.
+            // If a large file has no task, its response was too short for the swarm. The length
+            // then counts as 0, which fails the check against a listed size.
             let length = length.unwrap_or(0);
             file.verify(Some(length), task.and_then(|task| task.content()))?;
             return Ok(cached);
@@ -277,8 +282,9 @@ impl<'a> HubModel<'a> {
         let revision = despite_rate_limit(resolve, progress).await?;
         *lock(&progress.notice) = self.format_advice(&revision);
         self.api.client.add_to_total(revision.bytes(), progress)?;
-        // The refs name the newest commit of `main`. They are saved only by a preheat of `main`,
-        // because no other one brings that commit's files into the cluster.
+        // The hub's list of branches and tags (its refs) names the newest commit of `main`. It is
+        // saved only by a preheat of `main`, because no other preheat brings that commit's files
+        // into the cluster.
         if self.model.revision() == "main"
             && let Some(refs) = self.model.refs_url(&self.hub)
         {

@@ -62,7 +62,7 @@ pub struct PreheatStatus {
     /// The number of those that have everything.
     #[serde(default)]
     pub nodes_done: u64,
-    /// The nodes that were asked to unpack the image.
+    /// The nodes that were asked to unpack the image into containerd's snapshots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unpack: Vec<NodeUnpack>,
     /// The latest message that is no error, such as advice.

@@ -1,4 +1,7 @@
 //! Has the nodes of a preheat unpack its image, once it is in their caches.
+//!
+//! To *unpack* is to extract the image's layers into containerd's snapshots, so that its pods start
+//! at once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,10 +1,11 @@
 //! Lets a rollout proceed on a full node.
 //!
-//! With `maxSurge`, the new pod starts beside the old one. It evicts no other pod, so on a full
-//! node it stays pending and holds up the rollout. The old agent then fails its readiness probe.
-//! The DaemonSet controller deletes an unready old pod, and the new one gets its place.
+//! With `maxSurge`, the new pod starts beside the old one. The new pod, called the *successor*,
+//! evicts no other pod, so on a full node it stays pending and holds up the rollout. The old agent
+//! then fails its readiness probe on purpose. The DaemonSet controller deletes an unready old pod,
+//! and the new one gets its place.
 //!
-//! The node has no agent for some seconds, so this waits until its clients are idle.
+//! The node has no agent for some seconds, so the old agent waits until its clients are idle.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -80,11 +81,13 @@ fn should_make_room(own_name: &str, pods: &[Pod], now: SystemTime) -> bool {
         && !is_starting_elsewhere(successor, pods, now)
 }
 
-/// Returns whether another node has begun to run the successor's revision, and is not ready.
+/// Returns whether another node has begun to run the successor's revision of the DaemonSet, and is
+/// not ready.
 ///
 /// A node without an old pod no longer counts towards `maxSurge`. If full nodes did not wait for
 /// each other, a release that crashes would reach all of them. The first node of a rollout cannot
-/// wait for a ready one, because its pending pod may keep the controller from starting any other.
+/// wait until the new revision is ready somewhere, because its own pending pod may keep the
+/// controller from starting any other pod.
 fn is_starting_elsewhere(successor: &Pod, pods: &[Pod], now: SystemTime) -> bool {
     let lost = pods.iter().filter(|pod| is_on_lost_node(pod, now));
     let lost = BTreeSet::from_iter(lost.map(|pod| &pod.node));
@@ -97,7 +100,7 @@ fn is_starting_elsewhere(successor: &Pod, pods: &[Pod], now: SystemTime) -> bool
             return pod.is_terminating;
         }
         match pod.state {
-            // These say something about the node, and nothing about the revision.
+            // These two states say something about the node, and nothing about the revision.
             PodState::Unschedulable | PodState::Failed(_) => false,
             PodState::Ready => false,
             _ => true,

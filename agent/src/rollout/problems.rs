@@ -99,7 +99,7 @@ fn describe_lack_of_room(pod: &Pod, old: Option<&Pod>) -> Option<String> {
         name, namespace, ..
     } = pod;
     match old {
-        // The room is about to be free.
+        // The old pod is terminating, so the node is about to have room.
         Some(old) if old.is_terminating => None,
         Some(old) => Some(format!(
             "{name} has no room beside the running agent, so the rollout waits. That agent makes \
@@ -130,7 +130,7 @@ mod tests {
             .unwrap_or_default()
     }
 
-    fn describe_crash(reason: &str, ago: Duration) -> Pod {
+    fn crashed_pod(reason: &str, ago: Duration) -> Pod {
         let crash = Crash {
             container: "agent".to_owned(),
             reason: reason.to_owned(),
@@ -150,7 +150,7 @@ mod tests {
         let new = |state| test_pod("a", "new", state);
         for (pod, words) in [
             (
-                describe_crash("OOMKilled", Duration::ZERO),
+                crashed_pod("OOMKilled", Duration::ZERO),
                 "a-new has crashed (OOMKilled, exit code 137): cache.max_size: is no size. If",
             ),
             (
@@ -183,8 +183,8 @@ mod tests {
         for pod in [
             test_pod("a", "new", PodState::NotReady),
             test_pod("a", "new", PodState::Unschedulable),
-            describe_crash("Error", CRASH_WINDOW),
-            describe_crash(NODE_RESTARTED, Duration::ZERO),
+            crashed_pod("Error", CRASH_WINDOW),
+            crashed_pod(NODE_RESTARTED, Duration::ZERO),
         ] {
             assert_eq!(problem(&[leaving.clone(), pod]), "");
         }

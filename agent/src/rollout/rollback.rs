@@ -1,5 +1,5 @@
-//! Clears the health check's report of a failed successor, once a rollback has deleted the
-//! successor's pod.
+//! Stops `darter status` from showing a failed successor, once a rollback has deleted the
+//! successor's pod. A *successor* is the new agent that was to replace this one.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! One *round* of DNS queries for a name: its SRV records and their targets' addresses, or else its
 //! own addresses.
+//!
+//! The results are *seeds*: the addresses that an agent contacts to join the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,7 +28,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const SRV_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many rounds in a row a name's SRV query may fail while its last records stay in use. After
-/// that, the results of the next queries replace them, although those may not have the gossip port.
+/// that, the round goes on to the next SRV name or to the address records. Their results replace
+/// the old records, although they may not have the gossip port.
 const SRV_FAILURES_MAX: u32 = 5;
 
 /// Concurrent lookups of SRV targets whose addresses were not included in the response.
@@ -104,7 +107,8 @@ impl ResolvedTarget {
 #[derive(Default)]
 pub(super) struct DnsClient {
     resolver: Option<TokioResolver>,
-    /// The addresses of each target in the last round. They replace those of a failed query.
+    /// The addresses of each target in the last round. They are used for a target whose query
+    /// fails.
     last_addresses: BTreeMap<Name, BTreeSet<IpAddr>>,
     /// The name whose SRV records were used last, and how many of its queries have failed since.
     last_srv: Option<(String, u32)>,

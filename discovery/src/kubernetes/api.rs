@@ -97,7 +97,7 @@ pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, WatchEr
         None => Config::infer().await.map_err(|error| unusable(&error))?,
     };
     config.connect_timeout = Some(CONNECT_TIMEOUT);
-    // Retries are handled in one place, outside the client.
+    // The callers decide about retries, so the client must not retry by itself.
     config.default_retry = false;
     // Connect directly, ignoring any proxy that is configured for registries.
     config.proxy_url = None;

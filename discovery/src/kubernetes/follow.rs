@@ -1,4 +1,5 @@
-//! The list-and-watch loop. No failure discards the known addresses.
+//! The list-and-watch loop for the Kubernetes objects that provide *seeds*, which are the addresses
+//! that an agent contacts to join the cluster. No failure discards the known addresses.
 //!
 //! Only an agent that is *alone*, and so knows no other member, watches. Once it has joined, gossip
 //! knows more than the API server, and a watch would send every change to every agent. A joined
@@ -48,8 +49,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// fifth.
 const RESYNC: Duration = Duration::from_secs(30 * 60);
 
-/// Limit on pages per list. A list ends once it has enough addresses, so only objects without
-/// addresses can reach this.
+/// Limit on pages per list. A list ends once it has `SEEDS_PER_SOURCE_MAX` addresses, so it reaches
+/// this limit only if most objects have no address.
 const PAGES_MAX: usize = 128;
 
 /// Maximum event size. etcd stores objects of up to 1.5 MiB.
@@ -177,7 +178,7 @@ impl<K: SeedObject> Follower<K> {
     /// Idles until the next full list is due, [`crate::Seeds::refresh`] asks for one, or the agent
     /// is alone again.
     async fn idle(&mut self) {
-        // Changes in the meantime are missed, so the next round must list again.
+        // Changes in the meantime are missed, so the next call of `follow` must list again.
         self.version = None;
         self.backoff.succeeded();
         if *self.joined.borrow_and_update() {

@@ -1,5 +1,8 @@
 //! The bootstrap addresses of a set of Kubernetes objects that change one at a time. This module
 //! does no I/O and ignores the objects' kind.
+//!
+//! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

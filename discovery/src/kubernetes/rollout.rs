@@ -15,7 +15,8 @@ use super::types::{DaemonSet, DaemonSetStatus};
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until a DaemonSet in the pod's namespace is ready on all its nodes, then deletes it.
+/// Waits until a DaemonSet in the namespace of this process's own pod is ready on all its nodes,
+/// then deletes it.
 pub async fn finish(name: &str) {
     finish_and_count(name).await;
 }

@@ -66,7 +66,7 @@ pub(super) struct KubernetesNode {
 
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct NodeSpec {
-    /// Kept as raw JSON, since they are written back.
+    /// Kept as raw JSON, since the removal of one taint writes all the others back unchanged.
     pub(super) taints: Option<Vec<serde_json::Value>>,
 }
 

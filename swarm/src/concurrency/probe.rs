@@ -1,4 +1,7 @@
 //! Finds out how many runs at an upstream are useful to a node.
+//!
+//! A *run* is one range request for consecutive pieces. A *probe* here is a short period with a few
+//! more runs. The *speedup* is how many times as fast the runs then are together as before.
 
 use std::time::{Duration, Instant};
 
@@ -6,17 +9,19 @@ use super::RUNS_MAX;
 use crate::speedup::Speedup;
 use crate::times;
 
-/// A probe multiplies the runs by this. With fewer, it could never show a significant speedup.
+/// A probe multiplies the runs by this. With a smaller factor, it could never show a significant
+/// speedup.
 const PROBE_FACTOR: usize = 3;
 
 /// Limit on the runs of a probe. On a slow link they delay the pieces that a client needs first.
 const PROBE_RUNS_MAX: usize = 6;
 
-/// A probe lasts for as long as one run took for this many pieces before it. On a shared link, each
-/// of its runs has then delivered one.
+/// A probe lasts for as long as the fastest run needed for this many pieces before the probe. Even
+/// if the probe's runs share one link, each of them has then delivered a piece.
 const PROBE_PIECES: f64 = 4.0;
 
-/// The limit on runs is the speedup times this. The smallest speedup thus opens all runs of a blob.
+/// The limit on runs is the speedup times this. The smallest speedup that counts, which is 2, thus
+/// allows 16 runs. That is as many as a home grants a task's only member.
 const RUNS_PER_SPEEDUP: f64 = 8.0;
 
 /// The measurement of whether more runs gain anything.
@@ -24,8 +29,8 @@ const RUNS_PER_SPEEDUP: f64 = 8.0;
 pub(super) enum Probe {
     /// The node has as few runs as possible. The first delivery from this time on starts a probe.
     Due(Instant),
-    /// The node may have `runs`, and many more if they have shown a speedup. Otherwise it falls
-    /// back at `ends_at`.
+    /// The node may have `runs`, and many more if they have shown a speedup. Otherwise the probe
+    /// ends at `ends_at`, and the node returns to one run.
     Running {
         speedup: Speedup,
         runs: usize,

@@ -1,8 +1,11 @@
 //! The neighbour graph of a task: for each zone, a random graph with balanced degrees.
 //!
+//! Two members are *neighbours* if the home has introduced them to each other, so that they
+//! exchange the task's pieces. A member's *degree* is the number of its neighbours.
+//!
 //! The few nodes with too few neighbours finish last and determine when a pull ends, while more
 //! than [`DEGREE`] neighbours bring no speedup. Traffic between zones is billed, so no edge leaves
-//! a zone. The home decides which pieces do (`swarm::imports`).
+//! a zone. The home decides separately which pieces cross between zones (`swarm::imports`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -195,7 +198,8 @@ mod tests {
         for node in &nodes {
             graph.introduce(*node, DEGREE, &BTreeSet::new(), &mut rng);
             let known = graph.neighbours_of(*node, &BTreeSet::new());
-            // A member has fewer neighbours only if it already knows every open member.
+            // A member has fewer neighbours only if it already knows every member that can take
+            // more.
             let alone = graph.open[&0]
                 .iter()
                 .all(|(_, other)| other == node || known.contains(other));

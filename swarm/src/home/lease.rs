@@ -1,5 +1,9 @@
 //! The leases of one task. They assign runs to fetchers so that each piece is fetched from the
 //! registry once.
+//!
+//! A *run* is a range of consecutive pieces that is fetched with one request, and its *fetcher* is
+//! the member that has the lease. A piece of a lease is *outstanding* until a member has told the
+//! home that it has the piece. A fetcher is *silent* if it has shown no sign of life for too long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,8 +17,8 @@ use crate::speedup::{self, Speedup};
 use crate::times;
 use crate::tuning::Tuning;
 
-/// A run is allowed its next batch when it has fewer pieces than this outstanding. A run with no
-/// more than these left is about to end.
+/// A fetcher may read the next batch of a run while fewer pieces than this are in flight for that
+/// run. For the home, a run with no more than this many outstanding pieces is about to end.
 pub const READ_AHEAD_PIECES: u32 = 2;
 
 /// Concurrent runs allowed for a task's only member. It opens that many only if they raise
@@ -41,13 +45,14 @@ pub struct Leases {
     first_granted_at: Option<Instant>,
     silence: SilenceEstimator,
     speedup: Speedup,
+    /// Whether the upstream has asked a fetcher for a pause.
     has_backed_off: bool,
 }
 
 #[derive(Debug)]
 struct ActiveLease {
     fetcher: NodeId,
-    /// Pieces of the run that have not been reported yet.
+    /// The pieces of the run that no member has reported to this home yet.
     open: Bitmap,
     granted_at: Instant,
     /// The number of pieces that the fetcher has reported.
@@ -63,7 +68,7 @@ struct ActiveLease {
     /// Whether the fetcher reads the whole blob in one response, because its registry serves no
     /// ranges.
     whole: bool,
-    /// The registry that has not begun to respond to the fetcher.
+    /// The fetcher's registry, while the fetcher waits for it to begin its response.
     awaits: Option<RegistryTag>,
 }
 
@@ -202,14 +207,16 @@ impl Leases {
         !self.has_backed_off && self.speedup.significant_factor().is_some()
     }
 
-    /// Records that the upstream has asked for a pause. Several members then share few runs. A
-    /// lone member reduces its own (`concurrency`).
+    /// Records that the upstream has asked for a pause. The members of a task then get no extra
+    /// runs, even if more runs were faster. A task's only member reduces its runs by itself
+    /// (`concurrency`).
     pub fn back_off(&mut self) {
         self.has_backed_off = true;
     }
 
     /// Returns the time within which more runs may be allowed, or `None` if the limit cannot rise.
-    /// Runs show their rate early, so that time grows with the age of the first lease.
+    /// Runs show early whether more of them are faster, so a rise becomes less likely as time
+    /// passes. The returned time therefore grows with the age of the first lease.
     #[must_use]
     pub fn limit_changes_within(&self, now: Instant) -> Option<Duration> {
         if self.has_backed_off || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
@@ -292,7 +299,8 @@ impl Leases {
         }
     }
 
-    /// Leases `pieces` to `node`, which is already fetching them.
+    /// Leases `pieces` to `node`, which is already fetching them, under another home's lease or
+    /// without one.
     pub fn adopt(
         &mut self,
         id: LeaseId,
@@ -363,9 +371,10 @@ impl Leases {
         self.remove_finished();
     }
 
-    /// Removes from the leases the pieces that another home newly `claims`, so that they are not
-    /// fetched twice. A lease from [`Self::adopt`] continues until that home's members `have` its
-    /// pieces, because the run probably started under that home, which relies on it.
+    /// Removes from the leases the pieces that another home of the task newly `claims`, as held or
+    /// leased by its members, so that they are not fetched twice. A lease from [`Self::adopt`]
+    /// continues until that home's members `have` its pieces, because the run probably started
+    /// under that home, which relies on it.
     pub fn cede(&mut self, claims: &Bitmap, have: &Bitmap) {
         for lease in self.active.values_mut() {
             lease

@@ -1,13 +1,15 @@
-//! Registry backoffs that a task's members report to their home (429 or 503 with `Retry-After`).
+//! The *pauses* that a task's members report to their home. A pause is a backoff that a registry
+//! has asked for (429 or 503 with `Retry-After`).
 //!
-//! One fetcher sees the response, and no member with the same [`RegistryTag`] should contact the
-//! registry until the pause ends. Such a tag identifies a URL and a user, so other members
-//! continue.
+//! Only the member that fetches from the registry sees the response, and no member with the same
+//! [`RegistryTag`] should contact the registry until the pause ends. Such a tag identifies a URL
+//! and a user, so other members continue.
 //!
-//! A member can lie, and a false pause stalls the pull. One member's report therefore counts
-//! for [`times::STALE`] and two members' for [`times::FORGET_AFTER`], once per
-//! [`times::LONGEST_WAIT`]. Reports from three members count in full, up to [`times::PAUSE_MAX`].
-//! If a pause ends too early, other members get the same response and add their reports.
+//! A member can lie, and a false pause stalls the pull. One member's report therefore counts for
+//! [`times::STALE`] and two members' reports for [`times::FORGET_AFTER`]. That time begins at a
+//! member's first report, and begins anew at most once per [`times::LONGEST_WAIT`]. Reports from
+//! three members count in full, up to [`times::PAUSE_MAX`]. If a pause ends too early, other
+//! members get the same response and add their reports.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -33,7 +35,7 @@ pub struct Pauses {
 #[derive(Clone, Copy, Debug)]
 struct PendingResponse {
     registry: RegistryTag,
-    /// When the member first reported it.
+    /// When the member first reported that it waits for the response.
     since: Instant,
     until: Instant,
 }
@@ -53,7 +55,8 @@ const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::FORGET_AFTER, times::
 impl PauseReport {
     /// Returns the end of the pause that `reports` jointly support.
     fn agreed_end<'a>(reports: impl Iterator<Item = &'a Self> + Clone) -> Option<Instant> {
-        // The end that `others + 1` members support is the one that only `others` reports exceed.
+        // With the reported ends sorted from the latest, the one at index `others` is the latest
+        // time until which `others + 1` members all claim a pause.
         let together = |(others, trust_period): (usize, Duration)| {
             let mut until: Vec<Instant> = reports
                 .clone()
@@ -102,8 +105,9 @@ impl Pauses {
         *report = PauseReport { first_at, until };
     }
 
-    /// Records that a fetcher's registry is still preparing its response, so other members should
-    /// not trigger the same work. A member can hold them off for at most [`times::LONGEST_WAIT`].
+    /// Records that a fetcher's registry is still preparing its response, as a pull-through cache
+    /// does while it downloads the blob. Other members then wait, so that they do not trigger the
+    /// same work. A member can hold them off for at most [`times::LONGEST_WAIT`].
     pub fn record_preparing(&mut self, from: NodeId, pause: Pause, now: Instant) {
         if !self.preparing.contains_key(&from) && self.preparing.len() >= REPORTS_MAX {
             return;

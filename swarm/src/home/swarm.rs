@@ -1,6 +1,9 @@
 //! The home's view of one task's members. `neighbours` makes introductions, `leasing` grants
 //! leases, `imports` brings pieces into zones, `blame` handles complaints, and `bridge`
 //! coordinates with other homes.
+//!
+//! A *lease* lets one member, the *fetcher*, get a *run* of consecutive pieces from the upstream. A
+//! *reader* is a response that streams to a client. A *complaint* says that a peer has failed.
 
 mod blame;
 mod bridge;
@@ -40,7 +43,7 @@ pub const MEMBERS_MAX: usize = 16_384;
 /// drop their copies. If all holders announced it, gossip would grow with the cluster.
 pub const ADVERTISERS: usize = 3;
 
-/// Limit on the holders that one response names.
+/// Limit on the holders that one response names. *Source* in this file means such a holder.
 const SOURCES_MAX: usize = 32;
 
 /// Memory per piece, excluding the members' bitmaps: its holder count, its fetch time and the time
@@ -74,7 +77,7 @@ pub struct Swarm {
     bridge: Bridge,
     /// The members that this home has nominated to announce the task by gossip.
     advertisers: BTreeSet<NodeId>,
-    /// The member that was last granted an upstream trial, and when.
+    /// The member that last got a *trial*, a run that compares upstream and peers, and when.
     trial_fetcher: Option<(NodeId, Instant)>,
     /// Set if another home also grants leases, or did so earlier. Until this time, only pieces that
     /// readers are waiting for are leased.
@@ -85,7 +88,7 @@ pub struct Swarm {
 #[derive(Debug, Default)]
 struct MemberState {
     zone: Zone,
-    /// When the member was last sent to another zone because its own is slow.
+    /// When the member was last sent to a holder in another zone, because its own zone is slow.
     zone_bypassed_at: Option<Instant>,
     /// Whether the member has been told that another zone pulls the task.
     knows_of_other_zones: bool,
@@ -97,12 +100,12 @@ struct MemberState {
     registered_at: Option<Instant>,
     /// When the member was last sent its full neighbour list.
     neighbours_sent_at: Option<Instant>,
-    /// Whether the member has registered. Otherwise it is known only from a search.
+    /// Whether the member has registered since any stall. `node::search` finds ones that have not.
     registered: bool,
     /// The member's last observed sign of life.
     last_seen: Option<Instant>,
-    /// The piece that the member reports as offered but not delivered, and the time of its first
-    /// such report.
+    /// The piece that, as the member reports, a peer has offered but not delivered, and the time of
+    /// its first such report.
     overdue: Option<(PieceIndex, Instant)>,
     /// Complaints against this member, by complainant.
     blamed_by: BTreeMap<NodeId, Complaint>,
@@ -145,8 +148,8 @@ impl Swarm {
         }
     }
 
-    /// Handles a local stall. Any member may have moved to another home, and may return with runs
-    /// in progress.
+    /// Handles a stall of this process, which was frozen or starved of CPU. Any member may have
+    /// moved to another home, and may return with runs in progress.
     pub(super) fn handle_stall(&mut self, now: Instant) {
         self.leases = Leases::new(self.tuning);
         // Members that left during the stall need this long to return and list their runs.
@@ -225,8 +228,8 @@ impl Swarm {
         if request.moved && !self.members.values().any(|member| member.registered) {
             self.deferred_until.get_or_insert(now);
         }
-        // A member that registers again starts with a clean record. Its earlier pieces, leases and
-        // silence no longer count.
+        // A member that registers again starts with a clean record. Its earlier pieces and leases
+        // no longer count, and nor do the complaints against it.
         self.forget_pieces(from);
         self.leases.release_all(from);
         let sort_key = rng.random();
@@ -377,7 +380,8 @@ impl Swarm {
         if !sources.is_empty() {
             return Ok(PullPieceResponse::Pieces(sources));
         }
-        // A long pause would make the member give up, although its zone is about to get pieces.
+        // The member is not told of the registry's pause if other zones have pieces for its zone. A
+        // long pause would make it give up, although its zone is about to get those pieces.
         let awaits_imports = |zoned: &ZoneRequest<'_>| !self.remote_pieces(zoned).is_empty();
         let paused = paused.filter(|_| !zoned.as_ref().is_some_and(awaits_imports));
         let retry_after = self
@@ -424,7 +428,8 @@ impl Swarm {
                 self.pauses.record_pause(from, pause, now);
                 self.leases.back_off();
             }
-            // A registry that has delivered any piece has the blob and is merely slow.
+            // Without a release, the fetcher still awaits its registry's response. Others wait too,
+            // unless a piece has been fetched: the registry then has the blob and is merely slow.
             Some(pause) if self.fetched_at.iter().all(Option::is_none) => {
                 self.pauses.record_preparing(from, pause, now)
             }
@@ -764,7 +769,7 @@ impl Swarm {
 
     /// The time after which a piece counts as withheld, if a reader is waiting for it and only its
     /// fetcher holds it. Such a piece spreads sooner than others, because the fetcher names it in
-    /// every turn that it offers.
+    /// every turn (offer to upload) that it gives a peer.
     pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withheld

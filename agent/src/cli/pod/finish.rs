@@ -1,5 +1,6 @@
 //! `darter pod finish`, the last step of an uninstall. It waits for the DaemonSet that removes the
-//! agent from the runtimes' configuration, and reports the nodes that it does not reach.
+//! agent from the runtimes' configuration, and reports the nodes that this DaemonSet does not
+//! reach. A node counts as *cleaned* once its pod of the DaemonSet is ready.
 //!
 //! Such nodes do not fail the uninstall. The agents are gone by then, and a runtime falls back to
 //! its registry.
@@ -10,7 +11,7 @@ use darter_common::terminal::{print, print_error};
 use darter_discovery::kubernetes::{self, ApiError, Pod, PodState};
 use tokio::time::{Instant, sleep};
 
-/// How long the command waits for further progress after a node was cleaned.
+/// How long the command waits for the first node to be cleaned, and then for each further one.
 const STALL_MAX: Duration = Duration::from_secs(45);
 
 /// The limit for all nodes together. Helm waits for five minutes by default.

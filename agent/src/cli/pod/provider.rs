@@ -2,9 +2,9 @@
 //!
 //! The agent runs without privileges and sees none of the node's configuration. On AKS, only root
 //! may read the file that the provider gets as its argument, and the program may be a link into
-//! `/usr/bin`. So an init container copies the configuration, its programs and the files that it
-//! names. Each copy keeps the node's path below the target directory, so that the agent's messages
-//! still show which of the node's files is meant.
+//! `/usr/bin`. So an init container copies the configuration, its programs and the files that the
+//! configuration names. Each copy keeps the node's path below the target directory, so that the
+//! agent's messages still show which of the node's files is meant.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _, Write as _};
@@ -29,7 +29,8 @@ const FLUSH_BYTES: u64 = 8 << 20;
 /// The files that the kubelet reads if its configuration is a directory.
 const CONFIG_EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 
-/// The copies are for their group alone, which is the agent's.
+/// The modes of the copies. Only their owner and their group may read them, and that group is the
+/// agent's.
 const FILE_MODE: u32 = 0o440;
 const PROGRAM_MODE: u32 = 0o550;
 
@@ -95,7 +96,8 @@ impl Copier<'_> {
         Ok(files)
     }
 
-    /// Copies a configuration file with all that it names, and makes it name the copies.
+    /// Copies a configuration file with the programs and files that it names. In the copied
+    /// configuration, the paths in `args` and `env` point at the copies.
     fn copy_config(&mut self, path: &Path) -> anyhow::Result<()> {
         let text = io::read_to_string(self.open(path, CONFIG_BYTES_MAX)?)?;
         // The parser's error quotes the file, which may hold a password.
@@ -156,7 +158,7 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Opens a regular file of the node, and counts it towards the limit.
+    /// Opens a regular file of the node, and counts it towards `COPIES_BYTES_MAX`.
     fn open(&mut self, path: &Path, bytes_max: u64) -> anyhow::Result<io::Take<File>> {
         let source = locate_below(&self.args.root, path);
         // Opening a pipe would block, and the agent would never start.
@@ -201,7 +203,8 @@ impl Copier<'_> {
     }
 }
 
-/// Returns the items of the list at `key`. The agent reports a configuration of the wrong shape.
+/// Returns the items of the list at `key`. Any other value counts as an empty list here, because
+/// the agent reports a configuration of the wrong shape when it reads the copy.
 fn items<'a>(object: &'a mut Value, key: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
     let list = object.get_mut(key).and_then(Value::as_array_mut);
     list.into_iter().flatten()

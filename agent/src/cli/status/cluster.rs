@@ -23,10 +23,11 @@ use crate::rollout::problems::PodProblem;
 /// The problem that is shown for a node that does not answer.
 const SILENT: &str = "no answer. If the agent runs, `darter status` on that node names the cause";
 
-/// How long the status waits for the list of images. The agent waits as long for a node's report.
+/// How long the status waits for the list of images. The agent waits as long for each node's
+/// `NodeReport`.
 const IMAGES_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The nodes that the table has without `--verbose`. Those with problems come first.
+/// The most nodes that the table has without `--verbose`. Those with problems come first.
 const ROWS_MAX: usize = 20;
 
 /// Returns the status of the cluster.
@@ -124,7 +125,8 @@ fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodPr
     nodes.sort_by_cached_key(|node| (node.state, node.report.name.clone()));
 }
 
-/// Returns the verdict, the problems, the outages, the savings, and the table of nodes.
+/// Returns the number of healthy nodes, the problems, the outages, the savings, and the table of
+/// nodes.
 fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
     let healthy = nodes
         .iter()
@@ -176,14 +178,15 @@ fn row(node: &NodeView) -> [String; 6] {
         from_upstreams,
         bypassed,
     ];
-    // Only a report has figures.
+    // A node that has sent no `NodeReport` has an empty version, and no figures to show.
     if node.report.version.is_empty() {
         cells[2..].fill("-".to_owned());
     }
     cells
 }
 
-/// Returns the earliest report of each upstream that is down, with all nodes that report it.
+/// Returns, for each upstream that is down, the outage as the node that saw it first describes it,
+/// and the names of all nodes that see it.
 fn outages(nodes: &[NodeView]) -> BTreeMap<&str, (&DownView, Vec<String>)> {
     let mut found = BTreeMap::new();
     for node in nodes {

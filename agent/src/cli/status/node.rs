@@ -21,7 +21,8 @@ const QUIET_CHECKS: [&str; 5] = ["proxy", "secret", "isolation", "tcp", "tunnels
 /// The number of pulls that are shown without `--verbose`.
 const PULLS_MAX: usize = 3;
 
-/// The number of lines about misses, and about stale responses, without `--verbose`.
+/// The most lines about misses, and the most about stale responses, without `--verbose`. A *miss*
+/// is a request that has failed, or that the agent has only forwarded to its upstream.
 const MISSES_MAX: usize = 5;
 
 /// The `reason` of files that bypass the swarm for being small. No operator needs to act on those.
@@ -89,7 +90,7 @@ impl NodeState {
         lines.join("\n") + "\n"
     }
 
-    /// Returns the verdict, the checks that fail, and then those that pass.
+    /// Returns a summary line, the checks that fail, and then those that pass.
     fn health_lines(&self, node: &str, is_verbose: bool) -> Vec<String> {
         let mut checks = checks(&self.health);
         let failures = checks.iter().filter(|check| !check.ok).count();
@@ -217,7 +218,8 @@ fn pull_line(pull: &PullSummary) -> String {
     line
 }
 
-/// Describes the misses of one host and reason, under the name of the latest.
+/// Describes the misses of one host and reason, under the name of the image or file that was missed
+/// last.
 fn missed_line(missed: &MissView) -> String {
     let mut subject = short_name(missed.names.back().unwrap_or(&missed.host));
     if missed.names.len() > 1 {

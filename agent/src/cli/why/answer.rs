@@ -1,5 +1,9 @@
 //! The first lines of `darter why`: one statement for each thing that has happened to the name, the
 //! most important first.
+//!
+//! The *name* is the image, file or model that the user has asked about. A *rollout* is a group of
+//! its pulls that follow each other without a long gap. A *bypass* is a request that the agent has
+//! only forwarded to the upstream, and a *miss* is a bypass or a failed request.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +15,8 @@ use crate::admin::pull_summary::{PullSummary, origin};
 use crate::admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
 use crate::cli::words::{count, duration, short_name};
 
-/// The most statements about failures and bypasses. Their texts may differ from node to node.
+/// The most statements about failures and bypasses. Their texts may differ from node to node, so
+/// there could otherwise be one for each node.
 const INCIDENTS_MAX: usize = 5;
 
 /// The advice for a registry that demands credentials.
@@ -86,7 +91,8 @@ impl<'a> WhyReport<'a> {
     /// Returns the statements. There is at least one.
     pub(super) fn answer(&self) -> Vec<String> {
         let mut incidents = Vec::from_iter(self.incidents());
-        // The small files of every model bypass the swarm.
+        // A bypass of under 1 % of the pulled bytes is left out, because the small files of every
+        // model bypass the swarm.
         let negligible_bytes = self.sum(|pull| pull.bytes) / 100;
         incidents
             .retain(|(incident, seen)| !incident.is_bypass() || seen.bytes >= negligible_bytes);
@@ -154,7 +160,9 @@ impl<'a> WhyReport<'a> {
                 }
             }
             for challenge in node.challenges.iter().filter(|open| open.names_image) {
-                // Most pulls begin with a challenge, and a later miss has the registry's last word.
+                // Most pulls begin with a challenge, which is the registry's demand for
+                // credentials. If the node has a later miss, that miss shows how the pull really
+                // ended.
                 if node.misses.iter().all(|miss| miss.last < challenge.last) {
                     add(
                         Incident::Challenged(&challenge.host),
@@ -254,7 +262,7 @@ impl<'a> WhyReport<'a> {
     }
 
     /// Returns a sentence for the first line, if `incident` is a failure that the latest rollout
-    /// has had to retry. The time of a pull does not include that.
+    /// has had to retry. The duration of a pull does not include the failed attempts.
     fn describe_delay(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> Option<String> {
         let Incident::Failed(message) = incident else {
             return None;
@@ -268,7 +276,8 @@ impl<'a> WhyReport<'a> {
         is_delay.then(|| format!(" Before that, {requests} failed: {message}."))
     }
 
-    /// Returns the nodes that have tunnelled to the name's own host, and that host.
+    /// Returns the nodes whose agent has relayed a `CONNECT` tunnel to the name's own host without
+    /// intercepting it, and that host.
     pub(super) fn tunnel(&self) -> Option<(Vec<&'a str>, &'a str)> {
         let mut nodes = self.view.nodes.iter();
         let host = nodes.find_map(|node| node.tunnelled_hosts.first());
@@ -279,7 +288,7 @@ impl<'a> WhyReport<'a> {
         Some((nodes.map(|node| node.name.as_str()).collect(), host))
     }
 
-    /// Returns the answer if no node has pulled the name or has failed to.
+    /// Returns the answer if no node has pulled the name and none has failed to pull it.
     fn describe_no_pulls(&self) -> String {
         let title = &self.title;
         let nodes = &self.view.nodes;

@@ -12,7 +12,7 @@ use crate::admin::pull_summary::{PullSummary, percent};
 use crate::admin::why::{WhyQuery, WhyView};
 use crate::cli::words::{duration, short_name, table};
 
-/// The pulls that the table has without `--verbose`.
+/// The most pulls that the table has without `--verbose`.
 const ROWS_MAX: usize = 10;
 
 /// The table leaves out waits that took a smaller share of a pull.
@@ -21,7 +21,7 @@ const WAIT_PERCENT_MIN: u64 = 10;
 /// A pull that is quicker than this gets no advice on speed.
 const SLOW_MS: u64 = 3000;
 
-/// The checks whose failure already says why a runtime does not use its agent.
+/// The health checks whose failure already says why a runtime does not use its agent.
 const RUNTIME_CHECKS: [&str; 2] = ["clients", "runtime"];
 
 /// Returns the table of pulls, or nothing if there are none.
@@ -77,7 +77,8 @@ fn waits(pull: &PullSummary) -> String {
     shares.join(", ")
 }
 
-/// Returns the causes, the next steps, and the nodes that the answer lacks.
+/// Returns the causes, the next steps, the nodes that have sent no records, and the failed health
+/// checks.
 pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     let view = report.view;
     let mut notes = upstream_reasons(report);
@@ -96,7 +97,7 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
 /// Says why nodes have used the upstream instead of peers.
 fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
     if matches!(&report.pulls[..], [(_, only)] if only.reason.is_some()) {
-        // The answer has the reason already.
+        // The first lines, from `answer`, have the reason already.
         return Vec::new();
     }
     let mut nodes_by_reason = BTreeMap::<_, BTreeSet<_>>::new();

@@ -1,4 +1,7 @@
 //! Finds the latest rollout among the pulls that the nodes remember.
+//!
+//! A *rollout* here is a group of pulls of the same content, on any nodes, with no long gap between
+//! them. It is inferred from the pulls' times alone, without asking Kubernetes.
 
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
@@ -6,8 +9,8 @@ use std::time::{Duration, SystemTime};
 use crate::admin::pull_summary::PullSummary;
 use crate::admin::why::WhyQuery;
 
-/// A rollout ends when no node has pulled for this long. A rolling update waits for each pod to
-/// become ready before the next node pulls.
+/// A rollout ends when no node has pulled for this long. The gap must be long, because a rolling
+/// update waits for each pod to become ready before the next node pulls.
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// A pull with the name of its node.
@@ -41,7 +44,8 @@ pub(super) fn split<'a>(
     })
 }
 
-/// Returns whether `time` (RFC 3339) lies before the rollout with these pulls.
+/// Returns whether `time` (RFC 3339) lies more than `PAUSE_MAX` before the start of the rollout
+/// with these pulls.
 pub(super) fn is_before(time: &str, pulls: &[NodePull<'_>]) -> bool {
     let started_at = pulls.iter().map(|(_, pull)| started(pull)).min();
     started_at.is_some_and(|started_at| {

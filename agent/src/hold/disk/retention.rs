@@ -1,7 +1,11 @@
 //! Deletes the *old revisions*: those that a newer one has replaced, and those of removed entries.
 //!
-//! A revision stays while a pod has it mounted. If the agent cannot know that, the revision stays
-//! until the node has rebooted, which ends all mounts, or until the entry's `keep_old` has passed.
+//! A *revision* is one version of the folder of an entry of `hold`. A *sweep* is one pass over all
+//! old revisions, which deletes those that are due.
+//!
+//! A revision stays while a pod has it mounted. If the agent cannot know whether a pod has, the
+//! revision stays until the node has rebooted, which ends all mounts, or until the entry's
+//! `keep_old` has passed.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +27,15 @@ use crate::hold::mounts::{Mounts, Visibility};
 /// A random ID that the kernel chooses at each boot.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// How long an unused old revision stays by default. A branch that moves back in that time costs no
-/// download.
+/// How long an unused old revision stays by default. If a model's branch returns to that revision's
+/// commit in this time, nothing is downloaded again.
 const GRACE_PERIOD: Duration = Duration::from_secs(120);
 
 /// An entry's settings for its old revisions. They are saved, because they outlast the entry.
 #[derive(Default, Serialize, Deserialize)]
 struct Retention {
-    /// Whether pods mount the folder through claims. The host's mount table shows only those mounts.
+    /// Whether pods mount the folder through persistent volume claims. The host's mount table shows
+    /// those mounts, but not the mounts of `hostPath` volumes.
     has_claims: bool,
     keep_old: Option<Duration>,
 }
@@ -43,7 +48,7 @@ enum Usage {
     Unknown,
 }
 
-/// The facts that decide whether an old revision is deleted.
+/// The circumstances that decide whether an old revision is deleted.
 #[derive(Clone, Copy, Debug, Default)]
 struct OldRevision {
     /// The time since it was replaced.
@@ -52,8 +57,8 @@ struct OldRevision {
     is_first_sweep: bool,
     /// Whether its entry has no current revision yet, as after a rename or damage. The next one
     /// may reuse its files.
-    awaits_successor: bool,
-    /// Whether the node has rebooted since then.
+    awaits_next_revision: bool,
+    /// Whether the node has rebooted since the revision was replaced.
     has_rebooted: bool,
     /// Whether its entry has been removed, or no longer selects this node.
     is_removed: bool,
@@ -77,8 +82,9 @@ impl Retention {
         match mounts.visibility {
             _ if mounts.revisions.contains(id) => Usage::Mounted,
             Visibility::Claims if self.has_claims => Usage::Unused,
-            // A program outside any container reads a folder without a mount. It may rely on a
-            // replaced revision, but on a removed entry only for `keep_old`.
+            // A program outside any container reads a folder without a mount. A replaced revision
+            // may therefore be in use although nothing mounts it. The same is assumed of a removed
+            // entry only if the operator has set `keep_old`.
             Visibility::Containers if is_removed && self.keep_old.is_none() => Usage::Unused,
             _ => Usage::Unknown,
         }
@@ -90,10 +96,11 @@ impl Retention {
         match usage {
             Usage::Mounted => false,
             _ if revision.has_rebooted => true,
-            // The kubelet may have resolved the link just before it moved.
+            // The kubelet may have resolved the entry's link just before the link moved to the new
+            // revision. It would then be about to mount this one.
             Usage::Unused if revision.is_first_sweep && self.has_claims => false,
             Usage::Unused if revision.is_removed || needs_space => true,
-            Usage::Unused if revision.awaits_successor => false,
+            Usage::Unused if revision.awaits_next_revision => false,
             Usage::Unused => is_older_than(self.keep_old.unwrap_or(GRACE_PERIOD)),
             Usage::Unknown => self.keep_old.is_some_and(is_older_than),
         }
@@ -110,7 +117,8 @@ impl FolderSpace {
         json
     }
 
-    /// Says how much the old revisions take, and why they stay. Returns `None` if they take nothing.
+    /// Says how much the old revisions take, and why they stay. Returns `None` if they take
+    /// nothing.
     pub(crate) fn describe_old(&self) -> Option<String> {
         if self.old_bytes == 0 {
             return None;
@@ -221,7 +229,7 @@ impl FolderDisk {
             let usage = retention.usage(&id, is_removed, mounts);
             let revision = OldRevision {
                 is_removed,
-                awaits_successor: self.awaits_folder(name),
+                awaits_next_revision: self.awaits_folder(name),
                 ..old_revision(&marker)
             };
             if retention.is_due(revision, usage, needs_space) {
@@ -242,7 +250,8 @@ impl FolderDisk {
         Ok(())
     }
 
-    /// Returns whether an entry's last fetch made a folder, and none is published now.
+    /// Returns whether an entry's last fetch made a folder, and the entry has no current revision
+    /// now.
     fn awaits_folder(&self, name: &str) -> bool {
         self.current_directory(name).is_none()
             && self
@@ -287,7 +296,9 @@ impl FolderDisk {
     }
 }
 
-/// Reads when a revision was replaced. If `marker` does not say that yet, it was just now.
+/// Reads when a revision was replaced. `marker` is the revision's file in `retired`, which has the
+/// boot ID and the time of that moment. If the file is missing, the revision counts as replaced
+/// just now, and the file is written.
 fn old_revision(marker: &Path) -> OldRevision {
     let boot = fs::read(BOOT_ID_FILE).unwrap_or_default();
     let mut is_first_sweep = false;
@@ -397,7 +408,7 @@ mod tests {
             let revision = OldRevision {
                 age: Duration::from_secs(age),
                 is_first_sweep: event == "just replaced",
-                awaits_successor: event == "renamed",
+                awaits_next_revision: event == "renamed",
                 has_rebooted: event == "rebooted",
                 is_removed: event == "removed",
             };

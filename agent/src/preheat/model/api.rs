@@ -1,8 +1,9 @@
-//! Calls the hub's API once for the whole cluster.
+//! Calls the model hub's API once for the whole cluster.
 //!
 //! The listing and the descriptions of a commit never change, and the proxy saves them as documents
-//! that all nodes can read. When many nodes need one at the same time, a note at its home names the
-//! node that fetches it. A lost note only causes a further call.
+//! that all nodes can read. When many nodes need one at the same time, a *note* shows that one of
+//! them is fetching it. A note is a short text that a home stores for the cluster, here under an ID
+//! derived from the document's URL. A lost note only causes a further call to the hub.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -28,7 +29,8 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// reach its homes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The time in which the notes of nodes that have found none overwrite each other. The last stays.
+/// How long a node waits after writing the note, before it reads the note again. Several nodes may
+/// have found no note and written their own. The node whose text has stayed fetches the document.
 const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 /// The hub's API, with the cluster's saved responses in front of it.
@@ -67,7 +69,8 @@ impl<'a> SharedApi<'a> {
                 return self.client.call_hub(url).await;
             }
             if self.claim(note).await {
-                // The document, or this node's grant for it, may have been recorded meanwhile.
+                // The document, or the hub's confirmation that this client may read it, may have
+                // been recorded meanwhile.
                 let response = match self.client.saved_hub_response(url).await {
                     Some(saved) => Ok(saved),
                     None => self.client.call_hub(url).await,
@@ -82,7 +85,8 @@ impl<'a> SharedApi<'a> {
         }
     }
 
-    /// Returns whether a node is fetching the document. An old note is that of a node that has died.
+    /// Returns whether a node is fetching the document. A note older than `WAIT_MAX` is taken to be
+    /// from a node that has died.
     async fn is_claimed(&self, note: TaskId) -> bool {
         let (text, age) = self.pulls.note(note, None).await;
         !text.is_empty() && age < WAIT_MAX
@@ -107,7 +111,8 @@ impl HubApi for SharedApi<'_> {
 
     async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
         let is_at_commit = url.path().split('/').any(is_commit);
-        // The later pages of a renamed repository's listing are saved under its new name.
+        // The naming of the tasks is looked up for each URL, because the later pages of a renamed
+        // repository's listing are saved under its new name.
         let names = self.client.hub_documents(url.clone());
         let Some(names) = names.filter(|_| is_at_commit) else {
             return self.client.call_hub(url).await;
