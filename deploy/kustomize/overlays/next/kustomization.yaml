@@ -8,4 +8,4 @@ resources:
 images:
   - name: darter
     newName: registry.example.org/darter
-    newTag: 0.5.0
+    newTag: 0.6.0
