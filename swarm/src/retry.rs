@@ -97,7 +97,7 @@ impl ErrorClass {
 
 /// The state of a pull that the downloader does not know, and its caller supplies.
 #[derive(Clone, Copy, Debug)]
-pub struct PullFacts {
+pub struct PullConditions {
     /// Whether a client has received bytes.
     pub has_served: bool,
     /// Whether a session with a neighbour is open.
@@ -106,7 +106,7 @@ pub struct PullFacts {
 
 /// The state that decides whether a pull gives up.
 pub(crate) struct PullState<'a> {
-    pub(crate) facts: PullFacts,
+    pub(crate) facts: PullConditions,
     /// The number of pieces held.
     pub(crate) held: u32,
     /// Whether no piece is wanted at present, or this node's other pulls come first.
@@ -333,7 +333,7 @@ mod tests {
         let start = Instant::now();
         let mut policy = RetryPolicy::new(0, start);
         let pull = PullState {
-            facts: PullFacts {
+            facts: PullConditions {
                 has_served: held > 0,
                 has_neighbours: is_offered,
             },
@@ -403,7 +403,7 @@ mod tests {
         (0..FAILURES_MAX).for_each(|_| policy.record_failure(error_class, false, start));
         let mut ends = |is_home_awaited, after| {
             let pull = PullState {
-                facts: PullFacts {
+                facts: PullConditions {
                     has_served: false,
                     has_neighbours: false,
                 },
@@ -434,7 +434,7 @@ mod tests {
                     policy.record_failure(ErrorClass::Down, false, now);
                 }
                 let pull = PullState {
-                    facts: PullFacts {
+                    facts: PullConditions {
                         has_served: true,
                         has_neighbours: false,
                     },

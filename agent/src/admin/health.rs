@@ -91,7 +91,7 @@ pub(super) struct NodeHealth {
     /// that serves one registry to CRI-O or podman. Such a client then bypasses the agent.
     pub(super) refusing: Vec<String>,
     /// The mirror ports for which CRI-O has credentials.
-    pub(super) mirrors_with_login: Vec<SocketAddr>,
+    pub(super) mirrors_with_credentials: Vec<SocketAddr>,
     /// A sentence that names the runtimes that have used this agent, or `None` if none has.
     pub(super) runtime_summary: Option<String>,
     /// Whether `darter node configure` has left no problem with a runtime.
@@ -194,13 +194,14 @@ impl NodeHealth {
         };
         let tunnels = admin.metrics.tunnels.bytes_by_host();
         // If tunnels account for all bypassed bytes, the check `tunnels` reports them instead.
-        let were_tunnelled = tunnels.values().sum::<u64>() >= admin.metrics.bypasses.bytes();
+        let were_tunnelled =
+            tunnels.values().sum::<u64>() >= admin.metrics.runtime_bypasses.bytes();
         // A layer that the runtime got without the agent counts only if it came after the runtime
         // was configured. It stops counting after `MISS_WINDOW`, unless no client has ever used the
         // agent.
         let bypassed_at = admin
             .metrics
-            .bypasses
+            .runtime_bypasses
             .latest_bypass()
             .filter(|at| {
                 Some(*at) > configured_at && !is_from_local_registry(*at) && !were_tunnelled
@@ -237,7 +238,7 @@ impl NodeHealth {
             images: admin.images.problem(),
             hold: admin.hold.problem(),
             credential_provider: admin.proxy.credential_provider_problem(),
-            mirrors_with_login: admin.metrics.runtime_requests.mirrors_with_login(),
+            mirrors_with_credentials: admin.metrics.runtime_requests.mirrors_with_credentials(),
             runtime_summary: runtime::describe(&admin.metrics.runtime_requests.latest()),
             is_runtime_configured: configured_at.is_some(),
             is_bypassed: bypassed_at.is_some(),
@@ -508,14 +509,14 @@ impl NodeHealth {
 
     /// Checks that the container runtime pulls through the agent.
     fn clients(&self) -> CheckResult {
-        if let Some(mirror) = self.mirrors_with_login.first() {
+        if let Some(mirror) = self.mirrors_with_credentials.first() {
             return Err(format!(
                 "CRI-O has a login for this agent's mirror at {}, so every pod on this node can \
                  pull private images without a pull secret. Run `podman logout {mirror}` as root, \
                  and remove the address from CRI-O's global_auth_file and from the kubelet's \
                  config.json. The next pull from that registry clears this check. To share \
                  private images safely, make the agent CRI-O's proxy, as docs/runtimes.md shows",
-                abbreviated_list(&self.mirrors_with_login)
+                abbreviated_list(&self.mirrors_with_credentials)
             ));
         }
         if self.is_bypassed {

@@ -35,7 +35,7 @@ pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> Sizes {
         excerpt_bytes_max: 1 << 20,
         withheld_bytes: 1 << 10,
         buffered_bytes_min: 4 << 10,
-        verdicts_max: entries(rng.random_range(4..=8)),
+        access_results_max: entries(rng.random_range(4..=8)),
         hub_grants_max: entries(rng.random_range(1..=2)),
         ..Sizes::DEFAULT
     };

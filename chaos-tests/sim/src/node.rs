@@ -7,7 +7,7 @@ use std::rc::Rc;
 use darter_swarm::batch;
 use darter_swarm::node::{Node as Core, NodeView, PullEnding, SearchProgress};
 use darter_swarm::node::{NodeMessage, NodeOutput, SessionAnswer};
-use darter_swarm::retry::PullFacts;
+use darter_swarm::retry::PullConditions;
 use darter_swarm::task::{Action, Downloader};
 use darter_swarm::wire::{Call, Holder, Reply};
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange, TaskId};
@@ -78,7 +78,7 @@ impl SimWorld {
             let Some(pull) = core.pull(&layer.id) else {
                 continue;
             };
-            let stakes = PullFacts {
+            let stakes = PullConditions {
                 has_served: pull.task.have().contains(PieceIndex(0)),
                 has_neighbours: pull.task.neighbours().next().is_some(),
             };

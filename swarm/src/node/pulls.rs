@@ -16,7 +16,7 @@ use super::view::NodeView;
 use crate::home::Home;
 use crate::liveness::PacketCounts;
 use crate::pull::Pull;
-use crate::retry::{GiveUpReason, PullFacts};
+use crate::retry::{GiveUpReason, PullConditions};
 use crate::task::{Action, Downloader, Fallback};
 use crate::upload::UnsharedPieces;
 use crate::wire::Call;
@@ -186,7 +186,7 @@ impl Node {
     pub fn poll_give_up(
         &mut self,
         task: &TaskId,
-        facts: PullFacts,
+        facts: PullConditions,
         now: Instant,
     ) -> Option<GiveUpReason> {
         let at = self.find(task)?;

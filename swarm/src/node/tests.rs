@@ -17,7 +17,7 @@ use darter_tracker::{
 use super::pulls::RANKINGS_MAX;
 use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
 use super::*;
-use crate::retry::{ErrorClass, PullFacts};
+use crate::retry::{ErrorClass, PullConditions};
 use crate::task::{Action, Fallback, ReaderId};
 use crate::upload::TURNS_AHEAD;
 use crate::wire::{Call, Offer, Reply};
@@ -404,7 +404,7 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
         bench.node.with_downloader(&task(2), now, |task| {
             task.handle_reader(ReaderId(1), PieceIndex(0), now);
         });
-        let facts = PullFacts {
+        let facts = PullConditions {
             has_served: false,
             has_neighbours: true,
         };

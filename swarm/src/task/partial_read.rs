@@ -94,7 +94,7 @@ impl Downloader {
 
     /// Whether this is a partial read that has all of its pieces.
     #[must_use]
-    pub fn has_wanted_pieces(&self) -> bool {
+    pub fn has_all_wanted_pieces(&self) -> bool {
         self.pieces.unwanted.clone().is_some_and(|mut settled| {
             settled.add_all(self.pieces.held());
             settled.is_full()

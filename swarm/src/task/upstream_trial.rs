@@ -136,7 +136,7 @@ impl Downloader {
     /// Whether a run only competes with peers or with another run. Its failure does not fail the
     /// pull.
     #[must_use]
-    pub fn is_trial(&self, run: RunId) -> bool {
+    pub fn is_optional_run(&self, run: RunId) -> bool {
         self.upstream.is_redundant(run) || matches!(self.trial, TrialState::Running(..))
     }
 

@@ -70,7 +70,7 @@ pub struct Metrics {
     pub tunnels: TunnelMetrics,
     pub misses: MissLog,
     pub outages: OutageLog,
-    pub bypasses: RuntimeBypassLog,
+    pub runtime_bypasses: RuntimeBypassLog,
     pub runtime_requests: RuntimeRequests,
     checks_failing: Family<CheckLabel, Gauge>,
     certificate_expiry: Family<[(&'static str, String); 1], Gauge>,
@@ -222,7 +222,7 @@ impl Default for Metrics {
                 "Requests that failed or bypassed the swarm, by reason",
             )),
             outages: OutageLog::new(metric_registry),
-            bypasses: RuntimeBypassLog::new(register_bytes(
+            runtime_bypasses: RuntimeBypassLog::new(register_bytes(
                 metric_registry,
                 "runtime_bypassed",
                 "Bytes of layers that the container runtime got without this agent",
@@ -452,7 +452,7 @@ impl Metrics {
     pub fn bypassed_bytes(&self) -> u64 {
         let tunnelled: u64 = self.tunnels.bytes_by_host().values().sum();
         // The runtime's layers may have come through a tunnel, so a sum could count them twice.
-        self.misses.bytes() + tunnelled.max(self.bypasses.bytes())
+        self.misses.bytes() + tunnelled.max(self.runtime_bypasses.bytes())
     }
 
     /// Counts one stored piece.

@@ -44,7 +44,7 @@ pub enum Quirk {
     /// it would change the wrong image.
     Retags,
     /// The client sends a registry's credentials to none of that registry's mirrors.
-    WithholdsCredentials,
+    SendsNoCredentialsToMirrors,
     /// The client uses a mirror only for Docker Hub, so a request without `?ns=` is for Docker Hub.
     ImpliesDockerHub,
     /// The client treats its mirror as a replacement for Docker Hub. So even a request that names
@@ -100,11 +100,11 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     // Podman, Buildah and skopeo. Version 5.34 removes the credentials from a request to a mirror.
     // Its `deleteImage`, which skopeo calls, deletes the digest that a tag resolves to.
     // <https://github.com/containers/image/blob/v5.34.0/docker/docker_image_src.go>
-    ("containers/", &[VerifiesContent, OnlyReads, WithholdsCredentials]),
-    ("cri-o/", &[VerifiesContent, StoresLayers, OnlyReads, WithholdsCredentials]),
-    ("libpod/", &[OnlyReads, WithholdsCredentials]),
-    ("Buildah/", &[VerifiesContent, WithholdsCredentials]),
-    ("skopeo/", &[VerifiesContent, Retags, WithholdsCredentials]),
+    ("containers/", &[VerifiesContent, OnlyReads, SendsNoCredentialsToMirrors]),
+    ("cri-o/", &[VerifiesContent, StoresLayers, OnlyReads, SendsNoCredentialsToMirrors]),
+    ("libpod/", &[OnlyReads, SendsNoCredentialsToMirrors]),
+    ("Buildah/", &[VerifiesContent, SendsNoCredentialsToMirrors]),
+    ("skopeo/", &[VerifiesContent, Retags, SendsNoCredentialsToMirrors]),
     // crane 0.20 and its library read a tag's manifest, and write it under another tag.
     // <https://github.com/google/go-containerregistry/blob/v0.20.3/pkg/crane/tag.go>
     ("crane/", &[Retags]),

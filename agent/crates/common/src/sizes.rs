@@ -41,7 +41,7 @@ pub struct Sizes {
     pub buffered_bytes_min: u64,
     /// The number of registries' access decisions (grants and refusals) that are cached. Beyond it,
     /// the least recently used is evicted, and its registry is asked again.
-    pub verdicts_max: NonZeroUsize,
+    pub access_results_max: NonZeroUsize,
     /// The number of grants for a hub's files that are cached, with the same eviction.
     pub hub_grants_max: NonZeroUsize,
     /// The memory for facts. Beyond it, an eighth of them is evicted. Until that has happened, new
@@ -67,7 +67,7 @@ impl Sizes {
         withheld_bytes: 128 << 10,
         buffered_bytes_min: 1 << 20,
         // Enough for 1000 images of 8 blobs within a minute, in 32 MiB at most.
-        verdicts_max: NonZeroUsize::new(8192).unwrap(),
+        access_results_max: NonZeroUsize::new(8192).unwrap(),
         // Enough for the files of several models.
         hub_grants_max: NonZeroUsize::new(4096).unwrap(),
         // About 130,000 facts of the usual size.

@@ -14,9 +14,9 @@ use darter_common::labels::Labels;
 use darter_common::sizes::Sizes;
 use darter_store::{self as store, DiskSpace};
 
-use super::adopted::ImportedCas;
 use super::check::{self, ListenAddresses};
 use super::files;
+use super::imported_cas::ImportedCas;
 use super::read::{TreeReader, join, parsed};
 use super::repositories::Repositories;
 use super::scalar;
@@ -189,7 +189,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         rules,
         hijack,
         registries,
-        adopted: ImportedCas::default(),
+        imported_cas: ImportedCas::default(),
         repositories,
         hold,
         credential_provider,

@@ -19,7 +19,7 @@ impl Config {
         let mut files = system_authorities();
         files.extend(self.secret_file.clone());
         files.extend(self.admin.token_file.clone());
-        files.extend_from_slice(&self.adopted.files);
+        files.extend_from_slice(&self.imported_cas.files);
         for (_, identity) in self.identities() {
             files.extend([identity.cert_file.clone(), identity.key_file.clone()]);
         }
@@ -64,7 +64,7 @@ impl Config {
                 periods.extend(Validity::of_bundle(&setting, file, &registry.authorities));
             }
         }
-        for ca in &self.adopted.cas {
+        for ca in &self.imported_cas.cas {
             // A runtime may still have the CAs of registries that nobody uses, so only the CAs of
             // hosts in `registries` or `hijack.hosts` count.
             let intercepted = self.hijack.hosts.iter().map(|pattern| &pattern.host);

@@ -14,7 +14,7 @@
 //! - [`host`] finds this machine's host name and addresses.
 //! - `sources`, `repositories` and [`hold`] parse the sections `discovery`, `repositories` and
 //!   `hold`, and [`log_filter`] parses the key `log`.
-//! - `files` and `text` read referenced files, and [`adopted`] the CAs of the container runtime.
+//! - `files` and `text` read referenced files, and [`imported_cas`] the runtime's CAs.
 //! - `credentials` lists those files, and [`validity`] checks the validity periods of certificates.
 //! - `check` and `interception` validate values against each other, and `mistakes` warns of values
 //!   that cannot work.
@@ -25,7 +25,6 @@
 //! that the configuration names. This crate starts nothing. It only opens sockets briefly to test
 //! them.
 
-pub mod adopted;
 mod build;
 mod check;
 mod credentials;
@@ -36,6 +35,7 @@ mod env;
 mod files;
 pub mod hold;
 pub mod host;
+pub mod imported_cas;
 mod inputs;
 mod interception;
 pub mod log_filter;
@@ -122,7 +122,7 @@ pub struct Config {
     /// The settings of individual registries.
     pub registries: BTreeMap<HostPort, RegistryConfig>,
     /// The CAs that the container runtime trusts for its registries. The agent trusts them too.
-    pub adopted: adopted::ImportedCas,
+    pub imported_cas: imported_cas::ImportedCas,
     /// The settings of individual repositories: whether their images are served without a registry,
     /// kept on several nodes, or unpacked in advance.
     pub repositories: Repositories,
@@ -196,7 +196,8 @@ impl Config {
     /// certificates that expire.
     fn with_node_state(mut self) -> Self {
         let file = Path::new(&self.document.file);
-        self.adopted = adopted::ImportedCas::load(file, &self.cache.dir, &mut self.warnings);
+        self.imported_cas =
+            imported_cas::ImportedCas::load(file, &self.cache.dir, &mut self.warnings);
         for period in self.certificate_validities() {
             self.warnings.extend(period.warning(validity::now()));
         }

@@ -27,7 +27,7 @@
 //! - [`task`] holds its streams and jobs for the node's loop, which makes the decisions.
 //! - `peer_jobs` fetches from peers, and `run` from the upstream. `scattered` fetches many ranges
 //!   with one request, and `arriving` streams the upstream's bytes as they arrive.
-//! - `origins` chooses the URL and headers to fetch with, and `piece_ranges` converts between byte
+//! - `clients` chooses the URL and headers to fetch with, and `piece_ranges` converts between byte
 //!   ranges and pieces.
 //! - `account` counts a pull's bytes, `ended` logs and traces the totals, and `error` lists the
 //!   reasons for a failure.
@@ -57,6 +57,7 @@ mod account;
 mod arriving;
 mod audit;
 mod by_digest;
+mod clients;
 mod ended;
 mod error;
 mod excerpt;
@@ -69,7 +70,6 @@ mod keep;
 mod live;
 mod names;
 mod open;
-mod origins;
 mod parts;
 mod peer_jobs;
 mod piece_ranges;

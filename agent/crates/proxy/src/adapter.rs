@@ -145,7 +145,7 @@ pub(crate) enum ContentKind {
     File,
     /// A hub's file. The agent describes it to clients as if it had no redirect. So if the upstream
     /// must serve it, the agent follows the redirects itself, and adds the grant's headers.
-    Announced,
+    HubFile,
 }
 
 /// An upstream's confirmation that the client may read some content, with its description of that

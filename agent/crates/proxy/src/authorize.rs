@@ -50,10 +50,10 @@ use self::issued::IssuedTokens;
 pub(crate) use self::outage::{OutageGrants, StaleAccess, StaleTerms};
 pub(crate) use self::principal::{IdentityProof, OutageIdentity, Principal};
 use self::query::AccessQuery;
-pub(crate) use self::query::{AccessVerdict, Repository, RepositoryItem};
+pub(crate) use self::query::{AccessResult, Repository, RepositoryItem};
 use self::readers::BlobGrants;
+use self::verdicts::AccessCache;
 pub(crate) use self::verdicts::GRANT_TTL;
-use self::verdicts::VerdictCache;
 
 /// How long an access check may take, if the repository is known to have the content and
 /// `when_registry_down` is `deny`. The client's own request is forwarded after that. Some
@@ -76,9 +76,9 @@ pub(crate) struct GetGrant {
 /// Authorizes clients with registries and caches the results briefly. An agent has one instance.
 pub(crate) struct Authorizer {
     upstream: Arc<Upstream>,
-    cache: Mutex<VerdictCache>,
+    cache: Mutex<AccessCache>,
     /// The checks that are waiting for a registry. Identical ones share a request.
-    in_flight: SingleFlight<AccessQuery, AccessVerdict>,
+    in_flight: SingleFlight<AccessQuery, AccessResult>,
     /// Which clients have proved that they may read a repository's blobs, and not only its
     /// manifests.
     pub(crate) blob_grants: BlobGrants,
@@ -103,7 +103,7 @@ impl Authorizer {
     ) -> Self {
         Self {
             upstream,
-            cache: Mutex::new(VerdictCache::new(sizes)),
+            cache: Mutex::new(AccessCache::new(sizes)),
             in_flight: SingleFlight::default(),
             blob_grants: BlobGrants::default(),
             files: FileChecks::default(),
@@ -131,13 +131,13 @@ impl Authorizer {
     ///
     /// Grants are cached for a minute and refusals for 5 s. Concurrent identical checks share one
     /// request to the registry. A manifest is checked with a HEAD, so its grant does not show that
-    /// the registry would serve it: see [`Self::get_grant`].
+    /// the registry would serve it: see [`Self::grant_for_get`].
     pub(crate) async fn check(
         &self,
         request: &UpstreamRequest,
         repository: &Repository,
         item: RepositoryItem,
-    ) -> AccessVerdict {
+    ) -> AccessResult {
         let principal = self.principal_with_query(request, repository);
         let query = AccessQuery::new(repository, &principal, item);
         let needs_blob_check =
@@ -146,7 +146,7 @@ impl Authorizer {
         // may read blobs (see `readers`), only the grant's length is used, and the registry is
         // asked.
         let listed_length = match self.cache().verdict(&query, Instant::now()) {
-            Some(AccessVerdict::Granted { length, .. }) if needs_blob_check => Some(length),
+            Some(AccessResult::Granted { length, .. }) if needs_blob_check => Some(length),
             Some(verdict) => return verdict,
             None => None,
         };
@@ -171,7 +171,7 @@ impl Authorizer {
         request: &UpstreamRequest,
         repository: &Repository,
         item: RepositoryItem,
-    ) -> AccessVerdict {
+    ) -> AccessResult {
         let principal = self.principal_with_query(request, repository);
         let query = AccessQuery::new(repository, &principal, item);
         Box::pin(self.query_registry(request, &principal, &query, None)).await
@@ -185,7 +185,7 @@ impl Authorizer {
         principal: &Principal,
         query: &AccessQuery,
         listed_length: Option<u64>,
-    ) -> AccessVerdict {
+    ) -> AccessResult {
         let requested_at = Instant::now();
         let repository = &query.repository;
         let has_timeout = !repository.allows_stale() && self.knows(repository, query.item);
@@ -198,7 +198,7 @@ impl Authorizer {
             biased;
             verdict = check::item(&self.upstream, request, item, by_get, listed_length) => verdict,
             // The registry authorizes the client's own request instead.
-            () = sleep(KNOWN_CONTENT_TIMEOUT), if has_timeout => return AccessVerdict::PassThrough,
+            () = sleep(KNOWN_CONTENT_TIMEOUT), if has_timeout => return AccessResult::PassThrough,
         };
         // The agent may have got a new token during a manifest's check, so the time of its sign-in
         // is looked up again.
@@ -208,7 +208,7 @@ impl Authorizer {
             }
             _ => principal,
         };
-        if let AccessVerdict::Granted { length, headers } = &verdict {
+        if let AccessResult::Granted { length, headers } = &verdict {
             if by_get {
                 // The client has proved that it may read blobs, so the grants that `blob_grants`
                 // has deferred for its manifests are recorded now.
@@ -379,7 +379,7 @@ impl Authorizer {
         self.record_served(repository, &principal, Some(digest), at);
         let query = AccessQuery::new(repository, &principal, item);
         let headers = check::forwarded_headers(response);
-        let verdict = AccessVerdict::Granted { length, headers };
+        let verdict = AccessResult::Granted { length, headers };
         self.cache().insert_response(query, verdict, at, at);
     }
 
@@ -401,22 +401,22 @@ impl Authorizer {
             WallTime::from_instant(at),
         );
         self.record_manifest_head(repository, client, resolved_tag, response, at);
-        let query = self.get_query(repository, client, digest);
+        let query = self.query_for_get(repository, client, digest);
         let headers = check::forwarded_headers(response);
-        let verdict = AccessVerdict::Granted { length, headers };
+        let verdict = AccessResult::Granted { length, headers };
         self.cache().insert_response(query, verdict, at, at);
     }
 
     /// Returns the client's grant from a GET of a manifest within the last minute, if it has one.
-    pub(crate) fn get_grant(
+    pub(crate) fn grant_for_get(
         &self,
         repository: &Repository,
         client: &UpstreamRequest,
         digest: Digest,
     ) -> Option<GetGrant> {
-        let query = self.get_query(repository, client, digest);
+        let query = self.query_for_get(repository, client, digest);
         let mut cache = self.cache();
-        let AccessVerdict::Granted { length, headers } = cache.verdict(&query, Instant::now())?
+        let AccessResult::Granted { length, headers } = cache.verdict(&query, Instant::now())?
         else {
             return None;
         };
@@ -567,7 +567,7 @@ impl Authorizer {
             let query = AccessQuery::new(repository, principal, RepositoryItem::blob(blob.digest));
             let length = cache.length(repository, blob);
             let headers = default_blob_headers(&blob.digest);
-            cache.insert_response(query, AccessVerdict::Granted { length, headers }, at, at);
+            cache.insert_response(query, AccessResult::Granted { length, headers }, at, at);
         }
     }
 
@@ -612,7 +612,7 @@ impl Authorizer {
         AccessQuery::new(repository, &principal, RepositoryItem::manifest(digest))
     }
 
-    fn get_query(
+    fn query_for_get(
         &self,
         repository: &Repository,
         client: &UpstreamRequest,
@@ -624,7 +624,7 @@ impl Authorizer {
         }
     }
 
-    fn cache(&self) -> MutexGuard<'_, VerdictCache> {
+    fn cache(&self) -> MutexGuard<'_, AccessCache> {
         lock(&self.cache)
     }
 }
@@ -632,7 +632,7 @@ impl Authorizer {
 /// Returns whether the registry may have refused the agent's anonymous token. Such a refusal is
 /// neither cached nor shared, because another client without credentials must get its own
 /// challenge.
-fn refuses_anonymous_token(request: &UpstreamRequest, verdict: &AccessVerdict) -> bool {
+fn refuses_anonymous_token(request: &UpstreamRequest, verdict: &AccessResult) -> bool {
     request.auth.credentials == Credentials::Anonymous
-        && matches!(verdict, AccessVerdict::Refused(_))
+        && matches!(verdict, AccessResult::Refused(_))
 }

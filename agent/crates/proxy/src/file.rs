@@ -25,7 +25,7 @@ use http::{HeaderName, StatusCode};
 use tokio::time::Instant;
 
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
-use crate::authorize::{AccessVerdict, destination};
+use crate::authorize::{AccessResult, destination};
 use crate::client_request::ClientRequest;
 use crate::outcome::{Failure, Reply, ServedFrom};
 use crate::{open, range};
@@ -93,9 +93,9 @@ impl Adapter for FileAdapter<'_> {
                 .check(&client_request.upstream_request, needs_get, check)
                 .await
             {
-                AccessVerdict::Granted { length, headers } => (Some(length), headers),
-                AccessVerdict::UnknownLength { headers } => (None, headers),
-                AccessVerdict::Refused(response)
+                AccessResult::Granted { length, headers } => (Some(length), headers),
+                AccessResult::UnknownLength { headers } => (None, headers),
+                AccessResult::Refused(response)
                     if refusal_applies_to_client(
                         response.status(),
                         &client_request.upstream_request,
@@ -103,9 +103,9 @@ impl Adapter for FileAdapter<'_> {
                 {
                     return Err(Failure::refused_by_upstream(response));
                 }
-                AccessVerdict::Refused(_) => return pass(MissReason::Unusual).await,
-                AccessVerdict::PassThrough => return pass(MissReason::Unsuited).await,
-                AccessVerdict::Unavailable(error) => return Err(error.into()),
+                AccessResult::Refused(_) => return pass(MissReason::Unusual).await,
+                AccessResult::PassThrough => return pass(MissReason::Unsuited).await,
+                AccessResult::Unavailable(error) => return Err(error.into()),
             };
             let destinations = destination::take(&mut headers);
             let without_filtered = |url: &String| name::strip_parameters(url, &hints.filter, false);
@@ -136,7 +136,7 @@ impl Adapter for FileAdapter<'_> {
                 upstream_request.destination = Some(last.clone());
             } else if let (Some(current), Some(earlier)) = (task, earlier) {
                 // The cache may still have the file under the name that an earlier release gave it.
-                task = Some(services.blobs.held_name(current, earlier));
+                task = Some(services.blobs.choose_task_id(current, earlier));
             }
             if digest.is_some() {
                 // The digest is stronger than a validator, which some upstreams send only for a

@@ -146,7 +146,7 @@ impl Forwarder {
         {
             Ok(last) => {
                 let upstream_response = UpstreamResponse::new(last.response, last.url);
-                if last.by_registry || upstream_response.error.is_none() {
+                if last.by_requested_server || upstream_response.error.is_none() {
                     return Ok(upstream_response);
                 }
                 upstream_response.error

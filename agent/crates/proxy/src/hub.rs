@@ -137,7 +137,7 @@ impl Adapter for HubRequest<'_> {
             if client_request.is_get() {
                 self.prepare(&file);
             }
-            if let Some(location) = pin::pinned_location(client_request, &file.headers) {
+            if let Some(location) = pin::commit_location(client_request, &file.headers) {
                 return Ok(Reply::redirect(location).into());
             }
             if !client_request.is_get() {
@@ -338,7 +338,7 @@ impl<'a> HubRequest<'a> {
     /// Serves a file while the hub is down. Returns `None` if no node has its bytes.
     async fn serve_stale_file(&self, file: HubFile, body: Option<FileBody>) -> Option<Outcome> {
         let client_request = self.client_request;
-        if let Some(location) = pin::pinned_location(client_request, &file.headers) {
+        if let Some(location) = pin::commit_location(client_request, &file.headers) {
             return Some(Ok(Reply::redirect(location)));
         }
         if !client_request.is_get() {
@@ -537,14 +537,14 @@ impl<'a> HubRequest<'a> {
     /// Describes a file for `open`, which reads it from the swarm.
     fn content(&self, client_request: &ClientRequest, mut file: HubFile) -> Content {
         // An entity tag that looks like a SHA-256 is trusted as one if a member has a copy that has
-        // matched it. `held_name` serves as the test: it returns its second argument only if a
+        // matched it. `choose_task_id` serves as the test: it returns its second argument only if a
         // member is known to hold that task. Its first argument, `other`, is a name that no
         // download has.
         let is_held = |digest: &Digest| {
             let blobs = &self.services.blobs;
             let other = name::for_any_version(&client_request.upstream_request);
             let task = self.task(&file.url, *digest);
-            task.is_some_and(|task| blobs.held_name(other, task) == task)
+            task.is_some_and(|task| blobs.choose_task_id(other, task) == task)
         };
         file.digest = file.digest.or_else(|| file.tag_as_digest().filter(is_held));
         let mut upstream_request =
@@ -564,7 +564,7 @@ impl<'a> HubRequest<'a> {
         // the branch's next commit.
         let is_at_branch = file.is_pinned && !pin::is_at_commit(client_request.url());
         Content {
-            kind: ContentKind::Announced,
+            kind: ContentKind::HubFile,
             intent: client_request.intent(),
             task: match file.digest {
                 Some(digest) => self.task(&file.url, digest),

@@ -292,7 +292,7 @@ async fn from_upstream(
             (is_cache || expects_no_redirect, is_confirmed)
         }
         ContentKind::File => (false, true),
-        ContentKind::Announced => (true, true),
+        ContentKind::HubFile => (true, true),
     };
     let response = forwarder
         .read(&Method::GET, upstream_request, follows_redirects)
@@ -304,7 +304,7 @@ async fn from_upstream(
         return Err(UpstreamError::Broken("it is no blob").into());
     }
     match (&content.grant, content_range(response.headers())) {
-        (Ok(grant), _) if matches!(content.kind, ContentKind::Announced) => {
+        (Ok(grant), _) if matches!(content.kind, ContentKind::HubFile) => {
             response.headers_mut().extend(grant.headers.clone());
         }
         // Without a grant, only this response has shown that the client is authorised.

@@ -156,7 +156,7 @@ impl Pipeline {
         let is_from_agent = inbound.is_preheat || inbound.is_confirmation;
         let runtime = runtime_requests::host_runtime(&head, inbound);
         if runtime == Some(Runtime::Crio) {
-            runtime_requests::record_mirror_login(&head, inbound, metrics);
+            runtime_requests::record_mirror_credentials(&head, inbound, metrics);
         }
         let is_darter_get = head.headers.contains_key(FILE_MARK);
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
@@ -204,7 +204,7 @@ impl Pipeline {
                 .route_info()
         {
             let monitor = &self.services().monitor;
-            monitor.find_outage_scope(&route, requested.host);
+            monitor.find_outage_extent(&route, requested.host);
         }
         if let Some(download) = download {
             outcome = download.track(outcome);

@@ -52,8 +52,8 @@ pub trait BlobProvider: Send + Sync {
     async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence);
 
     /// Chooses between a file's task ID and the ID that earlier releases give the same file. See
-    /// [`Pulls::held_name`].
-    fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId;
+    /// [`Pulls::choose_task_id`].
+    fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId;
 
     /// Reads or replaces a short text that the home of `name` keeps. See [`Pulls::note`].
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
@@ -106,8 +106,8 @@ impl BlobProvider for Pulls {
         pull::found_wrong(&self, task, evidence).await
     }
 
-    fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId {
-        Self::held_name(self, task, earlier)
+    fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId {
+        Self::choose_task_id(self, task, earlier)
     }
 
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note {

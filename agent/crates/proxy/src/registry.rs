@@ -45,7 +45,7 @@ use self::request::RegistryRequest;
 use self::withdraw::Denial;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant};
 use crate::authorize::headers::{API_VERSION, DIGEST, is_web_page, known_manifest_type};
-use crate::authorize::{AccessVerdict, IdentityProof, RepositoryItem, StaleTerms};
+use crate::authorize::{AccessResult, IdentityProof, RepositoryItem, StaleTerms};
 use crate::client_request::{CONDITIONS, ClientRequest};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
 use crate::outage::{RouteInfo, SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT, StaleResponse};
@@ -298,7 +298,7 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
         RangeRequest::Unsupported => Err(MissReason::Unusual),
         _ if client_request.has_any(&CONDITIONS) => Err(MissReason::Unusual),
         _ => match request.authorize(RepositoryItem::blob(digest)).await {
-            AccessVerdict::Granted { length, headers } => {
+            AccessResult::Granted { length, headers } => {
                 request
                     .state
                     .challenges
@@ -306,11 +306,11 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
                 let length = Some(length);
                 Ok(Grant { length, headers })
             }
-            AccessVerdict::PassThrough | AccessVerdict::UnknownLength { .. } => {
+            AccessResult::PassThrough | AccessResult::UnknownLength { .. } => {
                 Err(MissReason::Unsuited)
             }
-            AccessVerdict::Refused(response) => return Err(Failure::refused_by_upstream(response)),
-            AccessVerdict::Unavailable(error) => return Err(error.into()),
+            AccessResult::Refused(response) => return Err(Failure::refused_by_upstream(response)),
+            AccessResult::Unavailable(error) => return Err(error.into()),
         },
     };
     let mut content = request.blob(digest, grant);

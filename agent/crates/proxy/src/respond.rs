@@ -57,7 +57,7 @@ pub(crate) fn record(
             let why_withheld = client_request.notes.why_withheld.get();
             match (&failure, why_withheld) {
                 (_, Some(why)) if failure.is_outage() => {
-                    record_withheld(requested, &failure, why, metrics);
+                    record_stale_refused(requested, &failure, why, metrics);
                 }
                 (
                     Failure::Answered {
@@ -81,7 +81,7 @@ pub(crate) fn record(
         if client_request.method == Method::GET
             && let Some(Resource::Blob(digest)) = client_request.resource()
         {
-            metrics.bypasses.record_served(*digest);
+            metrics.runtime_bypasses.record_served(*digest);
             is_shared_layer = matches!(reply.served_from, ServedFrom::Swarm(_));
         }
         let misses = &metrics.misses;
@@ -101,12 +101,17 @@ pub(crate) fn record(
 /// Records a request in an outage whose image the cluster has withheld on purpose. `why` names
 /// `when_registry_down` or the registry's earlier refusal of this image, and so says more than the
 /// upstream's status.
-fn record_withheld(requested: &RequestedItem, failure: &Failure, why: &str, metrics: &Metrics) {
+fn record_stale_refused(
+    requested: &RequestedItem,
+    failure: &Failure,
+    why: &str,
+    metrics: &Metrics,
+) {
     let misses = &metrics.misses;
     match describe_failure(requested, failure) {
         // A registry that sends no response may be out of reach for this node alone.
         Some((reason, cause)) => {
-            misses.record_withheld(requested, reason, &format!("{why}. {cause}"));
+            misses.record_stale_refused(requested, reason, &format!("{why}. {cause}"));
         }
         None => _ = misses.record_miss(requested, MissReason::Denied, why),
     }
@@ -200,7 +205,11 @@ fn record_mirror_sign_in(
     outcome: &Outcome,
     metrics: &Metrics,
 ) {
-    if requested.is_unconfigured_host || !client_request.quirks.has(Quirk::WithholdsCredentials) {
+    if requested.is_unconfigured_host
+        || !client_request
+            .quirks
+            .has(Quirk::SendsNoCredentialsToMirrors)
+    {
         return;
     }
     let challenges = &metrics.misses.mirror_challenges;

@@ -33,7 +33,7 @@ pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
 
 /// Records whether CRI-O signs in with credentials at a port on which the agent is its mirror.
 /// CRI-O sends a mirror no pull secret, so such credentials are the node's, and serve every pod.
-pub(crate) fn record_mirror_login(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
+pub(crate) fn record_mirror_credentials(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
     let Some(mirror) = inbound.address.filter(|_| inbound.is_own_origin(head)) else {
         return;
     };
@@ -135,8 +135,8 @@ mod tests {
                 false,
             ),
         ] {
-            record_mirror_login(&request(method, uri, headers), &inbound, &metrics);
-            let mirrors = metrics.runtime_requests.mirrors_with_login();
+            record_mirror_credentials(&request(method, uri, headers), &inbound, &metrics);
+            let mirrors = metrics.runtime_requests.mirrors_with_credentials();
             assert_eq!(!mirrors.is_empty(), expected, "{uri} {headers:?}");
         }
     }

@@ -158,7 +158,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         .collect();
     UpstreamSettings {
         policies,
-        extra_authorities: config.adopted.by_server(),
+        extra_authorities: config.imported_cas.by_server(),
         listeners,
         local_hosts,
         cluster_resolv_conf: config.node.cluster_resolv_conf.clone(),

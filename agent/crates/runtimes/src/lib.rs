@@ -48,7 +48,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail};
 #[cfg(not(test))]
 use darter_common::terminal::{print, print_error};
-use darter_config::{Config, HostPort, adopted};
+use darter_config::{Config, HostPort, imported_cas};
 
 use args::{NodeConfigureArgs, RegistryChoice, RuntimeKind};
 #[cfg(test)]
@@ -134,9 +134,12 @@ fn cas_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf
     let root = FsRoot::new(&args.root);
     let absolute = |path| std::path::absolute(path).ok();
     if absolute(&args.config)?.starts_with(absolute(&args.root)?) {
-        return Some(args.config.with_file_name(adopted::FILE_NAME));
+        return Some(args.config.with_file_name(imported_cas::FILE_NAME));
     }
-    Some(root.locate(&config?.cache.dir).join(adopted::FILE_NAME))
+    Some(
+        root.locate(&config?.cache.dir)
+            .join(imported_cas::FILE_NAME),
+    )
 }
 
 async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()> {

@@ -257,7 +257,7 @@ fn tls_config(
     // The probe then sees the registry's own certificate, and needs the CAs for that too.
     let registries = config.registries.values();
     roots.add_parsable_certificates(registries.flat_map(|registry| registry.authorities.clone()));
-    let imported = config.adopted.by_server().into_iter();
+    let imported = config.imported_cas.by_server().into_iter();
     roots.add_parsable_certificates(imported.flat_map(|(_, cas)| cas));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =

@@ -13,7 +13,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::server::Server;
-use darter_config::adopted::{self, ListedCa};
+use darter_config::imported_cas::{self, ListedCa};
 use darter_config::{Config, HostPort, RegistryConfig};
 use darter_tools::{atomic_file, keys};
 use toml_edit::{DocumentMut, Item, Value};
@@ -161,7 +161,7 @@ pub(super) fn save(
     runtime: RuntimeKind,
     mut cas: Vec<ListedCa>,
 ) -> anyhow::Result<Option<Vec<ListedCa>>> {
-    let list = adopted::read(path);
+    let list = imported_cas::read(path);
     let is_usable = list.is_ok();
     let list = list.unwrap_or_default().into_iter();
     let (earlier, others): (Vec<_>, Vec<_>) = list.partition(|ca| ca.runtime == name(&runtime));
@@ -174,7 +174,7 @@ pub(super) fn save(
     let text = serde_json::to_string_pretty(&cas)?;
     let failed = || format!("the runtime's CAs cannot be saved in {}", path.display());
     ensure!(
-        text.len() as u64 <= adopted::FILE_BYTES_MAX,
+        text.len() as u64 <= imported_cas::FILE_BYTES_MAX,
         "{}: they are too many",
         failed()
     );

@@ -6,7 +6,7 @@
 use std::io;
 
 use anyhow::Context as _;
-use darter_config::{Config, adopted};
+use darter_config::{Config, imported_cas};
 use darter_images::{ImageName, listed};
 use darter_tools::atomic_file;
 
@@ -118,7 +118,7 @@ async fn write(
     let cas = plan
         .tls
         .cas_to_import(&setup.root, args.runtime, &setup.config);
-    let cas_file = setup.config.cache.dir.join(adopted::FILE_NAME);
+    let cas_file = setup.config.cache.dir.join(imported_cas::FILE_NAME);
     tls::import_cas(&cas_file, args.runtime, cas, &mut lines);
 
     lines.extend(undo_unwanted(&root, args.runtime, &plan.files));

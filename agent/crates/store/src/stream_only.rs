@@ -207,7 +207,7 @@ impl Store {
     /// more than half full.
     pub async fn wait_until_behind(&self) {
         while self
-            .bytes_in_use_max()
+            .buffer_size_if_disk_is_behind()
             .is_none_or(|bytes_max| self.buffered_bytes() <= bytes_max / 2)
         {
             sleep(POLL_INTERVAL).await;

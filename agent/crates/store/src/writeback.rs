@@ -484,7 +484,7 @@ impl Store {
     /// in use need not wait for the disk as long as they fit in it together. Returns `None` if the
     /// disk keeps up, or if the store keeps everything.
     #[must_use]
-    pub fn bytes_in_use_max(&self) -> Option<u64> {
+    pub fn buffer_size_if_disk_is_behind(&self) -> Option<u64> {
         let is_limited =
             !self.context.keeps_everything() && self.context.disk_latency.is_behind(clock::now());
         is_limited.then(|| self.context.buffer_usage.bytes_max())

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 use crate::auth::Secret;
 use crate::credential_hash::CredentialHash;
 use crate::lockout::{Lockout, ROOT};
-use crate::session::{Accepted, PullGuard, Session};
+use crate::session::{Accepted, ImagePullGuard, Session};
 
 /// The number of sessions. For the least recently used, the agent signs in again.
 const SESSIONS_MAX: usize = 1024;
@@ -102,9 +102,9 @@ impl Accounts {
         Self(Mutex::new(LruCache::unbounded()))
     }
 
-    /// See [`Session::join_pull`].
-    pub(crate) fn join_pull(&self, key: &SessionKey) -> PullGuard {
-        self.with_session(key, |session| session.join_pull(Instant::now()))
+    /// See [`Session::join_image_pull`].
+    pub(crate) fn join_image_pull(&self, key: &SessionKey) -> ImagePullGuard {
+        self.with_session(key, |session| session.join_image_pull(Instant::now()))
     }
 
     /// Returns the `Authorization` that the registry last accepted in a session.
@@ -293,7 +293,7 @@ mod tests {
             .lockout(&registry(), &password(0), LOCKOUT)
             .record_refusal(ROOT);
         for user in 0..SESSIONS_MAX + 10 {
-            accounts.join_pull(&session(user, 0));
+            accounts.join_image_pull(&session(user, 0));
             accounts.token_refresh(session(user + 2 * SESSIONS_MAX, 0).account);
         }
         assert!(accounts.is_locked_out(&registry(), &password(0)));

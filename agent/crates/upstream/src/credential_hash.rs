@@ -79,6 +79,6 @@ impl CredentialHash {
 
 impl fmt::Debug for CredentialHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Credential(redacted)")
+        f.write_str("CredentialHash(redacted)")
     }
 }

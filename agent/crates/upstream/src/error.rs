@@ -59,7 +59,7 @@ pub enum UpstreamError {
         /// The response, without hop-by-hop headers and with its body truncated to 64 KiB.
         response: Box<Response<Bytes>>,
         /// Whether the response came from the registry rather than a redirect target.
-        by_registry: bool,
+        by_requested_server: bool,
     },
     /// The registry asked for a backoff.
     #[error("the registry is busy for {retry_after:?}")]
@@ -108,7 +108,7 @@ pub enum UpstreamError {
 impl fmt::Debug for UpstreamError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Print only the message, because a response's headers may set cookies.
-        write!(f, "SourceError({self})")
+        write!(f, "UpstreamError({self})")
     }
 }
 

@@ -162,7 +162,7 @@ impl FollowedResponse {
             // 416 means that it does not serve ranges.
             _ if status == StatusCode::RANGE_NOT_SATISFIABLE => UpstreamError::NoRange,
             Some(ErrorClass::Refused) => UpstreamError::Refused {
-                by_registry: self.by_registry,
+                by_requested_server: self.by_requested_server,
                 response: Box::new(buffer_response(self.response).await),
             },
             Some(_) => UpstreamError::Failed(status),

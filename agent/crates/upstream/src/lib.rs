@@ -65,6 +65,6 @@ pub use headers::{
 pub use limit::FETCHES_MAX;
 pub use redirect::FollowedResponse;
 pub use request::{FilePart, Namespace, UpstreamRequest, Verbatim};
-pub use session::PullGuard;
+pub use session::ImagePullGuard;
 pub use target::{TargetError, is_redirect, resolve};
 pub use version::FileVersion;

@@ -27,7 +27,7 @@ pub struct FollowedResponse {
     pub response: Response<Incoming>,
     /// Whether it came from the requested server, without a redirect to any other. That server need
     /// not be a registry.
-    pub by_registry: bool,
+    pub by_requested_server: bool,
     /// The URL that it came from.
     pub url: Uri,
     /// The last URL on the requested server, before any redirect left it.
@@ -40,7 +40,7 @@ impl FollowedResponse {
     /// client may have credentials for that registry.
     #[must_use]
     pub fn redirect_for_client(&self) -> Option<Response<Bytes>> {
-        redirect_to_registry(&self.url, self.by_registry)
+        redirect_to_registry(&self.url, self.by_requested_server)
     }
 
     /// Returns whether the response is successful and has the required version.
@@ -81,7 +81,9 @@ impl Upstream {
 
     async fn get_ranges(&self, request: &UpstreamRequest, ranges: &[Range<u64>]) -> FollowResult {
         let followed = self.get_ranges_from_registry(request, ranges).await?;
-        if followed.by_registry || error_class_of(&followed.response) != Some(ErrorClass::Refused) {
+        if followed.by_requested_server
+            || error_class_of(&followed.response) != Some(ErrorClass::Refused)
+        {
             return Ok(followed);
         }
         self.get_ranges_from_registry(request, ranges).await
@@ -141,7 +143,7 @@ impl Upstream {
             .follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
             .await?;
         if request.redirects_to_storage
-            && followed.by_registry
+            && followed.by_requested_server
             && followed.response.status().is_success()
         {
             // The upstream has not redirected after all, and is sending the whole file.
@@ -150,7 +152,7 @@ impl Upstream {
             request.redirects_to_storage = false;
             return Box::pin(self.get_ranges_from_registry(&request, ranges)).await;
         }
-        if followed.by_registry || !followed.response.status().is_success() {
+        if followed.by_requested_server || !followed.response.status().is_success() {
             return Ok(followed);
         }
         let followed = match &request.destination {
@@ -263,7 +265,7 @@ impl Upstream {
 
     fn first_hop(&self, url: &Uri, auth: &Auth) -> Result<Hop, UpstreamError> {
         Ok(Hop {
-            by_registry: true,
+            by_requested_server: true,
             auth: auth.clone(),
             ..Hop::to_other_host(self.target(url)?)
         })
@@ -286,7 +288,7 @@ impl Upstream {
         if !has_digest && loses_tls && !target.insecure {
             return Err(UpstreamError::Unprotected);
         }
-        if hop.by_registry && target.server == hop.target.server {
+        if hop.by_requested_server && target.server == hop.target.server {
             return Ok(Hop { target, ..hop });
         }
         *headers = headers::for_cross_origin(headers);
@@ -313,7 +315,7 @@ impl Upstream {
     ) -> FollowResult {
         let mut own_url = hop.target.uri.clone();
         for _ in 0..=REDIRECTS_MAX {
-            if hop.by_registry {
+            if hop.by_requested_server {
                 own_url = hop.target.uri.clone();
             }
             let sent = self.send_read(purpose, &hop.target, method, &headers, &hop.auth);
@@ -331,7 +333,8 @@ impl Upstream {
             // anonymous token. The client gets the redirect, because it may have credentials for
             // that registry.
             if let Some(retry_after) = error_class.and_then(ErrorClass::pause)
-                && let Some(redirect) = redirect_to_registry(&hop.target.uri, hop.by_registry)
+                && let Some(redirect) =
+                    redirect_to_registry(&hop.target.uri, hop.by_requested_server)
             {
                 return Err(UpstreamError::Busy {
                     status,
@@ -344,7 +347,7 @@ impl Upstream {
                 hop = self.next_hop(hop, response.headers(), has_digest, &mut headers)?;
                 continue;
             }
-            if !hop.by_registry {
+            if !hop.by_requested_server {
                 // The client would attribute these headers to the host that it has asked, and would
                 // send that host the cookies or answer its challenge.
                 response.headers_mut().remove(SET_COOKIE);
@@ -352,7 +355,7 @@ impl Upstream {
             }
             return Ok(FollowedResponse {
                 response,
-                by_registry: hop.by_registry,
+                by_requested_server: hop.by_requested_server,
                 url: hop.target.uri.clone(),
                 own_url,
                 target: hop.target,
@@ -366,7 +369,7 @@ impl Upstream {
 struct Hop {
     target: UpstreamTarget,
     /// Whether the chain has not left the registry.
-    by_registry: bool,
+    by_requested_server: bool,
     /// Whether a manifest has been redirected to a URL that is no manifest's. That URL may be a
     /// sign-in page, so a failure there does not count as an outage of the registry.
     has_left_api: bool,
@@ -381,7 +384,7 @@ impl Hop {
     fn to_other_host(target: UpstreamTarget) -> Self {
         Self {
             target,
-            by_registry: false,
+            by_requested_server: false,
             has_left_api: false,
             storage_headers: HeaderMap::new(),
             auth: Auth::after_redirect(),
@@ -401,8 +404,8 @@ fn is_at(url: &Uri, destination: &str) -> bool {
 }
 
 /// Returns a redirect to `url`, if that is a blob or a manifest of another registry.
-fn redirect_to_registry(url: &Uri, by_registry: bool) -> Option<Response<Bytes>> {
-    if by_registry || !RegistryPath::parse(url.path())?.is_content() {
+fn redirect_to_registry(url: &Uri, by_requested_server: bool) -> Option<Response<Bytes>> {
+    if by_requested_server || !RegistryPath::parse(url.path())?.is_content() {
         return None;
     }
     let redirect = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);

@@ -202,7 +202,7 @@ impl UpstreamRequest {
 
 impl fmt::Debug for UpstreamRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BlobOrigin")
+        f.debug_struct("UpstreamRequest")
             .field("url", &redact(&self.url))
             .field("headers", &RedactedHeaders(&self.stored_headers()))
             .finish()

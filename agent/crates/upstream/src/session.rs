@@ -40,7 +40,7 @@ pub(crate) struct Session {
 
 /// Marks one request of a pull as open. While a guard exists, the pull counts as running, and its
 /// session keeps the token.
-pub struct PullGuard(LastRequestEnd);
+pub struct ImagePullGuard(LastRequestEnd);
 
 impl Accepted {
     pub(crate) fn secret(&self) -> &Secret {
@@ -52,7 +52,7 @@ impl Accepted {
 
 impl Session {
     /// Adds a request to the running pull. If none is running, a new one begins without a token.
-    pub(crate) fn join_pull(&mut self, now: Instant) -> PullGuard {
+    pub(crate) fn join_image_pull(&mut self, now: Instant) -> ImagePullGuard {
         let has_open_request = Arc::strong_count(&self.last_request_end) > 1;
         let last_request_end = *lock(&self.last_request_end);
         let has_recent_request = last_request_end.is_some_and(|end| now < end + PULL_IDLE_MAX);
@@ -60,11 +60,11 @@ impl Session {
         if has_token && !has_open_request && !has_recent_request {
             self.accepted = None;
         }
-        PullGuard(self.last_request_end.clone())
+        ImagePullGuard(self.last_request_end.clone())
     }
 }
 
-impl Drop for PullGuard {
+impl Drop for ImagePullGuard {
     fn drop(&mut self) {
         *lock(&self.0) = Some(Instant::now());
     }
@@ -92,9 +92,9 @@ mod tests {
             (&password, false, PULL_IDLE_MAX, true),
         ] {
             let mut session = Session::default();
-            let _request = is_request_open.then_some(session.join_pull(now));
+            let _request = is_request_open.then_some(session.join_image_pull(now));
             session.accepted = Some(accepted.clone());
-            session.join_pull(now + idle);
+            session.join_image_pull(now + idle);
             assert_eq!(session.accepted.is_some(), is_kept, "{accepted:?} {idle:?}");
         }
     }

@@ -37,7 +37,7 @@ use crate::lockout::{Lockout, ROOT};
 use crate::pool::Purpose;
 use crate::realm::RealmCredentials;
 use crate::request::UpstreamRequest;
-use crate::session::{Accepted, PullGuard};
+use crate::session::{Accepted, ImagePullGuard};
 use crate::target::{UpstreamTarget, resolve};
 use crate::token;
 
@@ -78,7 +78,7 @@ impl Upstream {
         auth: &Auth,
     ) -> Result<Response<Incoming>, UpstreamError> {
         if let Some(read) = self.signed_in_read(purpose, target, method, headers, auth) {
-            let _pull = self.accounts.join_pull(&read.session);
+            let _pull = self.accounts.join_image_pull(&read.session);
             return Box::pin(read.send()).await;
         }
         let request = Outgoing {
@@ -96,11 +96,11 @@ impl Upstream {
     /// here is a client's series of requests for one image. The pull keeps its token while the
     /// guard exists, even if the cache serves the request.
     #[must_use]
-    pub fn join_pull(&self, request: &UpstreamRequest) -> Option<PullGuard> {
+    pub fn join_image_pull(&self, request: &UpstreamRequest) -> Option<ImagePullGuard> {
         let target = self.target(&request.url).ok()?;
         let UpstreamRequest { headers, auth, .. } = request;
         let read = self.signed_in_read(Purpose::Pass, &target, &Method::GET, headers, auth)?;
-        Some(self.accounts.join_pull(&read.session))
+        Some(self.accounts.join_image_pull(&read.session))
     }
 
     /// Returns when the agent requested the token that it holds for the delegation of `request`.

@@ -108,7 +108,8 @@ impl Upstream {
 /// has refused the credentials.
 fn is_refused_by_registry(followed: &FollowedResponse) -> bool {
     let status = followed.response.status();
-    followed.by_registry && matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+    followed.by_requested_server
+        && matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
 /// Returns a copy of the status and the headers.

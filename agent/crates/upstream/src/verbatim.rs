@@ -46,7 +46,7 @@ impl Upstream {
         let response = self.send_repeatable(outgoing, Bytes::new()).await?;
         Ok(FollowedResponse {
             response,
-            by_registry: true,
+            by_requested_server: true,
             own_url: target.uri.clone(),
             url: target.uri.clone(),
             target,

@@ -43,7 +43,7 @@ fn well() -> NodeHealth {
             .into(),
         hijack_hosts: Vec::new(),
         refusing: Vec::new(),
-        mirrors_with_login: Vec::new(),
+        mirrors_with_credentials: Vec::new(),
         runtime_summary: Some("docker has used this agent for quay.io".to_owned()),
         is_runtime_configured: true,
         is_bypassed: false,

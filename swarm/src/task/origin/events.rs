@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use darter_tracker::{PieceIndex, PieceRange};
 
-use crate::retry::{ErrorClass, GiveUpReason, PullFacts, PullState};
+use crate::retry::{ErrorClass, GiveUpReason, PullConditions, PullState};
 use crate::task::Downloader;
 use crate::task::action::RunId;
 use crate::task::trial_state::TrialState;
@@ -50,7 +50,7 @@ impl Downloader {
         // A trial run only measures whether the upstream is faster than the peers
         // (`upstream_trial`). Peers still supply its pieces, so its failure must not count towards
         // giving up.
-        if self.is_trial(run) {
+        if self.is_optional_run(run) {
             self.trial = TrialState::BackingOff(now + times::PAUSE_MAX);
             self.has_won_trial = Some(false);
             self.upstream.sample.record_failure(error_class);
@@ -78,13 +78,17 @@ impl Downloader {
     }
 
     /// Decides whether the pull gives up without its blob. Call this regularly.
-    pub(crate) fn poll_give_up(&mut self, facts: PullFacts, now: Instant) -> Option<GiveUpReason> {
+    pub(crate) fn poll_give_up(
+        &mut self,
+        facts: PullConditions,
+        now: Instant,
+    ) -> Option<GiveUpReason> {
         // The policy is copied, because `is_offered` below borrows all of `self`.
         let mut policy = self.upstream.policy;
         let pull = PullState {
             facts,
             held: self.have().count(),
-            is_idle: self.has_wanted_pieces()
+            is_idle: self.has_all_wanted_pieces()
                 || self.is_prefetch_suspended()
                 || self.stalled.is_queued(now),
             is_receiving: self.upstream.is_receiving(now),

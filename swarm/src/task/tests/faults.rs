@@ -719,7 +719,7 @@ fn a_partial_read_fetches_only_its_parts() {
         .handle_origin_piece(RunId(1), PieceIndex(7), rig.now);
     rig.reported(HOME, 1, LeaseState::Over);
     rig.pass(Duration::from_secs(3));
-    assert!(rig.task.has_wanted_pieces() && fetches(&rig.actions()).is_empty());
+    assert!(rig.task.has_all_wanted_pieces() && fetches(&rig.actions()).is_empty());
 
     // Pieces without a reader are abandoned, except those in flight.
     rig.task
@@ -740,5 +740,5 @@ fn a_partial_read_fetches_only_its_parts() {
     // A client reads the whole blob.
     rig.task.set_wanted_pieces(None, rig.now);
     rig.pass(Duration::from_secs(1));
-    assert!(!rig.task.has_wanted_pieces());
+    assert!(!rig.task.has_all_wanted_pieces());
 }

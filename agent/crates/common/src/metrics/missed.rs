@@ -298,14 +298,14 @@ impl MissLog {
 
     /// Records a request that its host has not answered, and for which the cluster has refused a
     /// stale response on purpose. That refusal is right in an outage, so the miss is no problem
-    /// unless [`Self::record_outage_scope`] says that the host fails only this node.
-    pub fn record_withheld(&self, item: &RequestedItem, reason: MissReason, detail: &str) {
+    /// unless [`Self::record_outage_extent`] says that the host fails only this node.
+    pub fn record_stale_refused(&self, item: &RequestedItem, reason: MissReason, detail: &str) {
         self.record(item, reason, detail, Circumstance::Withheld);
     }
 
     /// Records whether other members have confirmed the outage in which images of `host` were
     /// withheld.
-    pub fn record_outage_scope(&self, host: &str, is_confirmed: bool) {
+    pub fn record_outage_extent(&self, host: &str, is_confirmed: bool) {
         for record in lock(&self.records).iter_mut() {
             if record.item.host == host && record.circumstance == Circumstance::Withheld {
                 record.is_excused = is_confirmed;

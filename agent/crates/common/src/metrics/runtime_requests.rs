@@ -44,14 +44,14 @@ pub struct RuntimeRequests {
     /// The agent's mirror addresses to which CRI-O has sent credentials at its latest sign-in, by
     /// port. `darter status` warns of them, because every pod on the node can then pull private
     /// images without a pull secret.
-    mirrors_with_login: Mutex<BTreeMap<u16, SocketAddr>>,
+    mirrors_with_credentials: Mutex<BTreeMap<u16, SocketAddr>>,
 }
 
 impl Default for RuntimeRequests {
     fn default() -> Self {
         Self {
             times_ms: Mutex::new(LruCache::new(PAIRS_MAX)),
-            mirrors_with_login: Mutex::default(),
+            mirrors_with_credentials: Mutex::default(),
         }
     }
 }
@@ -71,7 +71,7 @@ impl RuntimeRequests {
     /// Records that CRI-O signs in at `mirror`, an address at which the agent mirrors a registry.
     /// `has_login` says whether CRI-O has sent credentials, or signs in anonymously.
     pub fn record_sign_in(&self, mirror: SocketAddr, has_login: bool) {
-        let mut mirrors = lock(&self.mirrors_with_login);
+        let mut mirrors = lock(&self.mirrors_with_credentials);
         if has_login {
             let address = SocketAddr::new(mirror.ip().to_canonical(), mirror.port());
             mirrors.insert(mirror.port(), address);
@@ -82,8 +82,11 @@ impl RuntimeRequests {
 
     /// Returns the addresses of the mirrors for which CRI-O has credentials.
     #[must_use]
-    pub fn mirrors_with_login(&self) -> Vec<SocketAddr> {
-        lock(&self.mirrors_with_login).values().copied().collect()
+    pub fn mirrors_with_credentials(&self) -> Vec<SocketAddr> {
+        lock(&self.mirrors_with_credentials)
+            .values()
+            .copied()
+            .collect()
     }
 
     /// Returns the latest request of each runtime for each registry, newest first.

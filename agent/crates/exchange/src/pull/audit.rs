@@ -107,7 +107,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
             let evidence = Evidence {
                 resume_offset_max,
                 copies,
-                is_pulled: false,
+                is_discarded_by_pull: false,
             };
             wrong_bytes::found_wrong(pulls, task, evidence).await;
         }

@@ -10,9 +10,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::account::Download;
+use super::clients::PullClient;
 use super::error::PullError;
 use super::excerpt::is_excerpt;
-use super::origins::PullClient;
 use super::piece_ranges::has_range;
 use super::plan::RangeRead;
 use super::prefetch;

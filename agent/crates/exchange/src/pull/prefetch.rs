@@ -27,7 +27,7 @@ use http::Uri;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::origins::PullClient;
+use super::clients::PullClient;
 use super::pulls::Pulls;
 use super::request::{BlobRequest, ClientIdentity};
 use super::running::{self, Demand, PULLS_MAX, PullHandle};

@@ -201,7 +201,7 @@ impl Pulls {
     /// file. Returns `earlier` if a member is known to hold that task, unless this node has all of
     /// `task`. The client must have a grant for both.
     #[must_use]
-    pub fn held_name(&self, task: TaskId, earlier: TaskId) -> TaskId {
+    pub fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId {
         let is_earlier = self.is_known_to_be_held(&earlier) && self.find_complete(&task).is_none();
         if is_earlier { earlier } else { task }
     }

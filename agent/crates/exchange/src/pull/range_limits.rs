@@ -7,7 +7,7 @@ use darter_common::expiring::Expiring;
 use darter_swarm::scatter;
 use darter_upstream::UpstreamRequest;
 
-use super::origins::authority;
+use super::clients::authority;
 
 /// The number of servers whose limit is remembered. A forgotten server is sent many ranges again.
 const SERVERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();

@@ -418,7 +418,7 @@ impl RangeReader {
             wrong_bytes::check_resumption(&self.pulls, request.task, request.length, intent, &rest)
                 .await?;
         }
-        let Ok(bytes) = uncached::open_unmetered(&self.pulls, request, rest).await else {
+        let Ok(bytes) = uncached::open_unlimited(&self.pulls, request, rest).await else {
             return Ok(None);
         };
         if let Some(takeover) = &request.takeover {

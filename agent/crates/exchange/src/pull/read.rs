@@ -14,10 +14,10 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 
+use super::clients::PullClient;
 use super::error::PullError;
 use super::forms::{PlannedRange, RequestedBlob};
 use super::integrity::wrong_bytes;
-use super::origins::PullClient;
 use super::plan::{Check, Form, Reread};
 use super::pull_reader::PullReader;
 use super::pulls::Pulls;

@@ -26,10 +26,10 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::account::Download;
 use super::arriving::ArrivingPieces;
+use super::clients::PullClient;
 use super::error::PullError;
 use super::excerpt::is_excerpt;
 use super::live::{PieceLog, PullSnapshot};
-use super::origins::PullClient;
 use super::piece_ranges::{WantedPieces, pieces_of};
 use super::pulls::Pulls;
 use super::range_limits::RangeLimits;

@@ -120,9 +120,9 @@ impl RuntimeBlobSharer {
         self.last_error = message;
         // A blob that the runtime has downloaded while this agent was running may have bypassed the
         // agent.
-        let bypasses = &self.pulls.context.metrics.bypasses;
+        let runtime_bypasses = &self.pulls.context.metrics.runtime_bypasses;
         for blob in found.iter().filter(|blob| blob.began > self.started_at) {
-            bypasses.record_stored(*blob.task.digest(), blob.length, blob.changed);
+            runtime_bypasses.record_stored(*blob.task.digest(), blob.length, blob.changed);
         }
         self.pending = found;
         // Rejected blobs are skipped, and those that the runtime has deleted are forgotten.

@@ -35,7 +35,7 @@ use super::account::{Download, UpstreamReason};
 use super::error::PullError;
 use super::pulls::Pulls;
 use super::request::BlobStream;
-use super::{ended, origins};
+use super::{clients, ended};
 
 /// Pairs of an offset and the length of the segments that begin below it, both in units of
 /// [`Sizes::segment_bytes`]. Early segments are short, so that clients get their first bytes soon.
@@ -129,7 +129,7 @@ impl SegmentedFile {
         }
         let length = *ended.as_ref().unwrap_or(&0);
         let outcome = ended.map(|_| ());
-        let name = origins::file_name(&self.upstream_request);
+        let name = clients::file_name(&self.upstream_request);
         let account = &self.download.account;
         let summary = account.summarize([name.clone(), name], length, started_at.elapsed());
         ended::report(pulls, &self.task, summary, &outcome, None);

@@ -47,9 +47,9 @@ pub(crate) use self::events::PullEvent;
 use self::neighbours::{PendingTurns, Sessions};
 use self::state::{OpenRun, PullReaders, PullStatus};
 use super::account::{ByteAccount, UpstreamReason};
+use super::clients::{self, PullClient, PullClients};
 use super::error::PullError;
 use super::excerpt::is_excerpt;
-use super::origins::{self, PullClient, PullClients};
 use super::pulls::{PullContext, Pulls};
 use super::running::{PullEntry, PullHandle};
 use crate::gossip::view::AgentView;
@@ -134,7 +134,7 @@ impl PullIo {
             seed: rand::random(),
         };
         blob.mark_wanted(start.wanted_pieces.as_ref());
-        let repository_names = client.map(|client| origins::short_and_full_name(&client.request));
+        let repository_names = client.map(|client| clients::short_and_full_name(&client.request));
         let status = PullStatus::new(repository_names, now);
         if avoids_peers {
             let account = &entry.handle.download.account;
@@ -220,7 +220,7 @@ impl PullIo {
                 let _ = confirm.send(());
                 self.status
                     .repository_names
-                    .get_or_insert_with(|| origins::short_and_full_name(&pull_client.request));
+                    .get_or_insert_with(|| clients::short_and_full_name(&pull_client.request));
                 self.readers.expect_reader(now);
                 self.add_client(*pull_client, node, now);
             }

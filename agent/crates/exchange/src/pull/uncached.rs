@@ -45,7 +45,7 @@ pub(super) async fn open(
 
 /// Opens `range` as the upstream sends it, like a request that bypasses the swarm: without a rate
 /// limit, and without counting towards a pull.
-pub(super) async fn open_unmetered(
+pub(super) async fn open_unlimited(
     pulls: &Pulls,
     request: &BlobRequest,
     range: Range<u64>,

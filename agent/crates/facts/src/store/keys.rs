@@ -213,7 +213,7 @@ fn followers(roster: &Roster) -> Vec<Member> {
 
 fn warn_if_unsaved(result: std::io::Result<()>) {
     if let Err(error) = result {
-        tracing::warn!(%error, "logins may not outlast a rotation of the secret");
+        tracing::warn!(%error, "grants may not outlast a rotation of the secret");
     }
 }
 

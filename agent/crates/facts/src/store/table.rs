@@ -276,7 +276,7 @@ impl FactTable {
         if counted.clone().count() < self.sizes.repository_grants_max {
             return;
         }
-        tracing::debug!(target: LOG_TARGET, "the table of rights is full");
+        tracing::debug!(target: LOG_TARGET, "the limit on grants is reached");
         // The path of a single file starts with a slash, and so does `MANIFESTS`. The name of a
         // class of a hub's files (see `Subject::FileAccess`) does not, nor does an image's digest.
         let is_class = |subject: &&Subject| match subject {

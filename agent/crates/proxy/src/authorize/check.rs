@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::destination;
 use super::headers::{API_VERSION, DIGEST, is_web_page, known_manifest_type};
-use super::query::{AccessVerdict, RepositoryItem};
+use super::query::{AccessResult, RepositoryItem};
 
 /// The registry's headers that are passed on to clients. All others, including cookies, are
 /// dropped.
@@ -59,7 +59,7 @@ pub(super) async fn item(
     item: RepositoryItem,
     by_get: bool,
     listed_length: Option<u64>,
-) -> AccessVerdict {
+) -> AccessResult {
     // A pull begins with a request without `Authorization`, which usually gets a 401 with a
     // challenge. The client needs no body for that, so this HEAD is not repeated as a GET.
     let begins_pull = item.is_manifest && !request.has_authorization();
@@ -82,7 +82,7 @@ pub(super) async fn item(
             && (verdict.is_about_request()
                 || status == StatusCode::FORBIDDEN && head().await.is_some());
         return if may_be_about_range {
-            AccessVerdict::PassThrough
+            AccessResult::PassThrough
         } else {
             verdict
         };
@@ -95,14 +95,14 @@ pub(super) async fn item(
     }
     let mut length = followed.blob_length().or(listed_length);
     if !is_content(upstream, request, followed, item, by_get).await {
-        return AccessVerdict::PassThrough;
+        return AccessResult::PassThrough;
     }
     if length.is_none() && by_get {
         length = head().await.and_then(|followed| followed.blob_length());
     }
     match length {
-        Some(length @ 1..) => AccessVerdict::Granted { length, headers },
-        _ => AccessVerdict::PassThrough,
+        Some(length @ 1..) => AccessResult::Granted { length, headers },
+        _ => AccessResult::PassThrough,
     }
 }
 
@@ -114,7 +114,7 @@ pub(crate) async fn file(
     upstream: &Upstream,
     request: &UpstreamRequest,
     by_get: bool,
-) -> AccessVerdict {
+) -> AccessResult {
     // A 401 to credentials is final, because a second attempt could lock their account.
     let has_credentials = request.has_credentials() || request.url.query().is_some();
     let final_status = has_credentials.then_some(StatusCode::UNAUTHORIZED);
@@ -141,12 +141,12 @@ pub(crate) async fn file(
     }
     destination::record(&mut headers, &request.url, &followed.own_url, &followed.url);
     match length {
-        _ if is_encoded(&headers) => AccessVerdict::PassThrough,
-        Some(length) if length > 0 => AccessVerdict::Granted { length, headers },
+        _ if is_encoded(&headers) => AccessResult::PassThrough,
+        Some(length) if length > 0 => AccessResult::Granted { length, headers },
         None if followed.response.status() == StatusCode::OK => {
-            AccessVerdict::UnknownLength { headers }
+            AccessResult::UnknownLength { headers }
         }
-        _ => AccessVerdict::PassThrough,
+        _ => AccessResult::PassThrough,
     }
 }
 
@@ -168,7 +168,7 @@ async fn send_check(
     let followed = upstream.follow(&Method::HEAD, request, None).await?;
     let status = followed.response.status();
     // Do not retry when the registry is rate limiting.
-    let is_rate_limited = followed.by_registry && status == StatusCode::TOO_MANY_REQUESTS;
+    let is_rate_limited = followed.by_requested_server && status == StatusCode::TOO_MANY_REQUESTS;
     let hides_length = status.is_success()
         && followed.blob_length().is_none()
         && list_elements(followed.response.headers(), &ACCEPT_RANGES).any(|unit| unit == "bytes");
@@ -233,7 +233,7 @@ async fn is_content(
 }
 
 /// Returns the verdict for a response that is no success.
-async fn refusal_verdict(followed: FollowedResponse) -> AccessVerdict {
+async fn refusal_verdict(followed: FollowedResponse) -> AccessResult {
     // If the host behind a redirect refuses, the client gets the redirect, so that it can sign in
     // there itself. That host may be another registry, which has refused only the agent's anonymous
     // token.
@@ -249,13 +249,13 @@ async fn refusal_verdict(followed: FollowedResponse) -> AccessVerdict {
         {
             *redirect.body_mut() = refusal.into_body();
         }
-        return AccessVerdict::Refused(redirect);
+        return AccessResult::Refused(redirect);
     }
-    if !followed.by_registry && status == StatusCode::UNAUTHORIZED {
-        return AccessVerdict::PassThrough;
+    if !followed.by_requested_server && status == StatusCode::UNAUTHORIZED {
+        return AccessResult::PassThrough;
     }
     match followed.into_error().await {
-        UpstreamError::Refused { response, .. } => AccessVerdict::Refused(*response),
+        UpstreamError::Refused { response, .. } => AccessResult::Refused(*response),
         // For example, an empty blob has no first byte.
         error => error_verdict(error),
     }
@@ -263,12 +263,12 @@ async fn refusal_verdict(followed: FollowedResponse) -> AccessVerdict {
 
 /// Maps an error to a verdict. Unless the registry is unavailable, the request passes through so
 /// that the client sees the real error.
-fn error_verdict(error: UpstreamError) -> AccessVerdict {
+fn error_verdict(error: UpstreamError) -> AccessResult {
     // A rate-limiting or overloaded registry has neither granted nor refused access.
     if error.is_outage() {
-        AccessVerdict::Unavailable(Arc::new(error))
+        AccessResult::Unavailable(Arc::new(error))
     } else {
-        AccessVerdict::PassThrough
+        AccessResult::PassThrough
     }
 }
 

@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use crate::signed::is_signature;
 
-/// The header in which the result of an access check (`AccessVerdict`) carries the destinations. It
+/// The header in which the result of an access check (`AccessResult`) carries the destinations. It
 /// never leaves the agent.
 const DESTINATION: HeaderName = HeaderName::from_static("darter-destination");
 

@@ -19,7 +19,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::grant_cache::{CachedGrant, GrantCache};
-use super::query::AccessVerdict;
+use super::query::AccessResult;
 use super::verdicts::cacheable;
 use crate::range;
 
@@ -46,7 +46,7 @@ struct FileCheck {
     /// See [`fingerprint`].
     fingerprint: blake3::Hash,
     /// Completes with the grant, or with `None` if the result covers no other request.
-    grant: OnceCell<Option<AccessVerdict>>,
+    grant: OnceCell<Option<AccessResult>>,
 }
 
 impl Default for FileChecks {
@@ -65,8 +65,8 @@ impl FileChecks {
         &self,
         request: &UpstreamRequest,
         by_get: bool,
-        ask: impl Future<Output = AccessVerdict>,
-    ) -> AccessVerdict {
+        ask: impl Future<Output = AccessResult>,
+    ) -> AccessResult {
         if !range::requested(&request.headers).is_short()
             || CacheControl::from_headers(&request.headers).needs_revalidation
         {
@@ -120,8 +120,8 @@ impl FileChecks {
 }
 
 /// Returns the verdict if it is a grant that may cover further requests.
-fn reusable(verdict: &AccessVerdict) -> Option<AccessVerdict> {
-    let AccessVerdict::Granted { headers, .. } = verdict else {
+fn reusable(verdict: &AccessResult) -> Option<AccessResult> {
+    let AccessResult::Granted { headers, .. } = verdict else {
         return None;
     };
     // Without a version, a fetch would not notice a change.
@@ -173,7 +173,7 @@ mod tests {
         let mut is_asked = false;
         let ask = async {
             is_asked = true;
-            AccessVerdict::Granted {
+            AccessResult::Granted {
                 length: 100,
                 headers: headers(&[response, &[("etag", "\"1\"")]].concat()),
             }

@@ -139,7 +139,7 @@ impl RepositoryItem {
 /// The result of an authorization check. Only tests can print it, since its headers may be secret.
 #[derive(Clone)]
 #[cfg_attr(test, derive(Debug))]
-pub(crate) enum AccessVerdict {
+pub(crate) enum AccessResult {
     /// The client may read the blob.
     Granted {
         /// The length in bytes, never zero. Unverified until the registry's first ranged response.
@@ -161,7 +161,7 @@ pub(crate) enum AccessVerdict {
     Unavailable(Arc<UpstreamError>),
 }
 
-impl AccessVerdict {
+impl AccessResult {
     pub(super) fn is_grant(&self) -> bool {
         matches!(self, Self::Granted { .. })
     }

@@ -83,7 +83,7 @@ impl AuthorizerFixture {
         }
     }
 
-    async fn ask(&self, client: &[(&str, &str)], name: &str, letter: char) -> AccessVerdict {
+    async fn ask(&self, client: &[(&str, &str)], name: &str, letter: char) -> AccessResult {
         let url = format!("{}/v2/{name}/blobs/{}", self.base, digest(letter));
         self.check(
             &origin(&url, client),
@@ -99,10 +99,10 @@ impl AuthorizerFixture {
         origin: &UpstreamRequest,
         name: &str,
         item: RepositoryItem,
-    ) -> AccessVerdict {
+    ) -> AccessResult {
         let repository = self.repository(name);
         let verdict = self.authorizer.check(origin, &repository, item).await;
-        if !matches!(verdict, AccessVerdict::Unavailable(_)) {
+        if !matches!(verdict, AccessResult::Unavailable(_)) {
             return verdict;
         }
         let identity = Principal::of(origin).identity;
@@ -128,7 +128,7 @@ impl AuthorizerFixture {
             Some(FactValue::Blob(_, length)) => (*length, HeaderMap::new()),
             other => panic!("{other:?}"),
         };
-        AccessVerdict::Granted { length, headers }
+        AccessResult::Granted { length, headers }
     }
 
     fn show_byte(&self, client: &[(&str, &str)], name: &str) {
@@ -217,16 +217,16 @@ async fn switchable_registry() -> (AuthorizerFixture, Arc<AtomicU16>) {
     (fixture.await, status)
 }
 
-fn granted(verdict: &AccessVerdict) -> u64 {
+fn granted(verdict: &AccessResult) -> u64 {
     match verdict {
-        AccessVerdict::Granted { length, .. } => *length,
+        AccessResult::Granted { length, .. } => *length,
         other => panic!("{other:?}"),
     }
 }
 
-fn refused(verdict: AccessVerdict) -> Response<Bytes> {
+fn refused(verdict: AccessResult) -> Response<Bytes> {
     match verdict {
-        AccessVerdict::Refused(answer) => answer,
+        AccessResult::Refused(answer) => answer,
         other => panic!("{other:?}"),
     }
 }
@@ -245,7 +245,7 @@ async fn each_client_gets_what_the_registry_would_give_it() {
     for _ in 0..3 {
         let verdict = fixture.ask(ALICE, "a", 'd').await;
         assert_eq!(granted(&verdict), LENGTH);
-        let AccessVerdict::Granted { headers, .. } = verdict else {
+        let AccessResult::Granted { headers, .. } = verdict else {
             unreachable!()
         };
         assert_eq!(
@@ -306,7 +306,7 @@ async fn concurrent_checks_share_one_request() {
     .await;
     for verdict in join_all((0..100).map(|_| fixture.ask(ALICE, "a", 'd'))).await {
         assert!(
-            matches!(verdict, AccessVerdict::Unavailable(_)),
+            matches!(verdict, AccessResult::Unavailable(_)),
             "{verdict:?}"
         );
     }
@@ -362,7 +362,7 @@ async fn a_slow_check_gives_way_to_the_request_under_deny() {
         began.elapsed() < 2 * KNOWN_CONTENT_TIMEOUT,
         "timers are rounded up"
     );
-    assert!(matches!(verdict, AccessVerdict::PassThrough), "{verdict:?}");
+    assert!(matches!(verdict, AccessResult::PassThrough), "{verdict:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -412,7 +412,7 @@ async fn a_manifest_grants_its_blobs_to_its_recipient() {
     fixture.show_manifest(BOB, "a", 'd', 77);
     let verdict = fixture.ask(BOB, "a", 'd').await;
     assert_eq!((granted(&verdict), fixture.request_count()), (77, 0));
-    let AccessVerdict::Granted { headers, .. } = verdict else {
+    let AccessResult::Granted { headers, .. } = verdict else {
         unreachable!()
     };
     for (name, value) in [
@@ -470,11 +470,11 @@ async fn when_the_registry_is_down_the_policy_decides() {
             (ALICE, "a", 'f', false),
         ] {
             match fixture.ask(client, name, letter).await {
-                AccessVerdict::Granted { length, .. } => {
+                AccessResult::Granted { length, .. } => {
                     assert!(allowed, "{policy:?} {client:?} {name} {letter}");
                     assert_eq!(length, if name == "a" { LENGTH } else { 5 });
                 }
-                AccessVerdict::Unavailable(error) => {
+                AccessResult::Unavailable(error) => {
                     assert!(
                         error.error_class().is_outage() && !allowed,
                         "{policy:?} {client:?} {name} {letter}: {error}"
@@ -486,7 +486,7 @@ async fn when_the_registry_is_down_the_policy_decides() {
         advance_clock(CREDENTIALS_TTL).await;
         let verdict = fixture.ask(ALICE, "a", 'd').await;
         assert_eq!(
-            matches!(verdict, AccessVerdict::Granted { .. }),
+            matches!(verdict, AccessResult::Granted { .. }),
             policy == WhenRegistryDown::Allow,
             "{verdict:?}"
         );
@@ -503,14 +503,14 @@ async fn server_errors_are_outages_but_refusals_are_not() {
         assert_eq!(granted(&fixture.ask(ALICE, "a", 'd').await), LENGTH);
         assert!(matches!(
             fixture.ask(BOB, "a", 'd').await,
-            AccessVerdict::Unavailable(_)
+            AccessResult::Unavailable(_)
         ));
     }
     // A rate limit is not a refusal. A client that was never accepted gets the registry's response.
     status.store(429, Ordering::SeqCst);
     advance_clock(Duration::from_secs(9)).await;
     assert_eq!(granted(&fixture.ask(ALICE, "a", 'd').await), LENGTH);
-    let AccessVerdict::Unavailable(error) = fixture.ask(BOB, "a", 'd').await else {
+    let AccessResult::Unavailable(error) = fixture.ask(BOB, "a", 'd').await else {
         panic!("he was never let in")
     };
     let UpstreamError::Busy {
@@ -534,7 +534,7 @@ async fn server_errors_are_outages_but_refusals_are_not() {
     advance_clock(REFUSAL_TTL).await;
     assert!(matches!(
         fixture.ask(ALICE, "a", 'd').await,
-        AccessVerdict::Unavailable(_)
+        AccessResult::Unavailable(_)
     ));
 }
 
@@ -564,10 +564,7 @@ async fn a_filtered_address_is_not_an_outage() {
             RepositoryItem::blob(digest('d')),
         )
         .await;
-    assert!(
-        matches!(&verdict, AccessVerdict::PassThrough),
-        "{verdict:?}"
-    );
+    assert!(matches!(&verdict, AccessResult::PassThrough), "{verdict:?}");
     assert_eq!(registry.connections(), 0);
 }
 
@@ -581,7 +578,7 @@ async fn a_refused_range_leaves_the_client_to_the_registry() {
             })
             .await;
         let verdict = fixture.ask(ALICE, "a", 'd').await;
-        assert!(matches!(verdict, AccessVerdict::PassThrough), "{status}");
+        assert!(matches!(verdict, AccessResult::PassThrough), "{status}");
     }
 }
 
@@ -594,7 +591,7 @@ async fn a_head_does_not_overrule_a_get() {
     })
     .await;
     let verdict = fixture.ask(ALICE, "a", 'd').await;
-    assert!(matches!(verdict, AccessVerdict::PassThrough), "{verdict:?}");
+    assert!(matches!(verdict, AccessResult::PassThrough), "{verdict:?}");
 }
 
 #[tokio::test]
@@ -660,9 +657,9 @@ async fn unknown_length_or_other_content_passes_through() {
         .await;
         let verdict = fixture.ask(ALICE, "a", 'd').await;
         // The HTTP client already rejects a non-numeric length.
-        let broken = headers[0].1 == "ten" && matches!(verdict, AccessVerdict::Unavailable(_));
+        let broken = headers[0].1 == "ten" && matches!(verdict, AccessResult::Unavailable(_));
         assert!(
-            broken || matches!(verdict, AccessVerdict::PassThrough),
+            broken || matches!(verdict, AccessResult::PassThrough),
             "{headers:?} {verdict:?}"
         );
     }

@@ -1,4 +1,4 @@
-//! The cache of registries' grants and refusals ([`AccessVerdict`], which is unrelated to the
+//! The cache of registries' grants and refusals ([`AccessResult`], which is unrelated to the
 //! verdict on an upstream's health). It reads no clock: callers pass in the time.
 
 use std::num::NonZeroUsize;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::grant_cache::{CachedGrant, GrantCache};
 use super::principal::OutageIdentity;
-use super::query::{AccessQuery, AccessVerdict, Repository, RepositoryItem};
+use super::query::{AccessQuery, AccessResult, Repository, RepositoryItem};
 
 /// Lifetime of a grant, counted from the request to the registry. A revocation takes effect within
 /// this time.
@@ -29,8 +29,8 @@ pub(super) const REFUSAL_TTL: Duration = Duration::from_secs(5);
 const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
 /// Cached results.
-pub(super) struct VerdictCache {
-    verdicts: GrantCache<AccessQuery, AccessVerdict>,
+pub(super) struct AccessCache {
+    verdicts: GrantCache<AccessQuery, AccessResult>,
     /// When each client was last refused. No earlier grant counts.
     ///
     /// Removing the client's grants would not do: a check that is still in flight would add one
@@ -40,17 +40,17 @@ pub(super) struct VerdictCache {
     lengths: LruCache<(Repository, Digest), u64>,
 }
 
-impl VerdictCache {
+impl AccessCache {
     pub(super) fn new(sizes: &Sizes) -> Self {
         Self {
-            verdicts: GrantCache::new(sizes.verdicts_max),
+            verdicts: GrantCache::new(sizes.access_results_max),
             refused: LruCache::new(REMEMBERED_MAX),
             lengths: LruCache::new(REMEMBERED_MAX),
         }
     }
 
     /// Returns the cached result, unless it has expired or was revoked.
-    pub(super) fn verdict(&mut self, query: &AccessQuery, now: Instant) -> Option<AccessVerdict> {
+    pub(super) fn verdict(&mut self, query: &AccessQuery, now: Instant) -> Option<AccessResult> {
         let refused_at = self.refused_at(query);
         if let Some(entry) = self.verdicts.get(query, now) {
             let is_revoked = entry.value.is_grant() && refused_at > Some(entry.decided_at);
@@ -66,21 +66,21 @@ impl VerdictCache {
     pub(super) fn insert_response(
         &mut self,
         query: AccessQuery,
-        verdict: AccessVerdict,
+        verdict: AccessResult,
         requested_at: Instant,
         now: Instant,
     ) {
         // A verdict that is not cached still replaces the previous one, and expires at once.
-        let verdict = cacheable(verdict).unwrap_or(AccessVerdict::PassThrough);
+        let verdict = cacheable(verdict).unwrap_or(AccessResult::PassThrough);
         let expires_at = match &verdict {
-            AccessVerdict::Granted { .. } => requested_at + GRANT_TTL,
+            AccessResult::Granted { .. } => requested_at + GRANT_TTL,
             _ if verdict.is_about_request() => return,
             // This includes a missing blob. If the blob is pushed right afterwards, the grant from
             // a manifest that lists it replaces this refusal.
-            AccessVerdict::Refused(_) => now + REFUSAL_TTL,
-            AccessVerdict::PassThrough
-            | AccessVerdict::UnknownLength { .. }
-            | AccessVerdict::Unavailable(_) => now,
+            AccessResult::Refused(_) => now + REFUSAL_TTL,
+            AccessResult::PassThrough
+            | AccessResult::UnknownLength { .. }
+            | AccessResult::Unavailable(_) => now,
         };
         let entry = CachedGrant {
             value: verdict,
@@ -147,10 +147,10 @@ impl VerdictCache {
 }
 
 /// Returns the verdict if it is a grant or a refusal, and small enough to cache.
-pub(super) fn cacheable(verdict: AccessVerdict) -> Option<AccessVerdict> {
+pub(super) fn cacheable(verdict: AccessResult) -> Option<AccessResult> {
     let fits = match &verdict {
-        AccessVerdict::Granted { headers, .. } => fit_in_cache_entry(headers, 0),
-        AccessVerdict::Refused(response) => {
+        AccessResult::Granted { headers, .. } => fit_in_cache_entry(headers, 0),
+        AccessResult::Refused(response) => {
             fit_in_cache_entry(response.headers(), response.body().len())
         }
         _ => false,

@@ -18,7 +18,7 @@ use tracing::Instrument as _;
 
 use super::name;
 use crate::adapter::{Content, Services};
-use crate::authorize::{AccessVerdict, GRANT_TTL, check_file};
+use crate::authorize::{AccessResult, GRANT_TTL, check_file};
 
 /// How long a client waits for a home to read or write a note. A live home takes milliseconds.
 const NOTE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ pub(super) async fn describe(
     services: &Services,
     file: &UpstreamRequest,
     by_get: bool,
-) -> AccessVerdict {
+) -> AccessResult {
     let accepted = &services.authorizer.files.accepted;
     let server = file.url.host().unwrap_or_default().as_bytes();
     let account = blake3::keyed_hash(file.credential_hash().as_bytes(), server);
@@ -46,7 +46,7 @@ pub(super) async fn describe(
     let verdict = check_file(&services.upstream, file, by_get || may_be_refused).await;
     accepted.lock().pop(&file.key());
     match &verdict {
-        AccessVerdict::Granted { headers, .. } | AccessVerdict::UnknownLength { headers } => {
+        AccessResult::Granted { headers, .. } | AccessResult::UnknownLength { headers } => {
             accepted.insert(account, true);
             let needs_get = by_get || name::is_shared_as_public(file, headers);
             if needs_get && !by_get && !may_be_refused {
@@ -55,13 +55,13 @@ pub(super) async fn describe(
             // Only a HEAD has the checksums of the whole file.
             if is_new_password
                 && !needs_get
-                && let head @ AccessVerdict::Granted { .. } =
+                && let head @ AccessResult::Granted { .. } =
                     check_file(&services.upstream, file, false).await
             {
                 return head;
             }
         }
-        AccessVerdict::Refused(response) if matches!(response.status().as_u16(), 401 | 403) => {
+        AccessResult::Refused(response) if matches!(response.status().as_u16(), 401 | 403) => {
             accepted.insert(file.key(), false);
         }
         _ => {}

@@ -68,7 +68,7 @@ pub(super) fn at_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
 
 /// Returns the path on the agent to which the client should be redirected. Returns `None` if the
 /// client has requested that path already, or would not resume there.
-pub(super) fn pinned_location(
+pub(super) fn commit_location(
     client_request: &ClientRequest,
     response: &HeaderMap,
 ) -> Option<String> {

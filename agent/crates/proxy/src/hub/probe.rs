@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::metadata::{HubFile, parse_file};
 use super::redirect::REDIRECTS_MAX;
-use crate::authorize::{AccessVerdict, check_file};
+use crate::authorize::{AccessResult, check_file};
 use crate::endpoint::unescape;
 use crate::forward::{UpstreamResponse, failure_of_head};
 use crate::open::FILE_BYTES_MIN;
@@ -83,10 +83,10 @@ impl HubRequest<'_> {
             agent_request(&self.client_request.upstream_request, file.url.clone());
         let verdict = check_file(&self.services.upstream, &upstream_request, true).await;
         Ok(match verdict {
-            AccessVerdict::Granted { length, .. } => length == file.length,
-            AccessVerdict::UnknownLength { headers } => headers.get(ETAG) == file.headers.get(ETAG),
-            AccessVerdict::Unavailable(error) => return Err(error.into()),
-            AccessVerdict::Refused(_) | AccessVerdict::PassThrough => false,
+            AccessResult::Granted { length, .. } => length == file.length,
+            AccessResult::UnknownLength { headers } => headers.get(ETAG) == file.headers.get(ETAG),
+            AccessResult::Unavailable(error) => return Err(error.into()),
+            AccessResult::Refused(_) | AccessResult::PassThrough => false,
         })
     }
 

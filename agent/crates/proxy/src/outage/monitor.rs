@@ -68,7 +68,7 @@ const HEADERS_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest time between two rounds in which other members are asked to probe one upstream.
 const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The shortest time between two rounds of [`UpstreamMonitor::find_outage_scope`] for one host.
+/// The shortest time between two rounds of [`UpstreamMonitor::find_outage_extent`] for one host.
 const SCOPE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An upstream, a repository, a client, and a tag or branch. In place of the tag, `None` stands for
@@ -97,7 +97,7 @@ pub(crate) struct UpstreamMonitor {
     /// The upstreams that have been probed for their challenge within [`HEADERS_INTERVAL`].
     has_recent_headers: Expiring<ProbeTarget>,
     baseline_probes: BackgroundTasks,
-    /// The hosts about which [`Self::find_outage_scope`] has asked within [`SCOPE_INTERVAL`].
+    /// The hosts about which [`Self::find_outage_extent`] has asked within [`SCOPE_INTERVAL`].
     has_recent_scope: Expiring<String>,
     scope_probes: BackgroundTasks,
 }
@@ -221,7 +221,7 @@ impl UpstreamMonitor {
     /// upstreams fail them too. The reply is recorded with the failed requests for `host` whose
     /// images the cluster had, but withheld from their clients. Only the health checks of
     /// `darter status` need the reply, so no client waits for it.
-    pub(crate) fn find_outage_scope(&self, route: &RouteInfo, host: String) {
+    pub(crate) fn find_outage_extent(&self, route: &RouteInfo, host: String) {
         if !self.has_recent_scope.insert_new(host.clone()) {
             return;
         }
@@ -235,7 +235,7 @@ impl UpstreamMonitor {
                     is_confirmed = is_confirmed || peer_probes.is_down_for_members(request).await;
                 }
             }
-            metrics.misses.record_outage_scope(&host, is_confirmed);
+            metrics.misses.record_outage_extent(&host, is_confirmed);
         });
     }
 

@@ -79,7 +79,7 @@ impl OutcomeResolver {
         // If the agent signs in for the client, these guards keep the token of its image pull until
         // the response has ended.
         let pull_guards: Vec<_> = requests
-            .filter_map(|request| upstream.join_pull(&request.upstream_request))
+            .filter_map(|request| upstream.join_image_pull(&request.upstream_request))
             .collect();
 
         let (mut request, mut outcome) = self.first_outcome(own, via).await;

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use super::cluster_job::ClusterJob;
 use super::request::{REFUSED_CHECK_INTERVAL, RegistryRequest};
 use super::withdraw::{is_blob_unknown, with_only_credentials};
-use crate::authorize::{AccessVerdict, Authorizer, OutageIdentity, Repository, RepositoryItem};
+use crate::authorize::{AccessResult, Authorizer, OutageIdentity, Repository, RepositoryItem};
 use crate::node_identity::{self, NodeIdentity, RefusalCause};
 
 /// How often the cluster checks the identity's access to a manifest that is in use.
@@ -277,13 +277,13 @@ impl IdentityCheck {
                 .recheck(&request, &self.repository, item)
                 .await
             {
-                AccessVerdict::Granted { .. } => {}
+                AccessResult::Granted { .. } => {}
                 // The image may have been deleted since the pull. The request for the blob shows
                 // whether the registry hides the whole repository. After a 403 that request is not
                 // sent, because its grant would cover the refused manifest too.
-                AccessVerdict::Refused(response)
+                AccessResult::Refused(response)
                     if item.is_manifest && !is_about_password(response.status()) => {}
-                AccessVerdict::Refused(response) if !is_blob_unknown(&response) => {
+                AccessResult::Refused(response) if !is_blob_unknown(&response) => {
                     return CheckResult::Refused;
                 }
                 _ => return CheckResult::Unknown,

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::manifest::{self, ServedManifest};
 use super::request::RegistryRequest;
 use super::tags::TagQuery;
-use crate::authorize::{AccessVerdict, RepositoryItem};
+use crate::authorize::{AccessResult, RepositoryItem};
 use crate::forward::failure_of_head;
 use crate::outcome::Failure;
 
@@ -79,7 +79,7 @@ async fn find_in_order(
         if needs_get {
             return Some(
                 authorizer
-                    .get_grant(repository, client, digest)?
+                    .grant_for_get(repository, client, digest)?
                     .requested_at,
             );
         }
@@ -297,19 +297,19 @@ async fn authorize(
     let authorizer = &request.services.authorizer;
     let repository = &request.repository;
     let grant = if needs_get {
-        let grant = authorizer.get_grant(repository, upstream_request, digest);
+        let grant = authorizer.grant_for_get(repository, upstream_request, digest);
         grant.map(|grant| (grant.length, grant.headers))
     } else {
         let item = RepositoryItem::manifest(digest);
         match authorizer.check(upstream_request, repository, item).await {
-            AccessVerdict::Granted { length, headers } => Some((length, headers)),
+            AccessResult::Granted { length, headers } => Some((length, headers)),
             // A challenge needs no body.
-            AccessVerdict::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
+            AccessResult::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
                 return Err(Failure::refused_by_upstream(response));
             }
             // If the registry has responded with an error status, the client's own request goes to
             // it, so that the client gets the error's body. Any other failure is returned here.
-            AccessVerdict::Unavailable(error)
+            AccessResult::Unavailable(error)
                 if !matches!(
                     *error,
                     UpstreamError::Failed(_) | UpstreamError::Busy { .. }

@@ -51,7 +51,7 @@ impl PasswordTest {
 
 /// The reason to test a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Suspicion {
+pub(super) enum TestReason {
     /// The registry has answered it with a 401. It counts as wrong unless it passes the test.
     Rejected,
     /// The registry has given it less access than expected. It counts as wrong only if it fails the
@@ -67,7 +67,7 @@ pub(super) async fn revoke_if_wrong(
     services: &Services,
     repository: &Repository,
     identity: OutageIdentity,
-    suspicion: Suspicion,
+    reason: TestReason,
     test: Option<PasswordTest>,
 ) {
     let registry = repository.root();
@@ -84,7 +84,7 @@ pub(super) async fn revoke_if_wrong(
     };
     let is_wrong = match result {
         Some(has_passed) => !has_passed,
-        None => suspicion == Suspicion::Rejected,
+        None => reason == TestReason::Rejected,
     };
     if is_wrong {
         authorizer.revoke(&registry, &[identity]).await;
@@ -117,13 +117,13 @@ pub(super) async fn test_after_challenge(
         url: realm.unwrap_or_else(|| route_info.upstream.url.clone()),
         headers,
     };
-    let suspicion = Suspicion::Rejected;
+    let reason = TestReason::Rejected;
     let repository = &route_info.repository;
     revoke_if_wrong(
         services,
         repository,
         route_info.identity,
-        suspicion,
+        reason,
         Some(test),
     )
     .await;

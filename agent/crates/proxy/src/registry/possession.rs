@@ -42,7 +42,7 @@ use super::cluster_job::ClusterJob;
 use super::request::RegistryRequest;
 use super::tags::TagHomes;
 use super::withdraw::with_only_credentials;
-use crate::authorize::{AccessVerdict, Authorizer, Repository, RepositoryItem};
+use crate::authorize::{AccessResult, Authorizer, Repository, RepositoryItem};
 use crate::provider::BlobProvider;
 
 /// How long the client's own requests go first. A layer that it requests needs no proof.
@@ -386,7 +386,7 @@ impl Prover {
             .check(&request, &self.repository, item)
             .await
         {
-            AccessVerdict::Granted { length, .. } if length == content.length => Some(request),
+            AccessResult::Granted { length, .. } if length == content.length => Some(request),
             _ => None,
         }
     }

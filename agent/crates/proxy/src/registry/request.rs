@@ -26,7 +26,7 @@ use super::tags::{DatedTag, TagQuery, TagResolver};
 use crate::adapter::{Content, ContentKind, Grant, Services};
 use crate::authorize::headers::accepts_index_for;
 use crate::authorize::{
-    AccessVerdict, OutageGrants, OutageIdentity, Principal, Repository, RepositoryItem,
+    AccessResult, OutageGrants, OutageIdentity, Principal, Repository, RepositoryItem,
 };
 use crate::background::BackgroundTasks;
 use crate::client_request::ClientRequest;
@@ -294,7 +294,7 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Checks whether the client may read `item` at the URL that it has requested.
-    pub(super) async fn authorize(&self, item: RepositoryItem) -> AccessVerdict {
+    pub(super) async fn authorize(&self, item: RepositoryItem) -> AccessResult {
         let request = &self.client_request.upstream_request;
         let authorizer = &self.services.authorizer;
         authorizer.check(request, &self.repository, item).await

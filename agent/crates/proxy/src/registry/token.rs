@@ -22,7 +22,7 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::password::{self, PasswordTest, Suspicion};
+use super::password::{self, PasswordTest, TestReason};
 use super::request::RegistryState;
 use crate::adapter::{Adapter, Description, Services};
 use crate::authorize::{IssuedToken, OutageIdentity, Repository};
@@ -277,8 +277,8 @@ impl TokenRequest<'_> {
     /// Tests a refused password without any scope, and revokes its grants if it is wrong.
     async fn test_password(&self, form: &TokenForm, identity: OutageIdentity, status: StatusCode) {
         let suspicion = match status {
-            StatusCode::FORBIDDEN => Suspicion::Restricted,
-            _ => Suspicion::Rejected,
+            StatusCode::FORBIDDEN => TestReason::Restricted,
+            _ => TestReason::Rejected,
         };
         let probe_target = self.token_service().filter(|_| !form.has_refresh_token);
         let test = probe_target.map(|probe_target| PasswordTest {

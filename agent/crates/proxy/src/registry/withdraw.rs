@@ -29,12 +29,12 @@ use http::response::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use tokio::time::timeout;
 
-use super::password::{self, PasswordTest, Suspicion};
+use super::password::{self, PasswordTest, TestReason};
 use super::request::RegistryRequest;
 use super::tags::TagQuery;
 use crate::adapter::Adapter as _;
 use crate::authorize::headers::named_digest;
-use crate::authorize::{AccessVerdict, IdentityProof, OutageIdentity, RepositoryItem, check_file};
+use crate::authorize::{AccessResult, IdentityProof, OutageIdentity, RepositoryItem, check_file};
 use crate::outcome::Failure;
 
 /// How long a refused client waits for the request for a witness.
@@ -286,7 +286,7 @@ pub(super) async fn check_for_rejected_password(
             .and_then(|(url, credentials)| PasswordTest::at_realm(url, &credentials));
         let repository = &request.repository;
         let identity = principal.identity;
-        password::revoke_if_wrong(services, repository, identity, Suspicion::Restricted, test)
+        password::revoke_if_wrong(services, repository, identity, TestReason::Restricted, test)
             .await;
     } else if matches!(
         principal.proof,
@@ -316,10 +316,10 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
         with_only_credentials(request.request_for(RepositoryItem::blob(witness))?);
     let check = check_file(&request.services.upstream, &upstream_request, true);
     match timeout(WITNESS_TIMEOUT, check).await.ok()? {
-        AccessVerdict::Granted { .. } | AccessVerdict::UnknownLength { .. } => Some(true),
+        AccessResult::Granted { .. } | AccessResult::UnknownLength { .. } => Some(true),
         // The registry shows the repository to this client, and has deleted the witness too.
-        AccessVerdict::Refused(response) if is_blob_unknown(&response) => Some(true),
-        AccessVerdict::Refused(response) => {
+        AccessResult::Refused(response) if is_blob_unknown(&response) => Some(true),
+        AccessResult::Refused(response) => {
             let refused = request.principal().refused_by(response.headers());
             let has_token_expired =
                 response.status() == StatusCode::UNAUTHORIZED && refused.is_empty();

@@ -418,7 +418,7 @@ impl BlobProvider for TestBlobs {
 
     async fn found_wrong(self: Arc<Self>, _: TaskId, _: Evidence) {}
 
-    fn held_name(&self, task: TaskId, _: TaskId) -> TaskId {
+    fn choose_task_id(&self, task: TaskId, _: TaskId) -> TaskId {
         task
     }
 

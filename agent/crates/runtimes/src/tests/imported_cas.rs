@@ -57,7 +57,7 @@ async fn a_runtimes_ca_is_adopted_for_its_own_server() {
         let expected = [(server.parse().unwrap(), vec![ca.cert.der().clone()])];
 
         configure(&args).await.unwrap();
-        assert_eq!(config().adopted.by_server(), expected, "{folder}");
+        assert_eq!(config().imported_cas.by_server(), expected, "{folder}");
         assert!(!node.read("/node-cas.json").contains("KEY"));
         configure(&NodeConfigureArgs {
             undo: true,
@@ -65,18 +65,18 @@ async fn a_runtimes_ca_is_adopted_for_its_own_server() {
         })
         .await
         .unwrap();
-        assert_eq!(config().adopted.by_server(), []);
+        assert_eq!(config().imported_cas.by_server(), []);
 
         let running = config();
         node.pod(runtime, &yaml).await;
         assert_eq!(
-            running.reload_files().unwrap().adopted.by_server(),
+            running.reload_files().unwrap().imported_cas.by_server(),
             expected
         );
-        let list = cache.join(adopted::FILE_NAME);
+        let list = cache.join(imported_cas::FILE_NAME);
         assert!(config().credential_files().contains(&list));
         fs::set_permissions(list, fs::Permissions::from_mode(0o666)).unwrap();
-        assert_eq!(config().adopted.by_server(), []);
+        assert_eq!(config().imported_cas.by_server(), []);
     }
 }
 

@@ -100,7 +100,7 @@ async fn a_failing_registry_keeps_no_ca_from_a_runtime_that_already_uses_the_age
     };
     let adopted = || {
         let config = Config::load(&forced.config, std::iter::empty()).unwrap();
-        config.adopted.by_server().len()
+        config.imported_cas.by_server().len()
     };
     let file = "/etc/containerd/certs.d/a.example/ca.crt";
     let new_ca = || rcgen::generate_simple_self_signed([]).unwrap().cert.pem();

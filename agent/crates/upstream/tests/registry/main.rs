@@ -225,7 +225,10 @@ async fn an_expired_target_is_renewed_once() {
             .await
         {
             Ok(body) => assert_eq!((succeeds, read_all(body).await.unwrap().len()), (true, 9)),
-            Err(UpstreamError::Refused { by_registry, .. }) => assert!(!succeeds && !by_registry),
+            Err(UpstreamError::Refused {
+                by_requested_server,
+                ..
+            }) => assert!(!succeeds && !by_requested_server),
             Err(error) => panic!("{error}"),
         }
         assert_eq!(registry.seen().len(), 2);

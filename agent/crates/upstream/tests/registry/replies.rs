@@ -182,7 +182,7 @@ async fn a_refusal_is_the_registrys_own_answer() {
         assert!(!error.error_class().is_outage());
         let UpstreamError::Refused {
             response: answer,
-            by_registry: true,
+            by_requested_server: true,
         } = error
         else {
             panic!("{error}")

@@ -42,7 +42,7 @@ pub struct Evidence {
     pub(in crate::pull) copies: Vec<WrongCopy>,
     /// Whether a running pull will discard this node's copy itself. Until then that pull still has
     /// its lease, which keeps other members from completing their copies.
-    pub(in crate::pull) is_pulled: bool,
+    pub(in crate::pull) is_discarded_by_pull: bool,
 }
 
 impl Evidence {
@@ -98,9 +98,13 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
     let Evidence {
         resume_offset_max,
         copies,
-        is_pulled,
+        is_discarded_by_pull,
     } = evidence;
-    let own = if is_pulled { &[][..] } else { &copies };
+    let own = if is_discarded_by_pull {
+        &[][..]
+    } else {
+        &copies
+    };
     if let Some(resume_offset_max) = resume_offset_max {
         let notice = DamageNotice::Served {
             task,

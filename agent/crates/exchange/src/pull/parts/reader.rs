@@ -32,7 +32,7 @@ use crate::pull::range_reader::{Consumer, RangeReader};
 use crate::pull::reads::PartInUse;
 use crate::pull::request::{BlobRequest, BlobStream};
 use crate::pull::withhold::withhold_end;
-use crate::pull::{by_digest, ended, origins, uncached};
+use crate::pull::{by_digest, clients, ended, uncached};
 
 /// The limit on the parts that are fetched ahead of a client. This many parts have enough runs to
 /// use all connections to an upstream.
@@ -248,7 +248,7 @@ impl PartsReader {
         while self.pending_parts.len() < count {
             let offset = self.next_offset + self.pending_parts.len() as u64 * part_bytes;
             let bytes_in_use = (pulls.reads.parts_in_use() + 1) * part_bytes;
-            let limit = pulls.context.store.bytes_in_use_max();
+            let limit = pulls.context.store.buffer_size_if_disk_is_behind();
             // The other half of the limit is left to preheats, which download content before any
             // client asks for it.
             let exceeds_limit =
@@ -297,7 +297,7 @@ impl Drop for PartsReader {
             request,
             download,
         } = &self.file;
-        let names = origins::short_and_full_name(&request.origin);
+        let names = clients::short_and_full_name(&request.origin);
         let length = request.range.end - self.start_offset;
         let summary = download
             .account

@@ -13,8 +13,8 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::neighbours::SessionId;
 use crate::peer::OfferedTurn;
+use crate::pull::clients::PullClient;
 use crate::pull::live::PullSnapshot;
-use crate::pull::origins::PullClient;
 
 /// Something that has happened to a pull.
 pub(crate) enum PullEvent {

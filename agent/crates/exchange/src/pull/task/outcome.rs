@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use darter_store::{BlobProgress, BlobStatus};
 use darter_swarm::node::Node;
-use darter_swarm::retry::{GiveUpReason, PullFacts};
+use darter_swarm::retry::{GiveUpReason, PullConditions};
 
 use super::PullIo;
 use crate::pull::error::PullError;
@@ -52,7 +52,7 @@ impl PullIo {
         }
         let pull = node.pull(&self.id().task);
         let has_exporters = pull.is_some_and(|pull| pull.task.has_exporters());
-        let facts = PullFacts {
+        let facts = PullConditions {
             has_served: self.pull_handle().has_served.load(Ordering::Acquire),
             has_neighbours: !self.sessions.is_empty() || has_exporters,
         };

@@ -20,9 +20,9 @@ use super::events::PullEvent;
 use super::state::OpenRun;
 use super::{NodeStep, PullIo};
 use crate::pull::account::UpstreamReason;
+use crate::pull::clients::PullClient;
 use crate::pull::excerpt::is_excerpt;
 use crate::pull::integrity::wrong_bytes::{self, Evidence, WrongCopy};
-use crate::pull::origins::PullClient;
 use crate::pull::piece_ranges::bytes_of;
 use crate::pull::run::Run;
 
@@ -101,7 +101,7 @@ impl PullIo {
                 let evidence = Evidence {
                     resume_offset_max: Some(u64::MAX),
                     copies: Vec::from_iter(copy.await),
-                    is_pulled: true,
+                    is_discarded_by_pull: true,
                 };
                 wrong_bytes::found_wrong(&run.pulls, *run.handle.blob.task(), evidence).await;
             }
@@ -238,7 +238,9 @@ impl PullIo {
         let task = self.id().task;
         let error_class = error.error_class();
         self.status.last_error = error_chain(&error);
-        let is_trial = node.pull(&task).is_some_and(|pull| pull.task.is_trial(run));
+        let is_optional_run = node
+            .pull(&task)
+            .is_some_and(|pull| pull.task.is_optional_run(run));
         // An upstream that ignores the range is most likely a pull-through cache that lacks the
         // blob, and so serves it only whole.
         let is_uncached = matches!(error_class, ErrorClass::WholeOnly)
@@ -246,7 +248,7 @@ impl PullIo {
             && !is_excerpt(&task);
         match error_class {
             _ if matches!(error, UpstreamError::Mismatch) => return self.status.fail(error.into()),
-            _ if is_trial || is_uncached => {
+            _ if is_optional_run || is_uncached => {
                 return node.with_downloader(&task, now, |downloader| {
                     downloader.handle_origin_failed(run, error_class, now)
                 });

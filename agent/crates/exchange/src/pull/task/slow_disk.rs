@@ -34,7 +34,8 @@ impl PullIo {
         let sizes = pulls.sizes();
         let name = self.snapshot(node, None).name;
         // A reader in parts needs room for its current part and the next.
-        let has_room = pulls.context.store.bytes_in_use_max() >= Some(2 * sizes.part_bytes);
+        let has_room =
+            pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
         let may_split = has_room && sizes.is_splittable(length) && self.parts_probe.is_none();
         let upstream_request = self.clients.long_lived_request(WallTime::now().into());
         let upstream_request = upstream_request.filter(|_| may_split).cloned();

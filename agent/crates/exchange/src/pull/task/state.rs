@@ -9,8 +9,8 @@ use darter_tracker::{PieceIndex, PieceRange};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
+use crate::pull::clients::PullClient;
 use crate::pull::error::PullError;
-use crate::pull::origins::PullClient;
 
 /// The readers of a pull.
 pub(super) struct PullReaders {

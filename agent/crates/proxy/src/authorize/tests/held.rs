@@ -15,7 +15,7 @@ impl AuthorizerFixture {
         )
     }
 
-    async fn ask_manifest(&self, client: &[(&str, &str)], letter: char) -> AccessVerdict {
+    async fn ask_manifest(&self, client: &[(&str, &str)], letter: char) -> AccessResult {
         let item = RepositoryItem::manifest(digest(letter));
         self.check(&self.manifest(client, letter), "a", item).await
     }
@@ -80,7 +80,7 @@ async fn resolving_a_tag_grants_its_manifest() {
         Instant::now(),
     );
     match fixture.ask_manifest(ALICE, 'd').await {
-        AccessVerdict::Granted { length, headers } => {
+        AccessResult::Granted { length, headers } => {
             assert!(length == LENGTH && headers[CONTENT_TYPE] == IMAGE);
         }
         other => panic!("{other:?}"),
@@ -89,7 +89,7 @@ async fn resolving_a_tag_grants_its_manifest() {
     assert!(
         !matches!(
             fixture.ask_manifest(BOB, 'd').await,
-            AccessVerdict::Granted { .. }
+            AccessResult::Granted { .. }
         ),
         "it was not said to him"
     );
@@ -112,7 +112,7 @@ async fn all_registry_warnings_are_forwarded() {
         ScriptedReply::Say(reply(200, &headers, b""))
     })
     .await;
-    let AccessVerdict::Granted { headers, .. } = fixture.ask(ALICE, "a", 'd').await else {
+    let AccessResult::Granted { headers, .. } = fixture.ask(ALICE, "a", 'd').await else {
         panic!("not granted")
     };
     assert!(
@@ -144,26 +144,26 @@ async fn outage_policy_covers_manifests_and_their_blobs() {
         advance_clock(GRANT_TTL).await;
         for (client, allowed) in [(ALICE, alice), (BOB, bob)] {
             match fixture.ask_manifest(client, 'd').await {
-                AccessVerdict::Granted { length, headers } => {
+                AccessResult::Granted { length, headers } => {
                     assert!(allowed && length == LENGTH, "{policy:?} {client:?}");
                     assert_eq!(headers[CONTENT_TYPE], IMAGE);
                 }
                 other => assert!(
-                    !allowed && matches!(other, AccessVerdict::Unavailable(_)),
+                    !allowed && matches!(other, AccessResult::Unavailable(_)),
                     "{policy:?} {client:?} {other:?}"
                 ),
             }
             fixture.hold_manifest(client, 'd', 'e');
             let verdict = fixture.ask(client, "a", 'e').await;
             assert_eq!(
-                matches!(verdict, AccessVerdict::Granted { length: 5, .. }),
+                matches!(verdict, AccessResult::Granted { length: 5, .. }),
                 allowed,
                 "{policy:?} {client:?} {verdict:?}"
             );
             assert!(
                 matches!(
                     fixture.ask(client, "b", 'e').await,
-                    AccessVerdict::Unavailable(_)
+                    AccessResult::Unavailable(_)
                 ),
                 "{policy:?} {client:?}"
             );
@@ -240,7 +240,7 @@ async fn a_token_counts_until_it_expires_and_displaces_no_password() {
         let verdict = fixture
             .ask(&[("authorization", &token(expires))], "b", 'd')
             .await;
-        assert_eq!(matches!(verdict, AccessVerdict::Granted { .. }), is_served);
+        assert_eq!(matches!(verdict, AccessResult::Granted { .. }), is_served);
     }
 }
 
@@ -254,12 +254,12 @@ async fn a_sign_in_page_is_no_grant() {
             fixture.ask(BOB, "a", 'd').await,
             fixture.ask_manifest(BOB, 'e').await,
         ] {
-            assert!(matches!(verdict, AccessVerdict::PassThrough), "{verdict:?}");
+            assert!(matches!(verdict, AccessResult::PassThrough), "{verdict:?}");
         }
         fixture.registry.stop().await;
         let verdict = fixture.ask(BOB, "a", 'd').await;
         assert!(
-            matches!(verdict, AccessVerdict::Unavailable(_)),
+            matches!(verdict, AccessResult::Unavailable(_)),
             "{verdict:?}"
         );
     }
