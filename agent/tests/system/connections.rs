@@ -60,28 +60,48 @@ async fn a_large_file_gets_more_connections_from_a_source_that_limits_each() {
     );
 }
 
-/// Downloads a file of 64 MiB without a digest from a source that limits each connection, and that
-/// replaces the file after `gets_before_change` requests for its bytes. Returns the time over that
-/// of one response, the copies that the agent has received, and the source's number of such requests.
-async fn download_without_digest(gets_before_change: usize) -> (f64, f64, usize) {
+/// What a source does to one of its requests for a file's bytes, counted from 0.
+#[derive(Clone, Copy)]
+enum Incident {
+    None,
+    /// This request and all later ones get another version.
+    ReplacedAt(usize),
+    /// The response breaks off after the second number of bytes.
+    BrokenAt(usize, usize),
+}
+
+struct Download {
+    /// The time, divided by that of one response for the whole file.
+    time: f64,
+    copies: f64,
+    requests: usize,
+}
+
+/// Downloads a file of 64 MiB without a digest from a source that limits each connection.
+async fn download_without_digest(incident: Incident) -> Download {
     const STEPS: u32 = 256;
     let stage = stage().await;
-    let pause = Duration::from_millis(15);
+    let pause = Duration::from_millis(40);
     let length = u64::from(STEPS) * 256 * KIB;
     let old = DemoBlob::layer(1, length).read(0..length);
     let new = DemoBlob::layer(2, length).read(0..length);
     let expected = old.clone();
-    let gets = Arc::new(AtomicUsize::new(0));
-    let counter = gets.clone();
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = requests.clone();
     let source = stage
         .origin(move |seen| {
             let has_bytes = seen.method == "GET" && seen.header("range") != Some("bytes=0-0");
-            let earlier = counter.fetch_add(usize::from(has_bytes), Ordering::SeqCst);
-            let bytes = if earlier < gets_before_change {
-                right(seen, &old, &[("etag", "\"old\"")])
-            } else {
-                right(seen, &new, &[("etag", "\"new\"")])
+            let number = counter.fetch_add(usize::from(has_bytes), Ordering::SeqCst);
+            let mut bytes = match incident {
+                Incident::ReplacedAt(at) if number >= at => right(seen, &new, &[("etag", "\"2\"")]),
+                _ => right(seen, &old, &[("etag", "\"1\"")]),
             };
+            if let Incident::BrokenAt(at, sent) = incident
+                && number == at
+            {
+                bytes.truncate(sent);
+                return ScriptedReply::Close(bytes);
+            }
             ScriptedReply::Dribble {
                 bytes,
                 step: 256 << 10,
@@ -94,23 +114,36 @@ async fn download_without_digest(gets_before_change: usize) -> (f64, f64, usize)
     assert!(reply.whole().await == expected);
     let time = began.elapsed().div_duration_f64(pause * STEPS);
     let received = stage.sum("darter_registry_received_bytes_total").await;
-    let copies = received as f64 / length as f64;
-    (time, copies, gets.load(Ordering::SeqCst))
+    Download {
+        time,
+        copies: received as f64 / length as f64,
+        requests: requests.load(Ordering::SeqCst),
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_file_without_a_digest_gets_more_connections_too() {
-    let (time, copies, _) = download_without_digest(usize::MAX).await;
+    let Download { time, copies, .. } = download_without_digest(Incident::None).await;
     assert!(time < 0.25 && copies < 1.07, "{time} {copies}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_gap_of_a_broken_tail_run_is_fetched_again() {
+    let Download { time, copies, .. } = download_without_digest(Incident::BrokenAt(5, 1000)).await;
+    assert!(time < 0.35 && copies < 1.15, "{time} {copies}");
+    // These bytes arrive at once, so the node concludes that further connections gain nothing.
+    let Download { copies, .. } = download_without_digest(Incident::BrokenAt(5, 2 << 20)).await;
+    assert!(copies < 1.15, "{copies}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_file_with_several_connections_arrives_whole_if_it_is_replaced() {
     // The file changes before the first tail run, during the probe, and while all of them open.
-    for gets_before_change in [1, 2, 8] {
-        let (time, _, gets) = download_without_digest(gets_before_change).await;
-        assert!(time < 1.05, "{gets_before_change}: {time}");
-        assert!((gets_before_change + 1..=18).contains(&gets), "{gets}");
+    for at in [1, 2, 8] {
+        let Download { time, requests, .. } =
+            download_without_digest(Incident::ReplacedAt(at)).await;
+        assert!(time < 1.05, "{at}: {time}");
+        assert!((at + 1..=20).contains(&requests), "{at}: {requests}");
     }
 }
 

@@ -65,8 +65,8 @@ pub(super) struct UpstreamRuns {
     pub(super) may_replace: bool,
     /// Whether a long run may get tail runs, which are further requests for its last pieces.
     may_fetch_tails: bool,
-    /// Whether a tail run has failed. The file has probably changed, so no further one starts.
-    has_failed_tail: bool,
+    /// Whether a tail run has failed in a way that the next one would too.
+    refuses_tails: bool,
     /// The rate of the last run that has finished or was hedged, in pieces per [`times::TIMEOUT`].
     /// A rate in that unit is called a *pace*.
     usual_pace: Option<u32>,
@@ -263,7 +263,7 @@ impl UpstreamRuns {
             sample: UpstreamSample::default(),
             may_replace: true,
             may_fetch_tails: false,
-            has_failed_tail: false,
+            refuses_tails: false,
             usual_pace: None,
             reads: 0,
             awaiting_upload: BTreeMap::new(),
@@ -334,7 +334,9 @@ impl UpstreamRuns {
         // Another run is still delivering these pieces, so the failure does not count towards
         // giving up.
         if state.is_redundant() {
-            self.has_failed_tail |= state.purpose == Purpose::Tail;
+            if state.purpose == Purpose::Tail {
+                self.record_tail_failure(error_class, now);
+            }
             self.sample.record_failure(error_class);
             return;
         }
@@ -381,7 +383,7 @@ impl UpstreamRuns {
         }
     }
 
-    /// The outstanding pieces of the open runs.
+    /// The pieces that the runs have yet to deliver. Hedges and tail runs are left out.
     pub(super) fn outstanding(&self) -> Vec<PieceRange> {
         let remaining = |run: &Run| PieceRange {
             first: PieceIndex(run.next),
@@ -389,6 +391,7 @@ impl UpstreamRuns {
         };
         self.runs
             .values()
+            .filter(|run| !run.is_redundant())
             .map(remaining)
             .filter(|remaining| remaining.count > 0)
             .collect()

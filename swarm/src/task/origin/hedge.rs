@@ -21,7 +21,6 @@ impl Downloader {
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_due = |run: &Run| {
             run.extent == ResponseExtent::Exact
-                && run.purpose != Purpose::Tail
                 && run.scattered.is_none()
                 && run.response == ResponseState::Streaming
                 && now >= run.measured_since + times::TIMEOUT
@@ -81,10 +80,13 @@ impl Downloader {
         });
         for (new, old) in pairs.collect::<Vec<_>>() {
             let slow = runs.get(&old).filter(|slow| slow.next < slow.pieces.end());
-            let loser = match (slow.map(|slow| slow.lease), runs.get_mut(&new)) {
-                (Some(lease), Some(run)) if run.response == ResponseState::Streaming => {
+            let loser = match (
+                slow.map(|slow| (slow.lease, slow.purpose)),
+                runs.get_mut(&new),
+            ) {
+                (Some((lease, purpose)), Some(run)) if run.response == ResponseState::Streaming => {
                     run.lease = lease;
-                    run.purpose = Purpose::Regular;
+                    run.purpose = purpose;
                     run.unreported = true;
                     old
                 }

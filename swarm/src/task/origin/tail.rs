@@ -3,8 +3,8 @@
 //! A file without a digest may be replaced at any time, and only a response that has begun survives
 //! that. So one run covers all of such a file. If the upstream limits each connection, that run
 //! alone would be slow. Tail runs therefore work backwards from the file's end towards the long
-//! run's position, and the task is complete when they meet. If one of them fails, the long run
-//! still delivers every piece.
+//! run's position, and the task is complete when they meet. If the upstream refuses them, the long
+//! run still delivers every piece.
 //!
 //! The price is what the upstream has sent of the long response beyond the point where they meet.
 
@@ -12,12 +12,31 @@ use std::time::Instant;
 
 use darter_tracker::{PieceIndex, PieceRange};
 
+use super::UpstreamRuns;
 use super::run::{Purpose, ResponseExtent, Run};
+use crate::retry::ErrorClass;
 use crate::task::Downloader;
+use crate::times;
 
 /// A shorter run gets no tail runs. A socket holds a few MiB, which are wasted when the response is
 /// cut off, and they should be a small share of the file.
 const LONG_RUN_BYTES_MIN: u64 = 64 * 1024 * 1024;
+
+impl UpstreamRuns {
+    /// Decides when the next tail run may start after one has failed.
+    pub(super) fn record_tail_failure(&mut self, error_class: ErrorClass, now: Instant) {
+        match error_class {
+            // The file has changed, its URL has expired, or the upstream serves no ranges.
+            ErrorClass::Refused | ErrorClass::Unsuited | ErrorClass::WholeOnly => {
+                self.refuses_tails = true;
+            }
+            _ => {
+                let backoff = error_class.pause().unwrap_or(times::PAUSE);
+                self.policy.wait_until(now + backoff.min(times::PAUSE_MAX));
+            }
+        }
+    }
+}
 
 impl Downloader {
     /// Sets whether a long run may get tail runs. Call this regularly.
@@ -30,14 +49,13 @@ impl Downloader {
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
         let is_allowed = self.upstream.may_fetch_tails
             && self.upstream.may_replace
-            && !self.upstream.has_failed_tail
+            && !self.upstream.refuses_tails
             && self.readers.window.is_none()
             && !self.is_partial_read()
             && self.upstream.keeps_up(self.tuning.taken_within, now);
         while is_allowed
-            && self.upstream.can_start(now)
-            && self.may_fetch_more()
-            && let Some(pieces) = self.next_tail()
+            && self.upstream.may_request(now)
+            && let Some(pieces) = self.next_tail(now)
         {
             let actions = self.upstream.start_for(Purpose::Tail, pieces, now);
             self.actions.extend(actions);
@@ -46,26 +64,45 @@ impl Downloader {
 
     /// Returns the last pieces of a long run that are neither held nor in a tail run, unless the
     /// long run will soon reach them.
-    fn next_tail(&self) -> Option<PieceRange> {
+    fn next_tail(&self, now: Instant) -> Option<PieceRange> {
         let long = self.upstream.runs.values().find(|run| self.is_long(run))?;
         let position = long.next + long.credit;
         let mut end = long.pieces.end();
-        while end > position {
-            let last = PieceIndex(end - 1);
-            let mut runs = self.upstream.runs.values();
-            match runs.find(|run| run.purpose == Purpose::Tail && run.pieces.contains(last)) {
-                Some(tail) => end = tail.pieces.first.0,
-                None if self.have().contains(last) => end = last.0,
-                None => break,
-            }
+        while end > position
+            && let Some(first) = self.start_of_covered(PieceIndex(end - 1))
+        {
+            end = first.0;
         }
-        // The long run keeps half of the gap, so that both end at about the same time.
         let usual = long.pieces.count / self.tuning.fetchers_max as u32;
-        let count = usual.min(end.saturating_sub(position) / 2);
-        (count > usual / 2).then(|| PieceRange {
+        let lowest = end.saturating_sub(usual + 1).max(position);
+        let mut below = (lowest..end).rev().map(PieceIndex);
+        let count = match below.find(|piece| self.start_of_covered(*piece).is_some()) {
+            // A failed tail run has left this gap. The long run would first have to read the held
+            // pieces below it, and meanwhile the client would get no byte. So it is filled even at
+            // the node's limit on runs.
+            Some(covered) => end - covered.0 - 1,
+            None if !self.upstream.can_start(now) || !self.may_fetch_more() => return None,
+            // The long run keeps half of the distance, so that both end at about the same time.
+            None => {
+                let count = usual.min(end.saturating_sub(position) / 2);
+                (count > usual / 2).then_some(count)?
+            }
+        };
+        Some(PieceRange {
             first: PieceIndex(end - count),
             count,
         })
+    }
+
+    /// Returns `piece` itself if it is held, or else the first piece of the tail run that has it.
+    /// `None` means that only the long run would deliver it.
+    fn start_of_covered(&self, piece: PieceIndex) -> Option<PieceIndex> {
+        if self.have().contains(piece) {
+            return Some(piece);
+        }
+        let mut runs = self.upstream.runs.values();
+        let tail = runs.find(|run| run.purpose == Purpose::Tail && run.pieces.contains(piece))?;
+        Some(tail.pieces.first)
     }
 
     /// Whether `run` is a leased range of a size that is worth tail runs, and has delivered a piece.
