@@ -13,12 +13,13 @@ use darter_common::metrics::PieceOrigin;
 use darter_store::{Blob, HashedBytes, StoreError};
 use darter_swarm::task::RunId;
 use darter_swarm::{batch, times};
-use darter_tracker::{PieceIndex, PieceRange};
+use darter_tracker::{PieceIndex, PieceRange, TaskId};
 use darter_upstream::{RangeBody, UpstreamError, UpstreamRequest};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::arriving::PieceArrival;
+use super::clients::file_name;
 use super::piece_ranges::bytes_of;
 use super::pulls::{PullContext, Pulls};
 use super::running::PullHandle;
@@ -255,13 +256,23 @@ impl Run {
             RunError::Store(error) => return Some(PullEvent::StoreFailed(Box::new(error))),
             RunError::Unwanted => return None,
         };
-        let task = self.handle.blob.task();
-        if matches!(error, UpstreamError::NoRange) {
-            tracing::debug!(%task, "the registry does not serve ranges of the blob");
-        } else {
-            tracing::warn!(%task, %error, "fetching pieces from the registry failed");
-        }
         Some(PullEvent::RunFailed(self.id, Box::new(error)))
+    }
+}
+
+/// Logs a failed run. It is a warning only if `is_news`, because many runs often fail at once, and
+/// the failure of a hedge or a tail run costs the client nothing.
+pub(super) fn log_failure(
+    task: TaskId,
+    request: &UpstreamRequest,
+    error: &UpstreamError,
+    is_news: bool,
+) {
+    let url = file_name(request);
+    if is_news && !matches!(error, UpstreamError::NoRange) {
+        tracing::warn!(%task, url, %error, "fetching pieces from the upstream failed");
+    } else {
+        tracing::debug!(%task, url, %error, "fetching pieces from the upstream failed");
     }
 }
 

@@ -24,7 +24,7 @@ use crate::pull::clients::PullClient;
 use crate::pull::excerpt::is_excerpt;
 use crate::pull::integrity::wrong_bytes::{self, Evidence, WrongCopy};
 use crate::pull::piece_ranges::bytes_of;
-use crate::pull::run::Run;
+use crate::pull::run::{Run, log_failure};
 
 /// How long a request may get no response before it is repeated, once, for the neighbours that wait
 /// for its pieces. Without the agent, each of them would have sent its own request.
@@ -237,10 +237,14 @@ impl PullIo {
         };
         let task = self.id().task;
         let error_class = error.error_class();
-        self.status.last_error = error_chain(&error);
         let is_optional_run = node
             .pull(&task)
             .is_some_and(|pull| pull.task.is_optional_run(run));
+        let cause = error_chain(&error);
+        let is_news = !is_optional_run && cause != self.status.last_error;
+        self.span
+            .in_scope(|| log_failure(task, &client.request, &error, is_news));
+        self.status.last_error = cause;
         // An upstream that ignores the range is most likely a pull-through cache that lacks the
         // blob, and so serves it only whole.
         let is_uncached = matches!(error_class, ErrorClass::WholeOnly)
