@@ -45,9 +45,10 @@ pub(crate) struct NodeView {
     /// affect `state`.
     #[serde(default)]
     pub(crate) sources_down: Vec<DownView>,
-    /// The bytes that the node has received from peers in other zones.
+    /// The bytes that the node has received from peers in other zones. `None` if the node has not
+    /// sent the number, which releases up to 0.4.0 never do.
     #[serde(default)]
-    pub(crate) cross_zone_bytes: u64,
+    pub(crate) cross_zone_bytes: Option<u64>,
 }
 
 impl NodeView {
@@ -56,7 +57,7 @@ impl NodeView {
         gossip: Option<SocketAddr>,
         report: NodeReport,
         down: Vec<DownUpstream>,
-        cross_zone_bytes: u64,
+        cross_zone_bytes: Option<u64>,
     ) -> Self {
         let state = if report.problems.is_empty() {
             NodeCondition::Healthy
@@ -83,7 +84,7 @@ impl NodeView {
             gossip: Some(gossip),
             report,
             sources_down: Vec::new(),
-            cross_zone_bytes: 0,
+            cross_zone_bytes: None,
         }
     }
 }
@@ -186,7 +187,7 @@ impl AdminState {
         self.refresh_runtime_problems().await;
         let own = |gossip| {
             let down = self.metrics.outages.down_upstreams();
-            NodeView::reported(gossip, self.report(), down, self.cross_zone_bytes())
+            NodeView::reported(gossip, self.report(), down, Some(self.cross_zone_bytes()))
         };
         let Some((gossip, reports)) = self.gossip.as_ref().zip(self.reports.as_ref()) else {
             return vec![own(None)];
@@ -209,7 +210,7 @@ impl AdminState {
             let state = match reply {
                 MemberResponse::Replied(report) => {
                     let down = down.remove(&member.id).unwrap_or_default();
-                    let bytes = cross_zone.get(&member.id).copied().unwrap_or_default();
+                    let bytes = cross_zone.get(&member.id).copied();
                     return NodeView::reported(Some(member.gossip), report.clone(), down, bytes);
                 }
                 MemberResponse::Unsupported => NodeCondition::EarlierRelease,

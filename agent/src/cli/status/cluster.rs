@@ -109,7 +109,7 @@ fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodPr
                     gossip: None,
                     report: NodeReport::default(),
                     sources_down: Vec::new(),
-                    cross_zone_bytes: 0,
+                    cross_zone_bytes: None,
                 });
                 nodes.len() - 1
             }
@@ -141,9 +141,11 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
     }
     let [from_peers, from_upstreams, bypassed] = traffic(nodes);
     let _ = writeln!(text, "{}", savings(from_peers, from_upstreams, bypassed));
-    let cross_zone = nodes.iter().map(|node| node.cross_zone_bytes);
+    let cross_zone = nodes.iter().filter_map(|node| node.cross_zone_bytes);
     if let Some(line) = cross_zone_line(cross_zone.fold(0, u64::saturating_add)) {
-        let _ = writeln!(text, "{line}");
+        let is_complete = nodes.iter().all(|node| node.cross_zone_bytes.is_some());
+        let prefix = if is_complete { "" } else { "At least " };
+        let _ = writeln!(text, "{prefix}{line}");
     }
     text.push('\n');
     let head = [
@@ -253,7 +255,7 @@ mod tests {
                 ..NodeReport::default()
             },
             sources_down: Vec::new(),
-            cross_zone_bytes: 0,
+            cross_zone_bytes: None,
         };
         let address = SocketAddr::from(([10, 0, 0, 4], 8002));
         let silent = NodeView {
@@ -280,7 +282,7 @@ mod tests {
         let failing = |name: &str| NodeView {
             state: NodeCondition::Failing,
             gossip: None,
-            cross_zone_bytes: 0,
+            cross_zone_bytes: Some(1 << 20),
             sources_down: vec![DownView {
                 source: "r.example".to_owned(),
                 since: if name == "a" { "12:05" } else { "12:00" }.to_owned(),
@@ -303,7 +305,7 @@ mod tests {
             gossip: Some(([10, 0, 0, 9], 8002).into()),
             report: NodeReport::default(),
             sources_down: Vec::new(),
-            cross_zone_bytes: 0,
+            cross_zone_bytes: None,
         };
         let text = overview(&[silent, failing("a"), failing("b")], false);
         let problems = format!(
@@ -311,6 +313,7 @@ mod tests {
              r.example is down, since 12:00: 503 (seen by a, b)\n"
         );
         assert!(text.starts_with(&problems), "{text}");
+        assert!(text.contains("\nAt least 2.0 MiB came from"), "{text}");
         assert!(text.contains("\n10.0.0.9:8002  silent   -  "), "{text}");
     }
 
@@ -320,7 +323,7 @@ mod tests {
             state: NodeCondition::Healthy,
             gossip: None,
             sources_down: Vec::new(),
-            cross_zone_bytes: 0,
+            cross_zone_bytes: None,
             report: NodeReport {
                 name: format!("node-{number}"),
                 version: "1".to_owned(),
