@@ -34,16 +34,25 @@ pub(super) fn drop_in_path(service: &str) -> PathBuf {
 }
 
 impl Unit {
-    /// Reads a service's files. A service that does not exist has no settings.
+    /// Reads a service's files as systemd does (systemd.unit(5)): the unit file first, and then the
+    /// drop-ins by name. A file replaces one of the same name in a directory of lower precedence. A
+    /// service that does not exist has no settings.
     pub(super) fn read(root: &FsRoot, service: &str) -> anyhow::Result<Self> {
-        let mut unit = Self::default();
+        let mut unit_file = None;
+        let mut drop_ins = BTreeMap::new();
         for directory in DIRECTORIES.map(Path::new) {
-            let mut files = vec![directory.join(format!("{service}.service"))];
-            files.extend(root.list(&directory.join(format!("{service}.service.d")), "conf")?);
-            files.retain(|file| *file != drop_in_path(service));
-            for file in files {
-                unit.add_file(root, &file)?;
+            let file = directory.join(format!("{service}.service"));
+            if root.read(&file)?.is_some() {
+                unit_file = Some(file);
             }
+            for file in root.list(&directory.join(format!("{service}.service.d")), "conf")? {
+                drop_ins.insert(file.file_name().map(ToOwned::to_owned), file);
+            }
+        }
+        drop_ins.retain(|_, file| *file != drop_in_path(service));
+        let mut unit = Self::default();
+        for file in unit_file.into_iter().chain(drop_ins.into_values()) {
+            unit.add_file(root, &file)?;
         }
         Ok(unit)
     }
@@ -52,6 +61,10 @@ impl Unit {
         let text = root.read(file)?.unwrap_or_default().replace("\\\n", " ");
         for line in text.lines().map(str::trim) {
             if let Some(command) = line.strip_prefix("ExecStart=") {
+                // An empty value resets the command, which is how a drop-in replaces it.
+                if command.trim().is_empty() {
+                    self.words.clear();
+                }
                 self.words.extend(words(command));
             } else if let Some(assignments) = line.strip_prefix("Environment=") {
                 for assignment in words(assignments) {

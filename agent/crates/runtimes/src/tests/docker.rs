@@ -242,6 +242,17 @@ fn the_effect_of_a_docker_restart_is_explained() {
         "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// --live-restore\n",
     );
     assert!(told().contains("containers keep running"));
+    // A drop-in can reset the command, and a unit in /etc replaces the vendor's.
+    let drop_in = "/etc/systemd/system/docker.service.d/override.conf";
+    stage.write(
+        drop_in,
+        "[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd\n",
+    );
+    assert!(told().contains("STOPS EVERY CONTAINER"));
+    stage.write(drop_in, "");
+    let unit = "[Service]\nExecStart=/usr/sbin/dockerd\n";
+    stage.write("/etc/systemd/system/docker.service", unit);
+    assert!(told().contains("STOPS EVERY CONTAINER"));
 }
 
 /// `HTTPS_PROXY` does not apply to registries without TLS.

@@ -73,7 +73,7 @@ async fn a_runtimes_ca_is_adopted_for_its_own_server() {
             running.reload_files().unwrap().imported_cas.by_server(),
             expected
         );
-        let list = cache.join(imported_cas::FILE_NAME);
+        let list = cache.join(darter_config::imported_cas::FILE_NAME);
         assert!(config().credential_files().contains(&list));
         fs::set_permissions(list, fs::Permissions::from_mode(0o666)).unwrap();
         assert_eq!(config().imported_cas.by_server(), []);
