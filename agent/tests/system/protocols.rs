@@ -477,7 +477,7 @@ async fn a_hubs_entity_tag_is_no_digest_and_its_rate_limit_reaches_the_client() 
             say(seen, 429, &[("ratelimit", quota)], "")
         } else if seen.method == "POST" {
             // The API knows the SHA-256 of one file, which is not that of its bytes.
-            let entry = json!({"path": "wrong", "size": LENGTH, "lfs": {"oid": "cd".repeat(32)}});
+            let entry = json!({"path": "a b", "size": LENGTH, "lfs": {"oid": "cd".repeat(32)}});
             say(seen, 200, &[], &json!([entry]).to_string())
         } else {
             serve(
@@ -502,7 +502,7 @@ async fn a_hubs_entity_tag_is_no_digest_and_its_rate_limit_reaches_the_client() 
     }
     assert!(sent(&hub, "/w") <= LENGTH * 3 / 2);
     let log = LocalLog::capture("darter=info");
-    wire::get(&stage.mirror(0), &url("wrong"), &[])
+    wire::get(&stage.mirror(0), &url("a%20b"), &[])
         .await
         .end()
         .await;

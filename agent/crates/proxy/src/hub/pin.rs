@@ -27,7 +27,7 @@ pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
     let mut splits = path.match_indices('/').filter_map(split);
     let is_part_of_name = |(repository, rest): &(&str, &str)| {
         let last = repository.rsplit('/').next().unwrap_or_default();
-        rest.starts_with("resolve/") || ["", "datasets", "spaces"].contains(&last)
+        rest.starts_with("resolve/") || ["", "datasets", "spaces", "kernels"].contains(&last)
     };
     let first = splits.next()?;
     match splits.next() {

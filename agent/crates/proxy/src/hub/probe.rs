@@ -126,8 +126,9 @@ impl HubRequest<'_> {
             CONTENT_TYPE,
             HeaderValue::from_static("application/x-www-form-urlencoded"),
         );
+        let path = unescape(path)?;
         let form = form_urlencoded::Serializer::new(String::new())
-            .append_pair("paths", &unescape(path)?)
+            .append_pair("paths", &path)
             .finish();
         let read = async {
             let form = ProxyBody::new(Full::new(Bytes::from(form)));

@@ -125,7 +125,7 @@ impl HubResource {
     pub(super) fn name(&self, hub: &Endpoint) -> &str {
         let path = self.repository.strip_prefix(hub.base_path());
         let path = path.unwrap_or(&self.repository);
-        let mut kinds = ["/datasets/", "/spaces/", "/"].into_iter();
+        let mut kinds = ["/datasets/", "/spaces/", "/kernels/", "/"].into_iter();
         kinds
             .find_map(|kind| path.strip_prefix(kind))
             .unwrap_or(path)
