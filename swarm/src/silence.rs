@@ -48,10 +48,10 @@ impl SilenceEstimator {
             self.update_second_longest_gap();
         }
         let known = self.recent.get(&peer).copied().unwrap_or_default();
+        let is_full = known.is_zero() && self.recent.len() >= PEERS_MAX;
         // Short gaps are normal. A very long one means a stalled peer rather than congestion, and
         // the requests to it have gone to other peers.
-        if gap < times::PULSE || gap > times::GONE || gap <= known || self.recent.len() >= PEERS_MAX
-        {
+        if gap < times::PULSE || gap > times::GONE || gap <= known || is_full {
             return rotated;
         }
         self.window_start.get_or_insert(now);

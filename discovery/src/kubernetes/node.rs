@@ -133,10 +133,10 @@ where
             Ok(done) => return done,
             Err(failure) => failure,
         };
-        if failure.needs_operator() || matches!(failure, WatchError::Refused { code: 404, .. }) {
-            refusals += 1;
-        }
-        if refusals == WARN_THRESHOLD {
+        let is_refusal =
+            failure.needs_operator() || matches!(failure, WatchError::Refused { code: 404, .. });
+        refusals += u32::from(is_refusal);
+        if is_refusal && refusals == WARN_THRESHOLD {
             tracing::warn!(node, %failure, "{failed}");
         } else {
             tracing::debug!(node, %failure, "{failed}");

@@ -184,9 +184,7 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
 /// the cache and so cannot be repaired.
 fn demote(blob: &Blob) -> std::io::Result<()> {
     if blob.is_external() {
-        return Err(std::io::Error::other(
-            "its bytes belong to the container runtime",
-        ));
+        return Err(std::io::Error::other("its bytes are outside the cache"));
     }
     relocate(
         blob,

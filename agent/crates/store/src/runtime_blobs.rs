@@ -164,7 +164,7 @@ impl Store {
         // Any client can add tasks whose ids include an upstream, so those must not use up the
         // limit.
         let counts_towards_limit =
-            |blob: &&Arc<Blob>| blob.is_external() && !blob.has_compound_id();
+            |blob: &&Arc<Blob>| blob.is_in_runtime() && !blob.has_compound_id();
         let capacity = IMPORTED_MAX.saturating_sub(
             lock(&self.index)
                 .values()

@@ -100,6 +100,7 @@ impl Swarm {
                 .map(|(complainant, _)| *complainant);
             if let Some(oldest) = oldest
                 && member.blamed_by.len() >= COMPLAINTS_MAX
+                && !member.blamed_by.contains_key(&complainant)
             {
                 member.blamed_by.remove(&oldest);
             }
