@@ -1,6 +1,6 @@
 # The agent's image. Each release includes one, and deploy/image builds one.
 image:
-  repository: ""                # required, as in registry.example.org/darter
+  repository: ""                # required, as in registry.example.org/darter-agent
   tag: ""                       # defaults to the chart's appVersion
   digest: ""                    # sha256:..., used instead of the tag
   pullPolicy: IfNotPresent

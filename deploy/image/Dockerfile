@@ -1,6 +1,6 @@
 # The agent in an image, amd64 or arm64. From the root of the repository:
 #
-#   docker build -f deploy/image/Dockerfile -t registry.example.org/darter:0.5.0 --build-arg DARTER_COMMIT="$(git rev-parse HEAD)" .
+#   docker build -f deploy/image/Dockerfile -t registry.example.org/darter-agent:0.5.0 --build-arg DARTER_COMMIT="$(git rev-parse HEAD)" .
 #
 # The base is an argument, for places that keep copies of their own. Any Debian with rustup, binutils and certificate authorities will do.
 ARG BUILD_BASE=docker.io/library/rust:1-bookworm

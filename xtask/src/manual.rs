@@ -13,8 +13,8 @@ use anyhow::{Context as _, Result, ensure};
 use crate::package::VERSION;
 use crate::step::{output, root};
 
-/// The first line of a block with values for the chart.
-const VALUES_HEADER: &str = "# values.yaml\n";
+/// The first lines of a block with values for the chart: a whole file, or an addition to one.
+const VALUES_HEADERS: [&str; 2] = ["# values.yaml\n", "# add to values.yaml\n"];
 
 /// The end of the image's name in the manual's commands.
 const IMAGE_BEFORE_TAG: &str = "/darter-agent:";
@@ -45,7 +45,7 @@ pub(crate) fn check(helm: &str, work: &Path) -> Result<String> {
             "{page} tags the image with another version than {VERSION}, which the chart expects"
         );
         for block in yaml_blocks(&text) {
-            if block.starts_with(VALUES_HEADER) {
+            if VALUES_HEADERS.iter().any(|header| block.starts_with(header)) {
                 render(helm, work, block).with_context(|| format!("{page} has\n{block}"))?;
                 rendered += 1;
             } else if block.lines().any(|line| line.starts_with("apiVersion:")) {
@@ -53,7 +53,7 @@ pub(crate) fn check(helm: &str, work: &Path) -> Result<String> {
             }
         }
     }
-    ensure!(rendered > 0, "no page has a block {VALUES_HEADER:?}");
+    ensure!(rendered > 0, "no page has a block {VALUES_HEADERS:?}");
     println!("manual: the chart accepts {rendered} values files");
     Ok(manifests.join("---\n"))
 }

@@ -22,9 +22,11 @@ fn configurations(page: &str) -> Vec<String> {
     let mut found = Vec::new();
     for rest in page.split("```yaml\n").skip(1) {
         let (block, _) = rest.split_once("```").unwrap();
-        if block.starts_with(CONFIG_HEADER) {
+        // An addition to a file is checked like a whole one.
+        let whole = block.replacen("# add to ", "# ", 1);
+        if whole.starts_with(CONFIG_HEADER) {
             found.push(block.to_owned());
-        } else if block.starts_with(VALUES_HEADER) {
+        } else if whole.starts_with(VALUES_HEADER) {
             let values: Value = serde_saphyr::from_str(block).unwrap();
             // JSON is valid YAML.
             found.extend(values.get("config").map(Value::to_string));
