@@ -45,7 +45,10 @@ pub(crate) fn check(helm: &str, work: &Path) -> Result<String> {
             "{page} tags the image with another version than {VERSION}, which the chart expects"
         );
         for block in yaml_blocks(&text) {
-            if VALUES_HEADERS.iter().any(|header| block.starts_with(header)) {
+            if VALUES_HEADERS
+                .iter()
+                .any(|header| block.starts_with(header))
+            {
                 render(helm, work, block).with_context(|| format!("{page} has\n{block}"))?;
                 rendered += 1;
             } else if block.lines().any(|line| line.starts_with("apiVersion:")) {
