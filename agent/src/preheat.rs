@@ -103,7 +103,8 @@ pub enum PreheatOutcome {
 struct PreheatRecord {
     /// The ID of the content. It is equal for preheats that differ only in their headers.
     content: String,
-    /// The queues that it shares with running preheats of the same content.
+    /// The queues for its commands to other nodes, which it shares with running preheats of the
+    /// same content.
     queues: Weak<PreheatQueues>,
     started: SystemTime,
     ended: Option<(SystemTime, Result<(), String>)>,

@@ -2,8 +2,8 @@
 //! to keep fast or long links busy.
 //!
 //! The estimate is based on how long peers take to respond to a turn, which is this node's offer to
-//! upload a piece. It also sets the number of extra download slots ([`crate::download_slots`]),
-//! since most members both send and receive.
+//! upload a piece. The estimate also sets the number of extra download slots
+//! ([`crate::download_slots`]), since most members both send and receive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl LatencyEstimator {
         };
     }
 
-    /// The number of extra upload slots.
+    /// The number of extra upload slots. A slot is the permission for one transfer to a peer.
     pub(crate) fn extra_pieces(&self) -> usize {
         extra_pieces(self.response_time(), self.interval).min(self.extra_max)
     }

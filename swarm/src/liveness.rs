@@ -68,8 +68,8 @@ pub struct PacketCounts {
 }
 
 impl PacketCounts {
-    /// Returns the `members` that have sent packets since the previous call, provided that call
-    /// listed them too. `packet_count` returns a member's packet count.
+    /// Returns the `members` that have sent packets since this method last ran, provided that they
+    /// were among its `members` then too. `packet_count` returns a member's packet count.
     pub fn active_since_last_call(
         &mut self,
         members: impl IntoIterator<Item = NodeId>,

@@ -46,8 +46,8 @@ pub const STALE: Duration = Duration::from_secs(10);
 /// members.
 pub const FORGET_AFTER: Duration = Duration::from_secs(30);
 
-/// The upper limit on any backoff, and not only on those that begin at `PAUSE`, whatever has caused
-/// it.
+/// The upper limit on any backoff, whatever its cause. It also applies to backoffs that do not
+/// begin at `PAUSE`, such as a pause that an upstream asks for.
 pub const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// How long a registry may take to start a response. Registries that first fetch a large layer from

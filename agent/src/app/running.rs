@@ -101,7 +101,7 @@ pub(super) type PeerNetwork = (Arc<Gossip>, Transport);
 #[derive(Clone)]
 pub(super) struct Setup {
     pub(super) config: Arc<Config>,
-    /// Whether the agent only passes traffic through.
+    /// Whether the agent only forwards requests, because it could not start with its configuration.
     pub(super) passes_through: bool,
     /// The failed reloads and hot restarts, which the health checks report.
     pub(super) degradations: Degradations,
@@ -387,7 +387,7 @@ impl RunningAgent {
             sleep_until(stop_at).await;
             self.proxy.save_outages();
             // From here on, this agent sends new facts to the successor, and reads the rest of each
-            // running response from it.
+            // running response from the successor's cache.
             let sender = self.inheritance.back_channel.sender.clone();
             tokio::spawn(
                 sender
@@ -407,7 +407,8 @@ impl RunningAgent {
     /// Finishes the transfers of an agent that has been replaced.
     pub(super) async fn retire(self) {
         let sender = self.inheritance.back_channel.sender.clone();
-        // This closes the agent's copies of the listeners, and of the back channel's receiving end.
+        // This closes the agent's copies of the listeners, and of the receiving end of the back
+        // channel, on which retired agents reach the current one.
         drop(self.inheritance);
         let tasks = &self.backend.tasks;
         let finished = async {

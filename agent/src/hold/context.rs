@@ -1,4 +1,5 @@
-//! The state that all entries of `hold` on a node share, and their errors.
+//! The state that all entries of `hold` on a node share, and their errors. An *entry* is an image,
+//! a model or a file that the node must always have.
 
 use std::io;
 use std::sync::Arc;

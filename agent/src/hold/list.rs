@@ -1,5 +1,6 @@
 //! Adapts the files that an earlier list of `hold` entries has left on the node to the current
-//! list.
+//! list. An *entry* is an image, a model or a file that the node must always have. It is stored in
+//! the cache, or as a *folder* of plain files that pods mount.
 
 use std::io;
 

@@ -1,8 +1,8 @@
 //! The state of each entry of `hold` on this node, for operators and other members.
 //!
 //! An *entry* is an image, a model or a file that chosen nodes must always have, and a *revision*
-//! is one version of its content. A *wait* is a run of `darter hold --wait`, whose queries have an
-//! `age_max`.
+//! is one version of its content. A *wait* is a run of `darter hold --wait`. Its queries have an
+//! `age_max`, which is how old the entry's last check of the upstream may be.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

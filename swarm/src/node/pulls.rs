@@ -48,7 +48,7 @@ pub struct PullStart {
     pub upstream: RegistryTag,
     /// Identifies the upstream together with the client's credentials there.
     pub credentials: RegistryTag,
-    /// Seeds the tie-breaks.
+    /// The random seed with which the downloader breaks ties.
     pub seed: u64,
 }
 
@@ -84,7 +84,8 @@ pub enum PullEnding {
 #[derive(Debug)]
 pub(super) struct ActivePull {
     pub(super) pull: Pull,
-    /// The bytes of each download slot, by the sender and the first piece of its batch.
+    /// The size in bytes of each transfer from a peer, by the sender and the first piece of its
+    /// batch. Each transfer takes one of the node's *download slots*, which all pulls share.
     pub(super) in_flight: BTreeMap<(NodeId, PieceIndex), u32>,
     pub(super) unshared: UnsharedPieces,
     /// The downloader's next deadline.
@@ -95,12 +96,14 @@ pub(super) struct ActivePull {
     packets: PacketCounts,
     pub(super) upstream: RegistryTag,
     pub(super) credentials: RegistryTag,
-    /// The number of this pull's runs that the other pulls were last told about.
+    /// The number of this pull's runs that the other pulls were last told about. Pulls of one
+    /// upstream share a limit on their runs.
     pub(super) runs: usize,
     /// Whether the pull has no homes because the node is isolated, which means that it reaches no
     /// peer (`isolation`). It still accepts sessions.
     isolated: bool,
-    /// The home that this pull alone uses, if it keeps no pieces (`node::transient`).
+    /// The home that this pull alone uses, if the pull is *transient*: it keeps no pieces, because
+    /// the disk is too slow (`node::transient`).
     pub(super) private_home: Option<Box<Home>>,
 }
 
@@ -267,7 +270,9 @@ impl Node {
         self.announce(task, geometry, pull.poll_progress(true));
     }
 
-    /// Supplies the pulls with signs of life, and with the start or end of an isolation.
+    /// Runs at each pulse, the node's periodic tick. Tells each pull which of the members that owe
+    /// it a response have sent a packet, which peers have delivered pieces to the node's other
+    /// pulls, and whether an isolation has begun or ended.
     pub(super) fn pulse_pulls(&mut self, view: &dyn NodeView, now: Instant) {
         let isolated = self.reachability.isolation.is_isolated(now);
         let deliveries = std::mem::take(&mut self.deliveries);

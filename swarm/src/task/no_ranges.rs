@@ -1,9 +1,9 @@
 //! Handles upstreams that ignore range requests, and serve a blob only in a single response. Most
-//! are caches that do not have the blob yet.
+//! are pull-through caches that do not have the blob yet.
 //!
-//! One member reads that response, and the others get their pieces from it. The home picks the
-//! member that reads it. A member that has a lease and discovers the restriction registers again
-//! and requests the whole blob ([`Mark::Whole`]), which also ends its unusable lease.
+//! One member reads that response, and the others get their pieces from that member. The home picks
+//! the member that reads it. A member that has a lease and discovers the restriction registers
+//! again and requests the whole blob ([`Mark::Whole`]), which also ends its unusable lease.
 
 use std::time::Instant;
 

@@ -609,7 +609,7 @@ pub(super) fn top_level_keys() -> Vec<&'static str> {
     keys
 }
 
-/// The column at which comments wrap, so that they fit beside a file tree.
+/// The column at which comments wrap, so that they fit into an editor that also shows a file tree.
 const COMMENT_WIDTH: usize = 100;
 
 /// Returns all defaults as YAML, with their reasons as comments. The result parses back to the

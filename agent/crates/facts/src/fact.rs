@@ -263,9 +263,10 @@ impl Subject {
     pub fn is_replicated(&self) -> bool {
         match self {
             Self::Name | Self::File(_) => false,
-            // Nodes look for these while another node fetches them. The home then asks all members,
-            // and reuses the result for a while. Without a copy, it would go on answering that
-            // nobody has the fact.
+            // Nodes look for a hub's listing or description while another node is still fetching
+            // it. The home then asks all members, finds nothing, and reuses that result for a
+            // while. Unless the home is sent the fact, it would go on answering that nobody has the
+            // fact.
             Self::Document(_) if self.is_hub_metadata() => true,
             Self::Document(_) => self.possessed_blob().is_some(),
             _ => !matches!(self.grantee(), Some(Grantee::Token(_))),
@@ -470,8 +471,9 @@ impl SentFacts {
         ClockOffset { behind, ahead }
     }
 
-    /// Assumes that the sender's clock is behind, but only for withdrawals. If that is wrong, a
-    /// withdrawal looks too new, which grants no access.
+    /// Moves each withdrawal that is in force forward by the message's apparent age. This is for a
+    /// sender whose clock could not be measured, and assumes that its clock is behind. If that is
+    /// wrong, a withdrawal looks too new, which grants no access.
     pub(crate) fn favour_withdrawals(&mut self, now: WallTime) {
         for (_, fact) in &mut self.facts {
             if fact.withdrawn_at > fact.confirmed_at {
@@ -504,8 +506,8 @@ pub(crate) struct ClockOffset {
 pub(crate) enum FactPurpose {
     /// It stores them, and replies with what it knew before.
     Store,
-    /// It stores only those that bear on facts which it already has, and replies with what it knew
-    /// before.
+    /// It stores only those that could override a fact which it already has, and rejections of
+    /// passwords. It replies with what it knew before.
     Compare,
     /// It stores them, compares them with all members, and replies with the result.
     Survey,

@@ -17,8 +17,8 @@
 //! 5. `keep` stores an image on a number of nodes.
 //! 6. `unpack` writes the layers of a `plan` into containerd's snapshots.
 //! 7. [`confirm`] has registries confirm the images that containerd got without the agent.
-//!    [`listed`] lists those where the agent has no socket, and `unseen` tracks those that are not
-//!    confirmed yet.
+//!    [`listed`] lists these images on nodes where the agent lacks containerd's socket, and
+//!    `unseen` tracks those that are not confirmed yet.
 //! 8. `copies` finds the layers that a client has skipped because it had them from another
 //!    repository.
 //!
@@ -207,7 +207,8 @@ impl Images {
         let manifests = parts.filter(|part| part.manifest.is_some());
         let mut found: Vec<_> = manifests.map(|part| (part.task(), part.length)).collect();
         // The inventory has only the images of trusted registries, which are those that the
-        // operator has listed. Any other registry has its own tasks for each repository.
+        // operator has listed. A manifest from any other registry is cached under a task of its
+        // repository's own, so it is looked up separately.
         for route in proxy.routes(name).iter().filter(|route| !route.is_trusted) {
             found.extend(self.copies().own_manifests(&route.scope, name).await);
         }

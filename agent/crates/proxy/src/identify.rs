@@ -219,9 +219,9 @@ impl Identifier {
             &client_request.contacted,
         );
         // Two kinds of client fetch their tokens from the registry's token service (its *realm*),
-        // and not from the agent's. One uses the agent as an HTTP proxy, and has a rule that may
-        // send only some of its requests to another registry. The other is never served in an
-        // outage.
+        // and not from the agent's. The first kind uses the agent as an HTTP proxy, and one of the
+        // operator's `rules` has sent this request to another registry. That rule may not cover the
+        // client's other requests. The second kind is never served in an outage.
         let is_rewritten =
             client_request.links.is_none() && client_request.named != client_request.contacted;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
@@ -244,9 +244,10 @@ impl Identifier {
 
     /// Decides whether the agent signs in for a request, and with whose credentials.
     ///
-    /// Only the agent's own requests (those of a preheat and of `confirm`), and credentials that an
-    /// agent has sealed for this URL or server, can lead to a *delegation*, in which the agent
-    /// signs in on somebody's behalf. Every other request keeps the client's headers.
+    /// Only the agent's own requests (those of a preheat, and those with which `images::confirm`
+    /// asks registries for containerd's images), and credentials that an agent has sealed for this
+    /// URL or server, can lead to a *delegation*, in which the agent signs in on somebody's behalf.
+    /// Every other request keeps the client's headers.
     fn choose_credentials(
         &self,
         client_request: &mut ClientRequest,

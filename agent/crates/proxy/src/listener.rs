@@ -409,8 +409,9 @@ impl Proxy {
                 request.version() < Version::HTTP_2 && request.method() != Method::CONNECT;
             let mut response = self.respond(request, &connection).await;
             if can_close && *self.transfers.is_paused.borrow() {
-                // While the listeners are paused, the client's next request must queue like a new
-                // client's.
+                // A stopping agent pauses its listeners to reach a moment without transfers, and
+                // new clients wait in the kernel's backlog. This client's next request must wait
+                // there too.
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
@@ -544,8 +545,8 @@ impl Proxy {
         let handle = |request| self.clone().handle(request, connection.clone());
         if negotiated_http2(&client) {
             let mut is_paused = self.transfers.is_paused.subscribe();
-            // An HTTP/2 response has no `Connection: close`, so a pause shuts the connection down
-            // gracefully instead.
+            // An HTTP/2 response has no `Connection: close`, so a pause of the listeners shuts the
+            // connection down gracefully instead.
             let stop = async move {
                 let paused = async { is_paused.wait_for(|paused| *paused).await.is_ok() };
                 stop.run_until_cancelled(paused).await;

@@ -6,8 +6,8 @@
 //! running runtime now uses the agent.
 //!
 //! [`problem`] tells the agent why pulls still bypass it, and `tls` gives the agent the runtime's
-//! CAs. [`pod`] and `unattended` do the same work in an init container. They skip the probe, and
-//! when one registry cannot be configured, they still configure the others.
+//! CAs. [`pod`] and `unattended` configure the runtime from an init container. They skip the probe,
+//! and when one registry cannot be configured, they still configure the others.
 //!
 //! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
@@ -63,7 +63,8 @@ pub use root::locate_below;
 use setup::{RuntimePlan, RuntimeSetup};
 
 /// Printed when containerd's files have changed and its connection to the agent has been tested.
-/// Only the operator can change these settings, because they need a restart of containerd.
+/// Only the operator can change the settings that it names, because they need a restart of
+/// containerd.
 const UNPACKING_TIP: &str = "Tip: igzip and containerd's max_concurrent_unpacks shorten pulls \
     further. See \"Faster unpacking\" in docs/runtimes.md.";
 
@@ -266,7 +267,9 @@ fn write(
     let runtime = setup.args.runtime;
     let mut done = Vec::new();
     if setup.drops_proxy() {
-        // An edited drop-in would keep the proxy, which fails without its CA.
+        // A systemd drop-in makes the agent CRI-O's proxy. If that file has been edited, it cannot
+        // be removed, and this fails without restoring any file. Otherwise CRI-O would keep the
+        // proxy but lose the agent's CA, and its pulls would fail.
         done = record::undo_except(root, runtime, &plan.files)?;
         record = ChangeRecord::load(root, runtime)?;
         record.compare(root, &mut plan.files)?;

@@ -2,8 +2,8 @@
 
 use darter_tracker::{Bitmap, Geometry, PieceIndex};
 
-/// A reservation grows in multiples of this, because each growth may scan the whole cache for blobs to
-/// evict.
+/// A reservation grows in multiples of this, because each growth may scan the whole cache for blobs
+/// to evict.
 const STEP_BYTES: u64 = 1 << 20;
 
 /// The space that a blob has and needs.

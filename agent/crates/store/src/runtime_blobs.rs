@@ -54,7 +54,8 @@ const RUNTIME_BLOBS_MAX: usize = 2 * IMPORTED_MAX;
 const LAYER_BYTES_MIN: u64 = 1 << 20;
 
 /// Limit on the requested imports that wait for the subscriber of [`Store::import_requests`]. It
-/// covers all blobs of the largest image. Beyond this, the oldest requests lose their priority.
+/// covers all blobs of the largest image. Beyond this, the oldest requests are dropped, so their
+/// blobs are no longer imported ahead of the others.
 pub(super) const IMPORT_BACKLOG: usize = 1024;
 
 /// A blob that the runtime has and the cache does not.
@@ -302,8 +303,9 @@ impl Store {
         })
     }
 
-    /// Offloads a complete blob that is still under `partial/`: turns it into a runtime blob, and
-    /// returns its new files. Current readers finish with the old files, `cache_files`. Blocking.
+    /// Offloads a complete blob that is still under `partial/`, the cache's directory for blobs
+    /// that are being written: turns it into a runtime blob, and returns its new files. Current
+    /// readers finish with the old files, `cache_files`. Blocking.
     ///
     /// Only this function lets a task whose id includes an upstream use a runtime's file. Otherwise
     /// an upstream could claim any digest, and its clients would get that file. Here the blob was

@@ -1,5 +1,5 @@
-//! The page's server-sent events. Each carries the full state of one subject and is only sent on a
-//! change.
+//! The server-sent events of the admin port's web page. Each carries the full state of one subject
+//! and is only sent on a change.
 //!
 //! Events are built per open page, so they cost nothing while no page is open.
 

@@ -25,7 +25,8 @@ pub(super) fn split<'a>(
     let Some(&(_, newest)) = pulls.first() else {
         return (Vec::new(), Vec::new());
     };
-    // Each tag of a repository has a rollout of its own, but the files of a folder belong together.
+    // If the query names a repository, each of its tags has a rollout of its own. If it names a
+    // model or a folder in S3, the pulls of all matching files belong together.
     let image = WhyQuery::parse(&newest.name)
         .ok()
         .filter(|_| query.is_named_item());

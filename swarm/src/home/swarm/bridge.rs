@@ -1,15 +1,15 @@
 //! Coordination between several homes of the same task.
 //!
 //! Members may disagree about the membership, for example after a join or when a partition heals.
-//! Each of their homes would then have the whole blob fetched. To prevent this, an active home
-//! sends updates to the members that rank next as homes of the task (`rendezvous`). A member that
-//! does not know this home uses one of those instead. Two such *rival* homes exchange their held
-//! and leased pieces, which are their *claims*, and some member ids. Neither leases a piece that
-//! the other claims.
+//! They then use different homes, and each home would have the whole blob fetched. To prevent this,
+//! an active home sends updates to the members that rank next as homes of the task (`rendezvous`).
+//! A member that does not know this home uses one of those instead. Two such *rival* homes exchange
+//! their held and leased pieces, which are their *claims*, and some member ids. Neither leases a
+//! piece that the other claims.
 //!
-//! Another home's claim can only delay a lease. A claim counts once per piece, for
-//! [`times::STALE`]. The members that a rival lists are added to this home's introductions and
-//! replace none.
+//! Another home's claim can only delay a lease. Claims on a piece count only for [`times::STALE`]
+//! after the first one. This home introduces its own members to those that a rival lists, in
+//! addition to their usual neighbours.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -135,7 +135,7 @@ impl Bridge {
     }
 
     /// Returns the members that are due an update, and records it as sent. A rival that has just
-    /// sent its own update is not due, because it has received one in response.
+    /// sent its own update is not due, because this home has answered that with an update.
     fn take_due(&mut self, now: Instant) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (node, sent) in &mut self.ranked {
@@ -334,7 +334,9 @@ impl Swarm {
             // Defer only once. Otherwise fabricated homes could block leasing indefinitely.
             if !bridge.deferred {
                 bridge.deferred = true;
-                // By then, members that wrongly left the higher-ranked home have returned to it.
+                // Some members may be here only because the higher-ranked home seemed silent to
+                // them. They retry that home periodically, so the delay gives them time to return
+                // to it.
                 self.deferred_until = Some(now + times::GONE);
             }
             // Any overlapping lease here was granted before the homes knew of each other.

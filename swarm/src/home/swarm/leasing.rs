@@ -37,7 +37,8 @@ struct LeaseRequest<'a> {
     /// Whether another home of the task may have active leases, so that this home grants only
     /// single pieces that readers wait for.
     is_deferring: bool,
-    /// Whether `from` wants only the pieces that it lists as lacking.
+    /// Whether the pull of `from` is a *partial read*: it wants only the pieces that it lists as
+    /// lacking, and not the whole blob.
     is_partial_read: bool,
     /// Whether the upstream may refuse any request of `from` after the next one, for example
     /// because a token expires.
@@ -78,8 +79,9 @@ impl LeaseRequest<'_> {
 
         let is_free = |piece: PieceIndex| self.is_free(piece, &ignored, self.distrusted);
         if scattered.is_some() {
-            // The lease spans the gaps between the awaited pieces. The home and the fetcher both
-            // leave the gaps out (`scatter`).
+            // The member wants many short runs, and fetches them with one request. So the lease
+            // spans the gaps between the awaited pieces. The home and the fetcher both leave the
+            // gaps out (`scatter`).
             let further = awaited.range(first..).skip_while(|piece| **piece == first);
             let last = further.take_while(|piece| is_free(**piece)).last();
             let count = last.map_or(0, |last| last.0 - first.0) + 1;
@@ -347,19 +349,22 @@ impl Swarm {
             .grant_whole(LeaseId(*next_lease), node, unheld, now)
     }
 
-    /// Whether the first fetcher is still fetching the first piece alone. This does not apply after
-    /// a takeover from another home, where earlier progress may yet be reported.
+    /// Whether the first fetcher is still fetching the first piece alone. Every client waits for
+    /// that piece, so no other run should share the upstream's link with it. The rule does not
+    /// apply if another home has granted leases, because members may have pieces that they have not
+    /// reported to this home yet.
     fn is_first_alone(&self, now: Instant) -> bool {
         self.deferred_until.is_none() && !self.has_holders() && self.leases.is_first_alone(now)
     }
 
     /// The retry delay for a member that got no lease.
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
-        // Other members should start fetching as soon as the first run shows that they may.
+        // Other members should start fetching as soon as the first fetcher no longer has to fetch
+        // alone.
         let base = if self.is_first_alone(now) {
             times::REPEAT_DELAY_MIN
         } else if self.zones.count() > 1 {
-            // Pieces enter a zone only when one of its members calls.
+            // Pieces enter a zone only when one of the zone's members calls this home.
             times::PULSE
         } else {
             times::SILENCE

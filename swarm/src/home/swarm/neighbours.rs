@@ -11,8 +11,8 @@ use crate::times;
 
 impl Swarm {
     /// Introduces `from` to more members and returns them. Periodically returns all its neighbours,
-    /// in case it has lost one. Members that have failed `from` or several others are excluded,
-    /// because `from` would request pieces from them.
+    /// in case it has lost one. A member is left out if `from` or several others have complained
+    /// about it (`blame`). Otherwise `from` would request pieces from that member.
     pub(super) fn introduce(
         &mut self,
         from: NodeId,
@@ -21,7 +21,7 @@ impl Swarm {
     ) -> Vec<NodeId> {
         let distrusted = self.distrusted(from, now);
         // A member that has only just registered with a large swarm gets fewer neighbours. Members
-        // that start at the same time register shortly, and are then introduced to it.
+        // that start at the same time will register soon, and are then introduced to this member.
         let registered_at = self
             .members
             .get(&from)

@@ -23,11 +23,12 @@ pub(in crate::task) struct PullPieceCalls {
     pub(in crate::task) next_at: Instant,
     /// Whether only the node's limit on runs stops this task from requesting a lease.
     pub(in crate::task) throttled: bool,
-    /// Whether the wanted pieces of a partial read have changed since the last call, or a piece has
-    /// arrived from another zone (`imports`). The next call is then due at once, whatever delay the
-    /// home has asked for.
+    /// Whether the wanted pieces of a partial read (a pull of only the ranges that its readers
+    /// request) have changed since the last call, or a piece has arrived from another zone
+    /// (`imports`). The next call is then due at once, whatever delay the home has asked for.
     pub(in crate::task) is_outdated: bool,
-    /// The runs that the last call of a scattered pull has listed.
+    /// The runs that the last call has listed, if the pull is *scattered*: its readers want many
+    /// short runs, which one lease covers (`scatter`).
     pub(in crate::task) scattered: Vec<PieceRange>,
 }
 

@@ -32,8 +32,9 @@ pub(super) struct PlannedRange {
     pub(super) known: Knowledge,
     pub(super) form: Form,
     pub(super) check: Check,
-    /// The greatest offset that the client can reach before the digest is checked. A client with
-    /// wrong bytes resumes at or below it.
+    /// The greatest offset that the client can reach before the digest is checked. If the digest
+    /// then does not match, the response is aborted, and a client that resumes the download does so
+    /// at or below this offset.
     pub(super) resume_offset_max: u64,
 }
 
@@ -81,7 +82,7 @@ impl PlannedRange {
             failed,
             ..self.blob.local_knowledge(&self.read, rest)
         };
-        // The check stays, because it covers the whole response.
+        // The first plan's check against the digest stays, because it covers the whole response.
         let Some((form, _)) = self.decide(rest).await else {
             return false;
         };
@@ -124,7 +125,8 @@ impl PlannedRange {
         if self.form != Form::Whole {
             by_digest::record_split(pulls, request.task, request.length, self.form);
         }
-        // The prefetcher knows the layer by its own ID, and not by that of its excerpt.
+        // `prefetch` tracks which layers a client requests. It knows a layer by the layer's own
+        // task ID, so it would not recognise the request for the excerpt.
         if self.form == Form::Excerpt {
             drop(prefetch::record_request(pulls, request));
         }
@@ -370,8 +372,9 @@ impl RequestedBlob {
         }
     }
 
-    /// Returns whether the cache or gossip shows a member that may have served the bytes before
-    /// the requested range.
+    /// Returns whether the cache or gossip shows a member that may have served the bytes before the
+    /// requested range. The client may then be resuming a download whose start no digest has
+    /// checked.
     fn knows_holder_of_start(&self) -> bool {
         let first = self.first_task();
         let stored = self.pulls.context.store.peek(&first);

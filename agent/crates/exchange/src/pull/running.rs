@@ -139,8 +139,8 @@ impl RunningPulls {
         self.jobs.spawn(job)
     }
 
-    /// Announces the time at which the agent will stop. Runs then try to end before it, between
-    /// two pieces.
+    /// Announces the time at which the agent will stop. A run (a range request to the upstream)
+    /// then tries to end before that time, between two pieces, so that no piece is left half read.
     pub fn announce_stop(&self, at: Instant) {
         self.stop_at.get_or_init(|| at);
     }
@@ -439,7 +439,8 @@ impl PullSender {
         let _ = self.queue.try_send(PullInput::Event(self.id, event));
     }
 
-    /// Adds a client to the pull, which then waits for the client to start reading.
+    /// Adds a client to the pull. This restarts the pull's idle timeout, so that the client has
+    /// time to start reading.
     async fn add_client(&self, client: PullClient) -> Result<(), PullError> {
         let (confirm, confirmed) = oneshot::channel();
         self.send(PullEvent::ClientJoined(Box::new(client), confirm))

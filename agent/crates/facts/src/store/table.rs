@@ -137,8 +137,8 @@ impl FactTable {
             let records_an_end = fact.value().is_none() || subject.password(scope).is_some();
             let lifetime = match credentials_ttl {
                 Some(credentials_ttl) => credentials_ttl,
-                // Credentials with a lasting grant for an image need their other facts for as long
-                // as that grant.
+                // A grant for a pulled image does not expire here, but in `expire_absent_images`.
+                // Its credentials need their other facts for as long as that grant exists.
                 None if owners.contains(&grantee) => Duration::MAX,
                 None if records_an_end => ABSENT_IMAGE_TTL,
                 None => CREDENTIALS_TTL,
@@ -191,7 +191,8 @@ impl FactTable {
                     None => is_server || (fact.last_value.is_some() && has_content),
                 };
                 let is_for_image = is_needed && (has_images || is_server);
-                // Grants and names are few, and content is of no use without them.
+                // Facts without content, such as grants and the repository's name, are few. They go
+                // later, because the facts about content are of no use without them.
                 let is_general = digest.is_none() && fact.response().is_none();
                 let rank = (is_needed, is_for_image, size, is_general, fact.changed_at());
                 ranked.push((rank, scope.clone(), subject.clone()));

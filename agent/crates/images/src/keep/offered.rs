@@ -10,7 +10,8 @@ use darter_tracker::Digest;
 use super::ledger::{BY_RULE_MAX, subject_of};
 use crate::image::{Image, ImageName};
 
-/// How often the keepers hear that the latest image is still in use.
+/// How often the keepers hear that the latest image is still in use. A *use* is anything that
+/// advances the image's `named_at`, such as a pull in which the registry confirms its tag again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The images that have been offered, by name and root manifest.

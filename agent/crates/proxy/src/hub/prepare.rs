@@ -1,6 +1,6 @@
-//! Prepares a commit for an outage, by fetching the listing of its files and the hub's description
-//! of it once a client downloads one of its files. Many clients request neither, but stale
-//! responses are derived from both.
+//! Prepares a commit of a model hub's repository for an outage, by fetching the listing of its
+//! files and the hub's description of it once a client downloads one of its files. Many clients
+//! request neither, but stale responses are derived from both.
 //!
 //! The listing and the description come from the cluster, or else from the hub with the client's
 //! credentials. These requests record no grant, no refusal and no new commit of a branch.

@@ -224,8 +224,9 @@ impl Failover {
             if needs_update {
                 self.update_routes(upstreams, now, &mut actions);
             }
-            // A `Probe` can make an outage depend on the members' confirmation. A decision from
-            // the status before it could apply `allow` to an outage that nobody has confirmed.
+            // A `Probe` can make an outage depend on the members' confirmation. A decision that
+            // uses the upstreams' status from before the `Probe` could apply `allow` to an outage
+            // that nobody has confirmed.
             if actions
                 .iter()
                 .any(|action| matches!(action, Action::Probe(_)))
@@ -333,9 +334,10 @@ impl Failover {
                 actions.push(Action::ServeStale(self.candidates(upstreams, now)));
             }
             Phase::Retrying => {
-                // The outage of an untrusted upstream is shown to the operator only while a request
-                // is heading for a stale response. That holds from now on, so the suspicions are
-                // raised again.
+                // An upstream that the operator has not listed may be a typing mistake, so its
+                // outage is shown to the operator only while a request is heading for a stale
+                // response. That holds from now on, so the routes repeat their `Probe` actions,
+                // which now ask for the outage to be shown.
                 self.routes.iter_mut().for_each(Route::repeat_suspicion);
             }
             Phase::Revalidating => {

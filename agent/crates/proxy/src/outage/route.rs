@@ -151,7 +151,8 @@ impl Route {
         }
         let needs_attempt = self.has_little_evidence() && self.has_failure();
         if needs_attempt {
-            // With the limit carried over, a single further failure restores the verdict.
+            // The attempts start afresh, but with a `ClientLimit` that records the final verdict.
+            // With that record, a single further failure restores the verdict.
             let limit = self.attempts.limit(now);
             self.attempts = Attempts::new(self.config.info.silence_timeout, true, Some(limit), now);
         }
@@ -253,8 +254,9 @@ impl Route {
             self.attempts
                 .is_down(&upstreams.status(upstream).health, now)
         };
-        // A failure at the tag may be a limit or an outage. Only a result for the registry's `/v2/`
-        // tells which, and the outage policy that applies depends on that.
+        // A failed probe of the tag at the fallback may be a rate limit or an outage. Only a result
+        // for the registry's `/v2/` tells which, and the outage policy that applies depends on
+        // that.
         let has_result = |root| is_down(root) || self.has_responded(root, upstreams);
         info.tag_fallbacks().any(is_down) && info.fallback.iter().all(has_result)
     }
@@ -336,8 +338,8 @@ impl Route {
     }
 
     /// Returns the error for a mirror's client that should not wait for its attempt. Such a client
-    /// tries the registry next. It may have a network path that the agent lacks, and it does not
-    /// depend on a cache that is down.
+    /// tries the registry next. The client may have a network path that the agent lacks, and does
+    /// not depend on a cache that is down.
     pub(super) fn reason_to_abandon(
         &self,
         upstreams: &impl UpstreamView,

@@ -45,14 +45,15 @@ use super::withdraw::with_only_credentials;
 use crate::authorize::{AccessResult, Authorizer, Repository, RepositoryItem};
 use crate::provider::BlobProvider;
 
-/// How long the client's own requests go first. A layer that it requests needs no proof.
+/// The delay before the proofs begin, in which the client requests its layers. A layer that it
+/// requests needs no proof.
 const START_DELAY: Duration = Duration::from_secs(1);
 
 /// The pauses, in seconds, before each further attempt. Another image's pull may still be bringing
 /// the layer, or the registry may limit its rate, and the image may never be pulled again.
 ///
 /// An attempt begins by fetching any proof that another node has got. That node may leave the
-/// cluster, so each node with the image keeps a copy.
+/// cluster, so each node with the image stores the proof too.
 const RETRY_PAUSES_S: [u64; 4] = [5, 15, 60, 300];
 
 /// How long the other nodes leave a layer to the node that has begun an attempt. If a download

@@ -37,7 +37,8 @@ impl PullIo {
             Action::Fetch { run, pieces } => self.fetch(run, pieces, step),
             Action::ReadBatch { run, count } => {
                 if let Some(open) = self.runs.get(&run) {
-                    // The downloader never has more credits outstanding than the queue holds.
+                    // A *credit* lets the run's job read one batch of `count` pieces. The
+                    // downloader never has more credits outstanding than this channel holds.
                     let _ = open.credits.try_send(count);
                 }
             }
@@ -65,7 +66,8 @@ impl PullIo {
         }
     }
 
-    /// Starts the job that fetches a run, with the request of the first client in the queue.
+    /// Starts the job that fetches a run, with the URL and headers of the client that is first in
+    /// the pull's queue of clients.
     fn fetch(&mut self, run: RunId, pieces: PieceRange, step: NodeStep<'_>) {
         let NodeStep { node, now, .. } = step;
         let Some(client) = self.clients.best().cloned() else {
@@ -128,7 +130,8 @@ impl PullIo {
         }
     }
 
-    /// Forgets the upstream's failures, which were those of another client.
+    /// Makes the downloader forget the upstream's failures, because they were responses to another
+    /// client's requests.
     fn reset_backoff(&self, node: &mut Node, now: Instant) {
         node.with_downloader(&self.id().task, now, |downloader| {
             downloader.handle_new_credentials(now)
@@ -154,8 +157,9 @@ impl PullIo {
         let Some(open) = self.runs.get_mut(&run).filter(|open| open.is_silent(now)) else {
             return;
         };
-        // A request with a signed range cannot be changed into a probe. The proxy forwards the
-        // requests of clients that get no byte in time.
+        // A request whose signature covers its `Range` cannot be changed into a probe. Its client
+        // is still served, because the proxy forwards a request to the upstream if the swarm
+        // delivers no byte in time.
         if open.client.request.verbatim == Some(Verbatim::WithRange) {
             return;
         }
@@ -174,7 +178,8 @@ impl PullIo {
                     |range| upstream.fetch_urgent(&client.request, range, geometry.length());
                 let error = if is_retry {
                     // Only a quick response to the same range shows that the run hangs. A failure
-                    // or a delay proves nothing, because the open run may be its cause.
+                    // or a delay proves nothing, because the upstream may be busy with the run that
+                    // is still open.
                     let response = probe(bytes_of(pieces, geometry));
                     let response = tokio::time::timeout(times::TIMEOUT, response).await;
                     match response {
@@ -284,8 +289,8 @@ impl PullIo {
     }
 
     /// Adds what the node does not know to a call to the home: the tag ([`PullClient::tag`]) of the
-    /// client whose request is used, and whether the next request may be the last that succeeds
-    /// (`PullClients::may_be_last`).
+    /// client whose request is used, and whether the next request to the upstream may be the last
+    /// that succeeds, for example because a token expires (`PullClients::may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
         match call {
             Call::PullPiece(request) => {
@@ -334,7 +339,8 @@ impl PullIo {
                 self.clients.pause(pause.registry, now + left);
                 let best = self.clients.best();
                 if best.is_some_and(|best| best.tag != pause.registry) {
-                    // Retry as soon as possible. The next call names the other client.
+                    // Ask the home again as soon as possible. That call has the tag of the other
+                    // client, which this pause does not cover.
                     *paused = Added::default();
                     *retry_after = Duration::ZERO;
                 } else if best.is_some() && left > times::GONE {
