@@ -25,8 +25,9 @@ const PROGRESS_BALANCE_MIN: f64 = CLUSTER_BURST * 0.75;
 /// would otherwise all announce at once, before they hear of each other.
 const LOW_BALANCE: f64 = CLUSTER_BURST * 0.25;
 /// A new member does not know how much of the budget the cluster has spent. In a cluster with more
-/// members than this, it counts each of its own events as the number of members divided by this. It
-/// does so for as long as an empty budget takes to refill.
+/// members than this, it counts each of its own events as the number of members divided by this.
+/// That keeps many members that start together from each spending a whole budget. The higher cost
+/// applies for as long as an empty budget takes to refill.
 const MEMBERS_AT_COST: f64 = 16.0;
 
 /// The sustained rate of one node, in events per second.

@@ -56,7 +56,9 @@ pub enum Open {
     Introduce,
     /// A request about images by name follows. The agent's `images` crate defines it.
     Images,
-    /// A message about wrong bytes. The response is one `bool`.
+    /// A message about wrong bytes. The response is one `bool`: whether the receiver has recorded
+    /// the notice (`Served`), refuses the request (`Resumes`), or has discarded a copy
+    /// (`WrongPieces`).
     Damage(DamageNotice),
     /// Requests consecutive pieces on a turn that
     /// [allows it](crate::upload::TurnTicket::allows_batch). The response is that to `Piece`,
@@ -194,7 +196,7 @@ pub struct Holder {
     pub have: Bitmap,
 }
 
-/// A message about wrong bytes that have left a member.
+/// A message about wrong bytes that a member may have passed on to clients or peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DamageNotice {
     /// To the homes of a task: clients may have received wrong bytes of it.

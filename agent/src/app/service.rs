@@ -123,8 +123,8 @@ impl Service {
                 stream = self.socket.accept() => {
                     if let Some(successor) = self.serve_hot_restart(stream).await? {
                         // The successor's process ID is only known if it runs in the same PID
-                        // namespace. It then becomes the service's main process, and feeds the
-                        // watchdog.
+                        // namespace. The successor then becomes the main process of the systemd
+                        // service, and feeds systemd's watchdog.
                         if successor.process.is_some() {
                             drop(watchdog);
                             self.retire(successor).await;
@@ -180,7 +180,8 @@ impl Service {
     }
 
     /// Replaces the agent within this process. A failure is recorded as a degradation of this
-    /// `kind`. Returns an error only if the old agent cannot be restarted either.
+    /// `kind`, which the health checks then show. Returns an error only if the old agent cannot be
+    /// restarted either.
     async fn replace(&mut self, kind: Degradation) -> anyhow::Result<()> {
         let running = self.agent.setup.config.clone();
         let file = self.file.clone();

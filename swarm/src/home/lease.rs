@@ -17,12 +17,13 @@ use crate::speedup::{self, Speedup};
 use crate::times;
 use crate::tuning::Tuning;
 
-/// A fetcher may read the next batch of a run while fewer pieces than this are in flight for that
-/// run. For the home, a run with no more than this many outstanding pieces is about to end.
+/// A fetcher reads a run from the upstream's response, a few pieces at a time. It starts the next
+/// read while fewer than this many pieces of its earlier reads have yet to be stored. For the home,
+/// a run with no more than this many outstanding pieces is about to end.
 pub const READ_AHEAD_PIECES: u32 = 2;
 
-/// Concurrent runs allowed for a task's only member. It opens that many only if they raise
-/// throughput.
+/// Concurrent runs allowed for a member that is the only one to download a task. It opens that many
+/// only if they raise throughput.
 pub const RUNS_ALONE_MAX: usize = 16;
 
 /// The number of runs for a large blob in a single-member cluster: few requests, but enough to read
@@ -45,7 +46,7 @@ pub struct Leases {
     first_granted_at: Option<Instant>,
     silence: SilenceEstimator,
     speedup: Speedup,
-    /// Whether the upstream has asked a fetcher for a pause.
+    /// Whether the upstream has asked a fetcher for a pause: a backoff, usually with `Retry-After`.
     has_backed_off: bool,
 }
 
@@ -63,7 +64,7 @@ struct ActiveLease {
     last_piece_at: Instant,
     /// The fetcher's last sign of life.
     last_seen: Instant,
-    /// Whether the run started under another home's lease.
+    /// Whether the run had started before this lease, under another home's lease or without one.
     adopted: bool,
     /// Whether the fetcher reads the whole blob in one response, because its registry serves no
     /// ranges.
@@ -214,9 +215,10 @@ impl Leases {
         self.has_backed_off = true;
     }
 
-    /// Returns the time within which more runs may be allowed, or `None` if the limit cannot rise.
+    /// Returns the longest delay after which a member that got no lease should ask again, because
+    /// the limit on concurrent runs may have risen by then. Returns `None` if no rise is expected.
     /// Runs show early whether more of them are faster, so a rise becomes less likely as time
-    /// passes. The returned time therefore grows with the age of the first lease.
+    /// passes. The delay therefore grows with the age of the first lease.
     #[must_use]
     pub fn limit_changes_within(&self, now: Instant) -> Option<Duration> {
         if self.has_backed_off || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
@@ -244,7 +246,8 @@ impl Leases {
         self.active.values().any(|lease| lease.fetcher == node)
     }
 
-    /// Counts the runs that `node` is reading, except those whose last pieces are in flight.
+    /// Counts the runs that `node` is reading, except those that are about to end (see
+    /// `READ_AHEAD_PIECES`).
     #[must_use]
     pub fn active_runs(&self, node: NodeId) -> usize {
         self.active
@@ -371,10 +374,11 @@ impl Leases {
         self.remove_finished();
     }
 
-    /// Removes from the leases the pieces that another home of the task newly `claims`, as held or
-    /// leased by its members, so that they are not fetched twice. A lease from [`Self::adopt`]
-    /// continues until that home's members `have` its pieces, because the run probably started
-    /// under that home, which relies on it.
+    /// A task has several homes while members disagree about which is its home. This removes from
+    /// the leases the pieces that another such home newly `claims`, as held or leased by its
+    /// members, so that they are not fetched twice. A lease from [`Self::adopt`] continues until
+    /// that home's members `have` its pieces, because the run probably started under that home,
+    /// which relies on it.
     pub fn cede(&mut self, claims: &Bitmap, have: &Bitmap) {
         for lease in self.active.values_mut() {
             lease

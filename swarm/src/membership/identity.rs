@@ -2,8 +2,8 @@
 //!
 //! A [`SwimIdentity`] takes about 35 bytes in postcard. The number of identities that fit in a
 //! packet determines how fast a cluster converges, so names and zone labels are exchanged only when
-//! peers first talk. Gossip trusts any holder of the secret. A member proves its key when peers
-//! connect.
+//! peers first talk. Gossip accepts any identity from a sender that has the cluster's secret. A
+//! member proves that it owns the key behind its id only when peers connect.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

@@ -1,5 +1,5 @@
-//! Verifies, deduplicates and forwards darter's events about tasks, which foca gossips as custom
-//! broadcasts.
+//! Verifies, deduplicates and forwards darter's events about tasks, which foca (the library that
+//! implements SWIM) gossips as custom broadcasts.
 //!
 //! An event is encoded as a version byte followed by the signed event in postcard. Unknown
 //! encodings are dropped rather than forwarded, since their signature cannot be checked.

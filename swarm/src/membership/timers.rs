@@ -1,5 +1,5 @@
-//! foca's timers, in the order that it requires: by deadline, then by kind. A probe thus fires
-//! before its own timeout even if the caller polls late.
+//! The timers of foca, the library that implements SWIM, in the order that foca requires: by
+//! deadline, then by kind. A probe thus fires before its own timeout even if the caller polls late.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -39,8 +39,8 @@ impl Node {
         let Some(OpenRequest { to, kind, .. }) = self.requests.remove(&number) else {
             return;
         };
-        // Neither the success nor the failure of an update to another home affects which homes this
-        // node uses.
+        // As a home, this node exchanges updates with any other home of the same task. Neither the
+        // success nor the failure of such an update affects which homes this node uses.
         if !matches!(kind, RequestKind::HomeUpdate) {
             self.home_responded(to);
         }
@@ -152,7 +152,8 @@ impl Node {
     ) -> RequestNumber {
         self.mark_active(now);
         self.last_request.0 += 1;
-        // An offer of a session gets more time, because it may need two handshakes.
+        // An offer of a session gets more time, because opening a connection to the peer may take
+        // two handshakes (see `Transport::open`).
         let timeout = match kind {
             RequestKind::Session(_) => times::TIMEOUT,
             _ => times::GONE,
@@ -206,6 +207,7 @@ impl Node {
     }
 
     /// Records that `member` was unreachable. A member that has left is not expected to respond.
+    /// Nothing is recorded either if this node's own process has just stalled.
     pub(super) fn member_failed(&mut self, member: NodeId, view: &dyn NodeView, now: Instant) {
         if member != self.id && view.is_member(member) && !self.has_stalled(now) {
             let others = view.members().saturating_sub(1);
@@ -215,8 +217,8 @@ impl Node {
         }
     }
 
-    /// Records that `member` did not answer a call. `packets_at_send` was its packet count at the
-    /// call.
+    /// Records that `member` did not answer a call. `packets_at_send` is the number of packets that
+    /// this node had received from `member` when it sent the call.
     fn home_failed(
         &mut self,
         member: NodeId,

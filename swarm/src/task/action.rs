@@ -36,7 +36,7 @@ pub enum Action {
         /// The request.
         request: ReportPieceRequest,
     },
-    /// Call ReportError.
+    /// Call ReportError, to tell the home that a peer has failed to deliver pieces.
     Blame {
         /// The home to call.
         home: NodeId,
@@ -60,7 +60,7 @@ pub enum Action {
         /// The peer.
         peer: NodeId,
     },
-    /// Cancel the request that starts at a piece.
+    /// Cancel the request to a peer for the consecutive pieces that start at `piece`.
     Cancel {
         /// The peer.
         peer: NodeId,

@@ -96,7 +96,8 @@ impl UploadSlots {
             self.stale_uploads -= 1;
             return;
         }
-        // Correct for the extra uploads allowed for latency, which slow each one down.
+        // A long round trip allows extra uploads beyond `allowed` (see `latency`). They slow each
+        // upload down, so the duration is scaled to what it would be without them.
         let duration = duration.mul_f64(self.allowed as f64 / concurrent.max(self.allowed) as f64);
         self.samples.push((duration, bytes));
         if self.samples.len() == SAMPLES {
@@ -125,8 +126,8 @@ impl UploadSlots {
     /// `share` is its ratio to the download rate.
     fn evaluate(&mut self, upload_rate: f64, share: f64) {
         if let Some((baseline_slots, baseline_rate)) = self.baseline.take() {
-            // Halfway between the rates expected if both numbers saturate the link and if neither
-            // does.
+            // If both numbers of slots saturate the link, the rate stays the same. If neither does,
+            // the rate is proportional to the number. The threshold is halfway between those rates.
             let threshold =
                 baseline_rate * (1.0 + self.allowed as f64 / baseline_slots as f64) / 2.0;
             // Keep the direction after an improvement, and reverse it otherwise.

@@ -1,4 +1,5 @@
-//! A Bloom filter with which one frame can request the facts of thousands of images.
+//! A Bloom filter with which one frame (a message to another member) can request the facts of
+//! thousands of images.
 
 use serde::{Deserialize, Serialize};
 

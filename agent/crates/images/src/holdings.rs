@@ -1,6 +1,7 @@
 //! Which nodes have which tasks, and what the manifests among those tasks list. `darter images`
 //! needs that for the images whose blobs are spread over several nodes, or have a task per
-//! repository, as those of an untrusted registry do.
+//! repository. The blobs of an untrusted registry, which the configuration does not list, have such
+//! tasks.
 //!
 //! Reading a manifest through the swarm would copy it to this node. So a member that already has
 //! the manifest reads it, and replies with its entries.

@@ -1,7 +1,8 @@
-//! The images of this node: containerd's, those pulled through the agent, and those that it keeps.
+//! The images of this node: containerd's, those pulled through the agent, and those that it
+//! *keeps*, which means that it pins them in its cache for the cluster (see `keep`).
 //!
 //! The inventory stores only the images' names and digests. Each lookup checks that the blobs are
-//! still present.
+//! still present. The *parts* of an image are its manifests and blobs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,12 +32,13 @@ const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
 /// How long containerd has to list its images. A busy one with thousands takes seconds.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a caller waits for a running query before it uses the last list. Another member may be
-/// waiting for the caller.
+/// How long a caller waits for a running query before it uses the last list. The wait is short,
+/// because the caller may be answering another member's request.
 const RUNTIME_WAIT: Duration = Duration::from_secs(1);
 
-/// How long an order to keep a newly imported image waits for its blobs to be hashed, which the
-/// agent must do before it shares a blob of containerd. That is enough for 4 GiB.
+/// How long this node waits for an image's blobs to be hashed, before it asks other nodes to keep
+/// the image. The agent shares a blob of containerd only after it has hashed the blob. This time is
+/// enough for 4 GiB.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause between two checks of whether those blobs have been hashed.
@@ -65,6 +67,7 @@ pub(crate) struct Inventory {
     /// containerd's images as the pod's init container has listed them. It is empty if the agent
     /// has containerd's socket.
     listed: Vec<ImageRecord>,
+    /// The image names in containerd whose pull the agent has not seen.
     pub(crate) unseen: UnseenNames,
     /// Why the last query to containerd failed, if it did.
     problem: Mutex<Option<String>>,
@@ -247,17 +250,19 @@ impl Inventory {
                 named_at,
                 root,
             } = record;
-            // A record that is not containerd's comes from a fact. If that fact comes from the
-            // agent's own request (see `confirm`), its time is not that of a pull. The image then
-            // keeps the time at which containerd named it.
+            // A record that is not containerd's comes from a fact. The agent may itself have asked
+            // the registry about an image that containerd already had (see `confirm`). The time of
+            // the resulting fact is not that of a pull. The image then keeps the time at which
+            // containerd named it.
             let named_at = match self.unseen.named_at(&name, root.digest) {
                 Some(by_runtime) if !in_runtime => by_runtime,
                 _ => named_at,
             };
             // An *entry* is a manifest or a blob that a manifest lists. All entries of containerd's
             // own images count. In any other image, an entry counts only if the registry has served
-            // it, and with the same media type. A registry checks that layers are in the repository
-            // only if it treats their manifest as an image.
+            // it, and with the same media type. The type matters because a registry checks that
+            // layers are in the repository only if it treats their manifest as an image. Any other
+            // manifest could list another repository's private blob.
             let is_served = |part: ImageContent| match served.get(&name.with_digest(part.digest)) {
                 _ if in_runtime => true,
                 _ if part.manifest.is_none() => {

@@ -101,7 +101,8 @@ pub(crate) struct RequestNotes {
     pub(crate) has_failed: AtomicBool,
     /// Whether the last such error was a 429.
     pub(crate) is_rate_limited: AtomicBool,
-    /// Whether a search after such an error has found no node with the manifest.
+    /// Whether the cluster has been asked for the manifest after such an error, and no node had it.
+    /// The request then does not wait for the manifest again.
     pub(crate) is_manifest_absent: AtomicBool,
     /// The body of a request for a token, which each attempt sends.
     pub(crate) token_form: OnceLock<Bytes>,

@@ -68,8 +68,8 @@ const OPEN_RANGE_BYTES_MAX: u64 = 16 << 20;
 /// <https://github.com/boto/s3transfer/blob/develop/s3transfer/download.py>
 const SINGLE_REQUEST_BYTES_MAX: u64 = 8 << 20;
 
-/// The limit on the signed ranges that the swarm serves at a time. It leaves half of a node's pulls
-/// to images. The store serves further ranges.
+/// The limit on the signed ranges that the swarm serves at a time. Each is a pull, so this leaves
+/// half of a node's limit on concurrent pulls to images. The store serves further ranges.
 const RANGES_MAX: usize = 256;
 
 /// How long a signed range waits for the swarm's first bytes, before the store serves it. Most
@@ -130,8 +130,8 @@ impl Adapter for S3Request<'_> {
         Box::pin(async move {
             let reply = self.reply().await.inspect_err(|failure| {
                 let signature = Signature::parse(client_request.url(), client_request.headers());
-                // After a refusal, no earlier response may count for this signer, here or
-                // elsewhere.
+                // After a refusal, the object's description must not be used for this signer again.
+                // So this node forgets it, and erases the note that other nodes read.
                 if failure.refusal().is_some()
                     && let Some(signature) = signature
                 {
@@ -200,7 +200,8 @@ impl S3Request<'_> {
             .forwarder
             .forward(client_request, None)
             .await?;
-        // A HEAD does not show that the signer may use the object's KMS key.
+        // A HEAD does not show that the signer may use the KMS key with which an object is
+        // encrypted. So such an object is not remembered.
         if let Some(object) = ObjectVersion::from_response(&reply.response)
             && !object.needs_kms()
             && let Some(signature) = signature
@@ -282,8 +283,8 @@ impl S3Request<'_> {
         if length_of(&range) > bytes_max {
             return Ok(Reply::bypassed(response, MissReason::Unusual));
         }
-        // The response has shown the grant. It is dropped, so that the swarm fetches the range once
-        // for all nodes.
+        // The response has shown that the store grants the range. The response is dropped, so that
+        // the swarm fetches the range once for all nodes.
         drop(response);
         self.open_range(signer, object, range).await
     }

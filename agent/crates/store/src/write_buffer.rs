@@ -7,8 +7,12 @@
 //! does not fit goes to its blob's file, so nothing ever waits for memory.
 //!
 //! Only stream-only blobs, which the cache does not keep because its disk is too slow, may exceed
-//! the budget, by an amount that is called the *overdraft*. `stream_only` defines their two kinds,
-//! transient and truncated. `disk_latency` defines when the disk is *behind*.
+//! the budget, by an amount that is called the *overdraft*. There are two kinds (see
+//! `stream_only`). A *transient* blob frees each piece once it is read and hashed. A *truncated*
+//! blob ends its readers early, and they read the rest from other tasks.
+//!
+//! The disk is *behind* while writes wait for it most of the time (see `disk_latency`). Otherwise
+//! it *keeps up*.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -117,8 +121,9 @@ impl WriteBuffer {
     pub(super) fn new(task: &TaskId, configured: u64, usage: &BufferUsage) -> Option<Self> {
         let bytes_max = configured.min(memory_budget(Path::new("/"), usage.bytes()));
         usage.shared.max.store(bytes_max, Ordering::Relaxed);
-        // A task without a digest is never replaced by a runtime's copy (see `writeback`), so a
-        // large file would fill the buffer and stay there.
+        // A layer leaves the buffer as soon as the container runtime has stored its own copy (see
+        // `writeback`). That never happens to a task without a digest, so a large file would fill
+        // the buffer and stay there.
         let usual_bytes_max = match task.content() {
             Some(_) => bytes_max,
             None => FILES_BYTES_MAX.min(bytes_max / 2),

@@ -51,8 +51,8 @@ const STREAMS_MAX: u32 = 256;
 /// The receive window of one stream: 30 ms at 1 Gb/s. Larger pieces do not stall, because they are
 /// read as they arrive.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
-/// The largest receive window of a connection. The pool gives each connection its share of
-/// [`RECEIVE_BUDGET_BYTES`].
+/// The largest receive window of a connection. The connection pool (`pool`) gives each connection
+/// its share of [`RECEIVE_BUDGET_BYTES`].
 const WINDOW_BYTES_MAX: u32 = 8 * 1024 * 1024;
 /// The smallest receive window, which a connection has until it is authenticated: 64 MB/s at a
 /// round trip of 1 ms.

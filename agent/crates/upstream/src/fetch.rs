@@ -52,8 +52,8 @@ impl Upstream {
     }
 
     /// Fetches bytes that a response to a client is waiting for. It takes no slot, because the
-    /// fetches that hold the slots may be throttled on purpose. The number of such responses bounds
-    /// these fetches.
+    /// fetches that hold the slots may be read slowly on purpose, and so hold them for long. The
+    /// number of such responses bounds these fetches.
     pub async fn fetch_urgent(
         &self,
         request: &UpstreamRequest,

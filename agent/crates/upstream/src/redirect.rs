@@ -2,7 +2,8 @@
 //!
 //! An upstream's *storage* is the other server to which it redirects downloads, such as S3 or a
 //! CDN. A request's *destination* is the URL to which its redirects must lead (see
-//! `UpstreamRequest::destination`).
+//! `UpstreamRequest::destination`). A *cached target* is the URL to which the upstream has recently
+//! redirected the same request, usually a signed URL of its storage (see `redirect_cache`).
 
 use std::ops::Range;
 
@@ -43,7 +44,8 @@ impl FollowedResponse {
         redirect_to_registry(&self.url, self.by_requested_server)
     }
 
-    /// Returns whether the response is successful and has the required version.
+    /// Returns whether the response is successful and has the version of the file that `request`
+    /// requires, if it requires one.
     #[must_use]
     pub fn has_version(&self, request: &UpstreamRequest) -> bool {
         let version = request.version.as_ref();
@@ -379,8 +381,8 @@ struct Hop {
 }
 
 impl Hop {
-    /// Returns a request to a host that a redirect has named. Such a host must not be able to lead
-    /// the agent's credentials anywhere.
+    /// Returns a request to a host that a redirect has named. The request is anonymous. Otherwise
+    /// that host could get the agent's credentials sent to a server of its choice.
     fn to_other_host(target: UpstreamTarget) -> Self {
         Self {
             target,

@@ -1,7 +1,8 @@
 //! Calls the model hub's API once for the whole cluster.
 //!
-//! The listing and the descriptions of a commit never change, and the proxy saves them as documents
-//! that all nodes can read. When many nodes need one at the same time, a *note* shows that one of
+//! The listing and the descriptions of a commit never change, and the proxy saves them as
+//! *documents*: small responses whose body is in the cache and whose headers are a fact, so that
+//! all nodes can read them. When many nodes need one at the same time, a *note* shows that one of
 //! them is fetching it. A note is a short text that a home stores for the cluster, here under an ID
 //! derived from the document's URL. A lost note only causes a further call to the hub.
 
@@ -26,7 +27,7 @@ use crate::preheat::error::FetchError;
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How often a waiting node reads the note. This is also the time that a fetched document gets to
-/// reach its homes.
+/// become known to other members.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long a node waits after writing the note, before it reads the note again. Several nodes may
@@ -111,8 +112,9 @@ impl HubApi for SharedApi<'_> {
 
     async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
         let is_at_commit = url.path().split('/').any(is_commit);
-        // The naming of the tasks is looked up for each URL, because the later pages of a renamed
-        // repository's listing are saved under its new name.
+        // `names` gives the task under which a document is saved, which depends on its repository.
+        // It is looked up for each URL, because the later pages of a renamed repository's listing
+        // are saved under its new name.
         let names = self.client.hub_documents(url.clone());
         let Some(names) = names.filter(|_| is_at_commit) else {
             return self.client.call_hub(url).await;

@@ -1,4 +1,5 @@
-//! The downloader's inputs from the upstream, and what it can tell about the upstream's health.
+//! The downloader's inputs from the upstream, and what it can tell about the upstream's health. In
+//! names, *origin* means the upstream.
 
 use std::time::Instant;
 
@@ -113,7 +114,8 @@ impl Downloader {
         self.upstream.policy.is_failing() && !self.have().contains(piece) && !self.is_offered(piece)
     }
 
-    /// Whether a backoff, or a pause that the home has reported, delays requests to the upstream.
+    /// Whether this node's own backoff, or one that the home has passed on from another member,
+    /// delays requests to the upstream.
     #[must_use]
     pub fn is_upstream_paused(&self, now: Instant) -> bool {
         self.upstream.policy.retry_at().is_some_and(|at| now < at)
@@ -147,7 +149,8 @@ impl Downloader {
             && self.link.has_named_holders()
     }
 
-    /// Returns the ranges that a new run of a scattered pull consists of. Such a run needs no
+    /// Returns the ranges that a new run of a *scattered* pull consists of. Such a pull fetches
+    /// many separate ranges with one request (see `scatter`). Its run needs no
     /// [`crate::task::Action::ReadBatch`], and its pieces may arrive in any order.
     #[must_use]
     pub fn scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {

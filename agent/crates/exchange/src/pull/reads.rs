@@ -1,6 +1,10 @@
 //! What this node remembers about the reads of its clients: which ranges they have read, which
 //! members have those ranges, and which files are being read in parts or segments.
 //!
+//! A *part* is a slice of a large file, and a *segment* a slice of a file of unknown length. Each
+//! is a task of its own. An *excerpt* is a second task with a blob's bytes in small pieces, through
+//! which peers share short ranges.
+//!
 //! `plan` decides later reads from these records. All of them are bounded, and a forgotten entry
 //! costs at most a repeated request.
 
@@ -35,8 +39,9 @@ const SCAN_READS_MIN: u32 = 3;
 /// forgotten.
 const LARGE_FILES_MAX: usize = 64;
 
-/// The number of blobs for which this node remembers whether only container runtimes have read them
-/// (see `redundant`). A forgotten blob stays in the cache.
+/// The number of blobs for which this node remembers whether only container runtimes have read
+/// them. A runtime does not ask for a layer twice, so such a blob need not be written to the cache
+/// if enough other nodes keep it (see `redundant`). A forgotten blob stays in the cache.
 const USES_MAX: usize = 4096;
 
 /// The recent reads of this node's clients.
@@ -101,7 +106,8 @@ pub(super) struct PartInUse {
 }
 
 impl Reads {
-    /// Reads the list of split tasks that an earlier agent has saved in `directory`.
+    /// Reads the list of split tasks (see `Self::split_tasks`) that an earlier agent has saved in
+    /// `directory`.
     pub(super) fn load(directory: &Path) -> Self {
         Self {
             recent: LruTable::default(),

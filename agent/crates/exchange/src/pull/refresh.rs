@@ -28,7 +28,7 @@ pub(super) struct Refresh {
     request: BlobRequest,
     /// Whether a pull was already fetching pieces for another reader.
     was_running: bool,
-    /// The pieces that were stored.
+    /// The pieces that this node had stored before the request.
     held: Option<Bitmap>,
 }
 

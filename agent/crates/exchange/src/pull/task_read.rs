@@ -27,7 +27,8 @@ pub(super) enum TaskRead {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Delivered {
     pub(super) length: u64,
-    /// The CRC-32 of those bytes, if the client reads a whole blob that has not been verified.
+    /// The CRC-32 of those bytes, if the client reads a whole blob that has not been verified. It
+    /// shows whether the copy that supplies the rest begins with the same bytes.
     pub(super) checksum: Option<u32>,
 }
 
@@ -59,8 +60,9 @@ impl TaskRead {
         range.start.saturating_add(delivered_bytes)..range.end
     }
 
-    /// Returns whether this reads all of a blob or file. All of a part (see `parts`) does not
-    /// count, because the digest of its file checks it.
+    /// Returns whether this reads all of a blob or file. A *part*, which is a slice of a large file
+    /// that is a task of its own, does not count even if all of it is read. The digest of the whole
+    /// file checks its bytes (see `parts`).
     pub(super) fn is_whole(&self) -> bool {
         match self {
             Self::Blob(request) => request.is_whole() && request.origin.part.is_none(),

@@ -1,4 +1,5 @@
-//! Offers turns to a peer, one at a time, for as long as it requests them.
+//! Offers turns to a peer, one at a time, for as long as it requests them. A *turn* is this node's
+//! offer to upload pieces to that peer now. The node's loop decides whose turn is next.
 
 use std::collections::VecDeque;
 
@@ -145,7 +146,9 @@ async fn wait_for_offer(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<
     let limit = &uploader.pulls.context.limits.upload;
     let mut capacity = std::pin::pin!(limit.wait_for_capacity());
     let mut is_waiting = limit.is_set();
-    // The node is told about the delay every `times::PULSE`, and once more when it ends.
+    // The node's loop is told about the delay every `times::PULSE`, and once more when the delay
+    // ends. The loop would otherwise count the delay as time in which the peer has left the turn
+    // unused.
     while is_waiting {
         is_waiting = timeout(times::PULSE, &mut capacity).await.is_err();
         uploader

@@ -21,7 +21,8 @@ pub enum OfflineGap {
     /// It is private, and the setting `login_ttl` is zero, so no grant of credentials is valid in
     /// an outage.
     LoginsOff,
-    /// Only containerd has it, and its registry is not trusted.
+    /// Only containerd has it, and its registry is not trusted, which means that the configuration
+    /// does not list it.
     Unnamed,
     /// A blob is on none of the members that have replied, but another member may have it.
     Untracked,
@@ -37,7 +38,8 @@ pub enum OfflineGap {
     EarlierRelease,
     /// One of its blobs or manifests is on no node.
     Incomplete,
-    /// It is private, and only the short-lived passwords of a cloud have pulled it.
+    /// It is private, and only the short-lived passwords of a cloud have pulled it. A new node
+    /// would get another password, which has no grant.
     ShortLived,
 }
 

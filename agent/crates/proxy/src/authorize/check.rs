@@ -2,6 +2,9 @@
 //!
 //! An upstream may answer a HEAD and refuse the content, for example to credentials that may only
 //! push. A check with `by_get` therefore asks for the first byte.
+//!
+//! A *verdict* in this file is the result of one check, an `AccessResult`. A *gateway* is a reverse
+//! proxy in front of the upstream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,8 +79,8 @@ pub(super) async fn item(
     let status = followed.response.status();
     if !status.is_success() {
         let verdict = refusal_verdict(followed).await;
-        // The registry may object only to the range. The client's own request then gets the real
-        // response.
+        // The registry may object only to the range. The client's own request is then forwarded,
+        // and gets the real response.
         let may_be_about_range = !item.is_manifest
             && (verdict.is_about_request()
                 || status == StatusCode::FORBIDDEN && head().await.is_some());
@@ -235,8 +238,8 @@ async fn is_content(
 /// Returns the verdict for a response that is no success.
 async fn refusal_verdict(followed: FollowedResponse) -> AccessResult {
     // If the host behind a redirect refuses, the client gets the redirect, so that it can sign in
-    // there itself. That host may be another registry, which has refused only the agent's anonymous
-    // token.
+    // there itself. That host may be another registry, at which the agent signs in anonymously. Its
+    // refusal then says nothing about the client's credentials.
     let status = followed.response.status();
     if let Some(mut redirect) = followed.redirect_for_client()
         && status.is_client_error()

@@ -23,7 +23,7 @@ pub(super) const GATEWAY_HEADERS: [&str; 5] = [
     "x-real-ip",
 ];
 
-/// Longest `Host`: a DNS name and a port. Every link of an index page repeats it.
+/// Longest `Host`: a DNS name and a port. Every link on a page of a package index repeats it.
 const HOST_BYTES_MAX: usize = 253 + 6;
 
 /// Returns whether a request has passed a gateway. A gateway that adds no header may still show

@@ -51,7 +51,8 @@ pub(super) type Answered = (Arc<ClientRequest>, Outcome);
 /// Takes requests through the steps "describe" and "open".
 pub(crate) struct OutcomeResolver {
     pub(crate) adapters: Arc<Adapters>,
-    /// Tells whether any member is in a hot restart.
+    /// Tells whether any member is in a hot restart. That member may be the only one with the facts
+    /// or the bytes for a stale response, so the request may wait for it.
     pub(crate) members: OnceLock<Arc<MemberReports>>,
     late_attempts: BackgroundTasks,
     logged: Expiring<String>,
@@ -76,8 +77,8 @@ impl OutcomeResolver {
     ) -> Answered {
         let upstream = &self.adapters.services.upstream;
         let requests = via.iter().chain([own]);
-        // If the agent signs in for the client, these guards keep the token of its image pull until
-        // the response has ended.
+        // If the agent signs in for the client, it uses one token for all of the client's requests
+        // for an image. These guards keep that token in use until the response has ended.
         let pull_guards: Vec<_> = requests
             .filter_map(|request| upstream.join_image_pull(&request.upstream_request))
             .collect();

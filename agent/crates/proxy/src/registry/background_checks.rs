@@ -12,9 +12,9 @@ use super::request::RegistryRequest;
 use super::withdraw::with_only_credentials;
 use crate::authorize::RepositoryItem;
 
-/// Starts a background check of the client's access to one blob, unless the client is already known
-/// to have access to blobs in this repository. Until that check succeeds, the client that has got
-/// `manifest` has a grant for manifests only.
+/// Starts a background check of the client's access to one blob of the repository, unless the
+/// client is already known to have access to blobs in this repository. Until that check succeeds,
+/// the client that has got `manifest` has a grant for manifests only.
 pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
@@ -52,8 +52,9 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
     let client_request = request.client_request;
     let repository = &request.repository;
     let authorizer = &request.services.authorizer;
-    // The requests of `crate::confirm` have `no-cache`. They are left out, because they check the
-    // platforms themselves at a limited rate.
+    // The agent's own requests about images that containerd already has (`crate::confirm`) have
+    // `no-cache`. They are left out, because the confirmation checks the manifest of each platform
+    // itself, at a limited rate.
     let applies = index.media_type.is_index()
         && client_request.method == Method::HEAD
         && !client_request.is_no_cache()
@@ -73,8 +74,8 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
     for digest in images.confirmer().platforms(index.into()).await {
         let item = RepositoryItem::manifest(digest);
         let key = (repository.clone(), identity, item);
-        // Such an identity needs a grant of its own for each manifest, so another client's check is
-        // of no use to it.
+        // A password or the node identity gets a lasting grant for each image that it pulls. It
+        // needs that grant for each manifest, so another client's check is of no use to it.
         let is_confirmed = if identity.has_image_grants() {
             state.confirmed_platforms.contains(&key)
         } else {

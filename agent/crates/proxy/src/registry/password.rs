@@ -21,7 +21,8 @@ use crate::adapter::Services;
 use crate::authorize::{IdentityProof, OutageIdentity, Repository};
 use crate::outage::RouteInfo;
 
-/// How long a refused client waits for the test, which is repeated while the registry fails.
+/// How long a refused client waits for the test of its password, which is repeated while the
+/// registry fails.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before a test is repeated.

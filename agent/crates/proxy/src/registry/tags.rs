@@ -69,7 +69,8 @@ pub(crate) struct TagQuery {
 }
 
 impl TagQuery {
-    /// Creates a lookup whose result is the same for all clients, such as that of a digest.
+    /// Creates a lookup whose result does not depend on the client's `Accept` headers. `name` takes
+    /// the place of the tag, and may be another text, such as a manifest's digest.
     pub(crate) fn for_all_clients(repository: &Repository, name: &str) -> Self {
         let tag = TagId::new(&repository.registry.to_string(), &repository.name, name);
         Self {
@@ -79,8 +80,8 @@ impl TagQuery {
         }
     }
 
-    /// Tells the tag's home the result. After a failure (`None`), the home lets the waiting members
-    /// go ahead.
+    /// Tells the tag's home the result. After a failure (`None`), the home stops making other
+    /// members wait for this agent's result.
     pub(crate) async fn report(&self, homes: &dyn TagHomes, resolved: Option<DatedTag>) {
         let accepts = self.accepts;
         let update = match resolved {

@@ -1,4 +1,5 @@
-//! Reports which of a runtime's requests have arrived at the agent's ports.
+//! Reports which of a runtime's requests have arrived at the agent's ports. `connection` needs that
+//! for its *test*, in which the runtime is told to pull an image that cannot exist.
 //!
 //! A running agent knows that itself. The first pod on a node has no agent yet, so its init
 //! container listens on those of the agent's ports that are free, for the duration of the test. It

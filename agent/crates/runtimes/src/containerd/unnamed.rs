@@ -204,7 +204,8 @@ fn reason_to_skip(
         return Some("With a hosts.toml, containerd would miss changes of its certificates");
     }
     let (url, table) = first_host(&hosts.document, &setup.agent_url())?;
-    // For a mirror, `upstream::find` gives the reason.
+    // If the first host is a mirror, no reason is returned here. Adding the agent then calls
+    // `upstream::find`, which fails with its own reason if the agent would bypass that mirror.
     if !url.is_empty() && !base(url, table).is_some_and(|base| upstream::is_registry(&base, host)) {
         return None;
     }

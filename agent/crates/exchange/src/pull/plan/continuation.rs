@@ -7,6 +7,10 @@
 //! 2. Another form of the blob, from the cache or from the members.
 //! 3. The rest of the whole response from the upstream (a *takeover*), if the request allows that.
 //!
+//! A *form* is the way in which a range is shared: as the whole blob, as its parts, or as its
+//! excerpt. *Parts* are large slices that are tasks of their own. The *excerpt* is a second task
+//! with the blob's bytes in small pieces, for short ranges.
+//!
 //! Nothing continues a response that may contain wrong bytes.
 
 #[cfg(test)]
@@ -143,7 +147,8 @@ pub(in crate::pull) enum Progress {
 /// The next step of an interrupted read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Continuation {
-    /// Read the rest of a truncated blob in parts, and go on hashing it for its digest.
+    /// After `Cause::Truncated`, read the rest of the blob in parts, and go on hashing it for its
+    /// digest.
     Parts,
     /// Read the rest of the task from the upstream, and log that the cache has failed. The upstream
     /// has this long to respond.
@@ -201,7 +206,8 @@ impl Interruption {
             return Vec::new();
         }
         match (self.supplier, self.cause) {
-            // A successor that stops has a successor itself, behind the same socket.
+            // If the successor is stopping, it is being replaced too. Its own successor is reached
+            // through the same socket.
             (Supplier::Cache, _) | (Supplier::Successor, Cause::Stopping) => {
                 let mut steps = Vec::new();
                 // The successor would fetch a stream-only blob again, onto the same slow disk.
@@ -243,8 +249,8 @@ impl Interruption {
         };
         let is_opening = self.stage == Stage::Opening;
         let failure = match self.cause {
-            // Only the module `audit` can tell whether an excerpt is wrong, and that module tells
-            // the cluster itself.
+            // Only the module `audit`, which checks an excerpt against its blob's digest, can tell
+            // whether an excerpt is wrong. That module tells the cluster itself.
             Cause::WrongBytes if !is_opening && form != Form::Excerpt => {
                 return Some(Continuation::ReportWrongBytes);
             }

@@ -20,7 +20,8 @@ impl Pulls {
         Box::pin(wire::serve(connection, |request| async move {
             match request {
                 Request::Read(read, delivered) => {
-                    // The retired agent sends a checksum if its own copy was not verified.
+                    // The retired agent sends a checksum of the bytes that its client already has,
+                    // if they came from a copy that was not verified.
                     let is_verified =
                         delivered.checksum.is_none() && self.find_complete(&read.task()).is_some();
                     let open = |read| RangeReader::open(self.clone(), read, Consumer::Predecessor);
