@@ -28,7 +28,7 @@ pub struct Pull {
     alone: bool,
     /// The number of sessions with each peer.
     sessions: BTreeMap<NodeId, usize>,
-    /// Whether the home has nominated this node to gossip its progress.
+    /// Whether the home has told this node to gossip its progress.
     advertises: bool,
     /// The progress that was last gossiped, in quarters of the task's pieces.
     advertised: Option<u8>,
@@ -54,8 +54,9 @@ impl Pull {
         self.alone
     }
 
-    /// Stops offering and announcing pieces. The pull continues with `home` as its only home, and
-    /// fetches only `window` pieces ahead of the reader.
+    /// Stops offering and announcing pieces, because the disk is too slow to keep them
+    /// (`node::transient`). The pull continues with `home` as its only home, and fetches only
+    /// `window` pieces ahead of the reader.
     pub(crate) fn withdraw(&mut self, home: NodeId, window: u32, now: Instant) {
         self.alone = true;
         self.advertised = Some(QUARTERS_ALL);

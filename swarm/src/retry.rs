@@ -109,7 +109,9 @@ pub(crate) struct PullState<'a> {
     pub(crate) facts: PullConditions,
     /// The number of pieces held.
     pub(crate) held: u32,
-    /// Whether no piece is wanted at present, or this node's other pulls come first.
+    /// Whether the pull has a reason of its own not to fetch: no piece is wanted at present, it has
+    /// recently waited behind this node's other pulls, or it is a prefetch that is suspended during
+    /// a rate limit.
     pub(crate) is_idle: bool,
     /// Whether bytes from the upstream are arriving.
     pub(crate) is_receiving: bool,
@@ -218,7 +220,7 @@ impl RetryPolicy {
         self.retry_at = self.retry_at.max(Some(until));
     }
 
-    /// Forgets the failures, which were those of another client.
+    /// Forgets the failures, because they occurred with another client's credentials.
     pub(crate) fn reset_failures(&mut self) {
         self.attempts = 0;
         self.failure_count = 0;
@@ -241,8 +243,8 @@ impl RetryPolicy {
         self.is_refused || self.failure_count >= FAILURES_MAX
     }
 
-    /// Returns whether the pull is waiting out a rate limit, and is old enough for other members
-    /// that started at the same time to have joined it.
+    /// Returns whether the pull is waiting out a rate limit, and is old enough to know of any other
+    /// members that began to pull the blob at the same time.
     pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
         self.is_rate_limited
             && self.retry_at.is_some_and(|at| now < at)

@@ -121,9 +121,9 @@ impl PreheatClient {
         api_response(url, saved.await?.response).await.ok()
     }
 
-    /// Returns the naming of the tasks for the documents of the hub's repository that `url` belongs
-    /// to, if the cluster saves them. The documents are the repository's listings, descriptions and
-    /// small files.
+    /// Returns a value that computes the task of each *document* of the hub's repository that `url`
+    /// belongs to. The documents are the repository's listings, descriptions and small files.
+    /// Returns `None` if the cluster does not save them for outages.
     pub(super) fn hub_documents(&self, url: Uri) -> Option<HubDocuments> {
         self.proxy.hub_documents(url, self.headers.clone())
     }

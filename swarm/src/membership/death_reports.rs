@@ -1,9 +1,10 @@
 //! Protects live members from repeated false reports of their death.
 //!
-//! SWIM accepts a death from any member. A live member learns of it and rejoins under a new epoch,
-//! but a persistent liar could keep that member, or all members, out of the cluster. A restarted
-//! agent has a new id, so an id that returns was never dead. The next report of its death therefore
-//! takes effect only after a delay.
+//! SWIM, the gossip protocol, accepts a report of a death from any member. A live member learns of
+//! the report and rejoins under a new *epoch*, a number that tells its new messages from its old
+//! ones. But a persistent liar could keep that member, or all members, out of the cluster. A
+//! restarted agent has a new id, so an id that returns was never dead. The next report of its death
+//! therefore takes effect only after a delay.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,7 +18,8 @@ use crate::lru::LruMap;
 const DEATH_GRACE: Duration = Duration::from_secs(3);
 
 /// Limit on remembered *lost* members, which are those that have been reported dead at some time.
-/// The death of an evicted one is accepted immediately.
+/// Beyond the limit, the least recently used entry is dropped, and the next report of that member's
+/// death is accepted immediately.
 const LOST_MAX: usize = 4096;
 
 /// The members that have been reported dead, and the reports that are delayed.

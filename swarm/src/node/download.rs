@@ -2,7 +2,8 @@
 //!
 //! A *session* is the stream on which two neighbours tell each other which pieces they have. Each
 //! side begins it with an *offer*, which lists its pieces. A *turn* is a neighbour's permission to
-//! request one *batch* of consecutive pieces now.
+//! request one *batch* of consecutive pieces now. A batch occupies a *download slot* while it is
+//! transferred. The slots limit the bytes in flight from peers, for all pulls together.
 
 use std::time::Instant;
 
@@ -45,7 +46,8 @@ impl Node {
         answer
     }
 
-    /// Handles the response to this node's offer, and returns whether the session is open.
+    /// Handles the response to this node's offer of a session, and returns whether the session is
+    /// open.
     pub fn handle_offered(&mut self, number: RequestNumber, theirs: Offer, now: Instant) -> bool {
         let Some((peer, task)) = self.close_offer(number) else {
             return false;

@@ -1,5 +1,9 @@
 //! The node as a home: it answers calls, searches for holders, and informs other homes. A *search*
 //! asks all members whether they hold a task (`search`).
+//!
+//! Members may disagree about a task's home, so that it has several. Those homes send each other
+//! *updates* with their held and leased pieces, so that no piece is leased twice
+//! (`home::swarm::bridge`).
 
 use std::time::Instant;
 
@@ -20,7 +24,8 @@ use crate::wire::{Call, Holder, Reply};
 const DELAYED_MAX: usize = 4096;
 
 /// Limit on unanswered updates to other homes. This covers all updates of several tasks to a few
-/// unresponsive homes. The rest is sent in the next round.
+/// unresponsive homes. Further updates are dropped, and the home sends new ones when they are next
+/// due.
 const UPDATES_IN_FLIGHT_MAX: usize = 64;
 
 impl Node {
@@ -30,7 +35,7 @@ impl Node {
     }
 
     /// Handles a call from a member, which may be this node. Returns `None` if the call waits for a
-    /// search. Its [`NodeMessage::Reply`] with `number` then follows within two pulses.
+    /// search. Its [`NodeMessage::Reply`] with `number` then follows within twice `times::PULSE`.
     pub fn handle_call(
         &mut self,
         from: NodeId,
@@ -198,7 +203,8 @@ impl Node {
     }
 
     /// Tells the home which members have sent packets. Returns whether the home watches any member,
-    /// or a call is still delayed.
+    /// or a call is still delayed. A home *watches* the members whose silence would matter, such as
+    /// those with a lease.
     pub(super) fn pulse_home(&mut self, view: &dyn NodeView, now: Instant) -> bool {
         // A member whose call waited longer would conclude that this home is silent.
         self.answer_delayed(|call| now >= call.since + times::PULSE, view, now);

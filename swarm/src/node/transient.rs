@@ -17,7 +17,7 @@ use crate::wire::{Call, Holder};
 impl Node {
     /// Makes a pull transient, and returns whether that has happened. The pull stays as it is if
     /// its neighbours need it, which is when more of them download the blob than hold it. It also
-    /// stays if it depends on another zone, or already uses no peers.
+    /// stays if it needs pieces from another zone, or already uses no peers.
     ///
     /// `choose_window` is called last. It returns how many pieces to fetch ahead of the reader, or
     /// `None` to keep the pull as it is.

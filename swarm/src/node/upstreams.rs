@@ -1,8 +1,9 @@
 //! Shares a node's runs at each upstream between its pulls.
 //!
 //! Each upstream has a *controller* ([`Concurrency`]) that sets the number of concurrent runs
-//! (range requests). The first credentials that an upstream rate-limits get a controller of their
-//! own, so that they do not slow down other users.
+//! (range requests). Credentials that the upstream rate-limits get a controller of their own, so
+//! that they do not slow down other users. That does not happen while other credentials are limited
+//! too, because the limit then seems to apply to all.
 //!
 //! A *trial* is a short run that measures whether the upstream is far faster than the peers
 //! (`task::upstream_trial`). If it is, the upstream has *won*.
@@ -62,8 +63,9 @@ impl Node {
         has_changed || sample.pause.is_some()
     }
 
-    /// Tells each pull how many runs the others have at its upstream, and returns the pulls that
-    /// continue as a result. The oldest pull gets a free run.
+    /// Tells each pull how many runs the others have at its upstream, and returns the indices of
+    /// the pulls that were waiting for a free run and now resume. If the limit allows one more run,
+    /// the oldest waiting pull gets it.
     pub(super) fn share_run_counts(&mut self, now: Instant) -> Vec<usize> {
         let mut totals: BTreeMap<RegistryTag, usize> = BTreeMap::new();
         for active in &self.pulls {
@@ -93,7 +95,8 @@ impl Node {
         resumed
     }
 
-    /// Drops the controllers that are stale, and updates the upstream trials. Call this every pulse.
+    /// Drops the controllers whose measurements are too old, and updates the upstream trials. Call
+    /// this every `times::PULSE`.
     pub(super) fn pulse_upstreams(&mut self, now: Instant) {
         self.controllers
             .retain(|_, concurrency| !concurrency.is_stale(now));

@@ -1,4 +1,5 @@
-//! One client's progress through one manifest, and the layers that are due to start or stop.
+//! One client's progress through one manifest, and the layers whose prefetch is due to start or
+//! stop. A *prefetch* is the pull of a layer that the client has not requested yet.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -47,14 +48,15 @@ pub(super) struct ListedLayer {
     pub(super) streaming: bool,
     /// When a later layer was first requested.
     pub(super) skipped_at: Option<Instant>,
-    /// The layer's prefetch, until the client takes the layer or the prefetch is cancelled.
+    /// The layer's prefetch, until the client requests the layer or the prefetch is cancelled.
     pub(super) started: Option<StartedLayer>,
-    /// Whether a `Stop` was issued and the prefetch has not ended yet.
+    /// Whether `next_to_stop` has returned the prefetch, which has not ended yet.
     pub(super) stopping: bool,
     /// Whether a prefetch has been started. This prevents a restart until the client requests a new
     /// layer.
     pub(super) tried: bool,
-    /// Wasted prefetched bytes, and the time of the cancellation.
+    /// The bytes that cancelled prefetches of the layer have fetched, and the time of the last
+    /// cancellation.
     pub(super) wasted: Option<(u64, Instant)>,
 }
 
@@ -90,8 +92,8 @@ impl<C, T> ListedManifest<C, T> {
         self.layers.iter().map(|layer| layer.open_requests).sum()
     }
 
-    /// Whether the client could send another request. A client that leaves such a slot unused has
-    /// no more layers to download.
+    /// Whether the client could send another request. That unused capacity is a free *slot*. A
+    /// client that leaves a slot free has no more layers to request.
     pub(super) fn has_free_slot(&self) -> bool {
         match self.order {
             RequestOrder::Manifest => self.open_requests() < self.peak_requests,
@@ -261,7 +263,8 @@ impl<C, T> ListedManifest<C, T> {
             self.unstarted(range)
                 .filter(move |at| self.layers[*at].length <= room)
         };
-        // Only a client that requests layers in any order follows other members.
+        // Layers start early because other members pull them only if the client requests layers in
+        // any order.
         let follows = self.order == RequestOrder::Any;
         let may_start_expected = follows && totals.layers < LAYERS_MAX;
         let may_guess = follows && guesses().count() < GUESSES_MAX;
@@ -322,7 +325,7 @@ impl ListedLayer {
         }
     }
 
-    /// Whether the layer was started and no `Stop` was issued.
+    /// Whether the layer has a prefetch, running or complete, that is not being stopped.
     pub(super) fn is_prefetched(&self) -> bool {
         self.started.is_some() && !self.stopping
     }

@@ -21,7 +21,8 @@ impl Downloader {
         }
     }
 
-    /// Moves to `home`, and fetches only about `window` pieces ahead of the readers from now on.
+    /// Makes `home` the pull's only home, and fetches only about `window` pieces ahead of the
+    /// readers from now on.
     pub(crate) fn handle_window(&mut self, home: NodeId, window: u32, now: Instant) {
         self.link.set_order(vec![home], now);
         self.link.register_again();
@@ -37,8 +38,9 @@ impl Downloader {
         self.move_window(now);
     }
 
-    /// Moves the window along with the furthest reader. The window is lifted if the rest of the
-    /// blob must come in one response, because the upstream could not resume it.
+    /// Moves the window along with the furthest reader. All pieces are wanted instead if the rest
+    /// of the blob must come in one response. That is so if no neighbour offers the last piece, and
+    /// the upstream ignores ranges or may refuse a later request.
     pub(super) fn move_window(&mut self, now: Instant) {
         let furthest = self
             .readers
@@ -115,7 +117,8 @@ impl Downloader {
             .is_none_or(|unwanted| !unwanted.contains(piece))
     }
 
-    /// Returns the first consecutive pieces of a run from the wire that exist and are wanted.
+    /// Returns the first consecutive pieces of `run` that exist and are wanted. The run comes from
+    /// a home's lease, so it may reach beyond the blob.
     pub(super) fn wanted_range(&self, run: PieceRange) -> Option<PieceRange> {
         let mut pieces = self
             .clamp_range(run)?

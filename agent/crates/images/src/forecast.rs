@@ -105,8 +105,8 @@ pub(crate) struct LocatedImage {
     /// Whether a member has not said which blobs it has.
     pub(crate) may_be_elsewhere: bool,
     /// Whether its repository is `shared`, and a search of the nodes by digest finds it. A search
-    /// leaves out the images that are known only from the list of the pod's init container (see
-    /// `listed`).
+    /// leaves out the images that are known only from the list of containerd's images that the
+    /// pod's init container has saved (see `listed`).
     pub(crate) is_found_by_digest: bool,
     /// The digest of the image that a search of the nodes for the name finds, if the repository is
     /// `shared`.
@@ -300,7 +300,9 @@ impl OutagePull<'_> {
         }
         let granted = match self.granted_clients(digest) {
             Ok(granted) => granted,
-            // The agent asks only trusted registries to confirm containerd's images.
+            // The agent asks a registry to confirm the images that containerd already has only if
+            // that registry is trusted. `Unnamed` says that the configuration does not list the
+            // registry as trusted.
             Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
                 return Err(OfflineGap::Unnamed);
             }

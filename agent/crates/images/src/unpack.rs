@@ -51,8 +51,9 @@ pub(crate) struct Unpacker {
     pulls: Arc<Pulls>,
     /// One permit for each image that is being unpacked or is queued.
     job_permits: Semaphore,
-    /// Held by the running job. While nobody holds it, any work lease in containerd (see `leases`)
-    /// is left over from an earlier job, and may be deleted.
+    /// Held by the running job. While nobody holds it, any *work lease* is left over from an
+    /// earlier job, and may be deleted. A work lease keeps containerd from collecting a job's
+    /// unfinished snapshots and layers (see `leases`).
     job_lock: Mutex<()>,
 }
 

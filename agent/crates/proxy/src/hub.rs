@@ -5,8 +5,9 @@
 //! reports the SHA-256 and length, and the swarm serves the bytes. The hub redirects the downloads
 //! of large files to another server, its *storage*. The agent removes those redirects from its
 //! responses, and also the hints that point to Xet (the hub's chunk-based protocol). Clients would
-//! follow both, and bypass the swarm. A client that would resume at the redirect's target is given
-//! the file's URL at its commit instead.
+//! follow both, and bypass the swarm. Some clients resume a download at a redirect's target,
+//! because that URL names one version of the file. Those are redirected to the file's URL at its
+//! commit instead (`pin`).
 
 mod description;
 mod grants;
@@ -560,8 +561,9 @@ impl<'a> HubRequest<'a> {
             self.services.upstream.forget_redirect(&upstream_request);
         }
         let length = Some(file.length);
-        // If the bytes turn out wrong, a client that resumes at a branch could get the rest from
-        // the branch's next commit.
+        // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
+        // a branch's URL could get the rest from the branch's next commit, so `guard` refuses that
+        // request.
         let is_at_branch = file.is_pinned && !pin::is_at_commit(client_request.url());
         Content {
             kind: ContentKind::HubFile,

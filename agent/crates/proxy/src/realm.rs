@@ -8,8 +8,9 @@
 //! contains the client's password, *sealed* (encrypted so that only an agent can read it). When the
 //! client uses the token, the agent signs in with that password.
 //!
-//! Each URL is signed twice, and each password is sealed twice: with the cluster's secret, for any
-//! member, and with the node's own key, for a pull that outlasts a rotation of that secret.
+//! Each URL is signed twice, and each such password is sealed twice. The first time uses the
+//! cluster's secret, so that any member accepts the result. The second uses the node's own key, so
+//! that this node still accepts it if the secret is rotated during a pull.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,8 +131,9 @@ impl RealmKeys {
         let realm = realm.as_ref().map(Uri::to_string).unwrap_or_default();
         let fields = format!("{registry} {prefix} {base_path} {name} {realm}");
         let own_signature = self.own.sign(format!("{fields} {client}").as_bytes());
-        // The signature with the node's own key is appended to the realm's URL as a fragment.
-        // Agents that do not know this signature ignore it there.
+        // The signature with the node's own key is appended to the realm's URL as a fragment. An
+        // agent of a release without this signature takes the fragment for part of that URL, and so
+        // ignores it.
         let text = format!("{fields}#{own_signature} {client}");
         let signature = self.current.sign(text.as_bytes());
         format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text))

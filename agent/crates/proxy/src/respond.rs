@@ -98,9 +98,9 @@ pub(crate) fn record(
     Ok(reply)
 }
 
-/// Records a request in an outage whose image the cluster has withheld on purpose. `why` names
-/// `when_registry_down` or the registry's earlier refusal of this image, and so says more than the
-/// upstream's status.
+/// Records a request in an outage that has got no stale response because the client is not allowed
+/// to have the image. `why` names `when_registry_down` or the registry's earlier refusal of this
+/// image, and so says more than the upstream's status.
 fn record_stale_refused(
     requested: &RequestedItem,
     failure: &Failure,
@@ -109,7 +109,8 @@ fn record_stale_refused(
 ) {
     let misses = &metrics.misses;
     match describe_failure(requested, failure) {
-        // A registry that sends no response may be out of reach for this node alone.
+        // The cause is recorded too. A registry that sends no response may be out of reach for this
+        // node alone, and the operator must then fix that.
         Some((reason, cause)) => {
             misses.record_stale_refused(requested, reason, &format!("{why}. {cause}"));
         }

@@ -1,4 +1,4 @@
-//! The state that a file should have.
+//! The state that `darter node configure` ("this command") wants a file of the node to have.
 
 use std::path::{Path, PathBuf};
 

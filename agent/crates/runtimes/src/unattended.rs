@@ -56,7 +56,8 @@ pub(crate) async fn configure(
         .into_iter()
         .map(|problem| problem.followed_by(rerun_step))
         .collect();
-    // An empty list would tell the agent that the runtime is connected.
+    // An empty list would tell the agent that the runtime pulls through it, which has not been
+    // tested. So the list is removed instead.
     let saved = if is_unobserved && problems.is_empty() {
         problem::forget_problems(&cache).context(PROBLEMS_FILE)
     } else {
@@ -73,8 +74,8 @@ pub(crate) async fn configure(
 struct Written {
     /// The lines of the report.
     lines: Vec<String>,
-    /// Whether the test of `connection` was left out because nothing could report the runtime's
-    /// requests. That is no fault of the node.
+    /// Whether the test that the runtime pulls through the agent (`connection`) was left out,
+    /// because no agent could report the runtime's requests. That is no fault of the node.
     is_unobserved: bool,
 }
 
@@ -92,7 +93,8 @@ async fn write(
     let root = setup.root.clone();
     setup.root = setup.record.view_after_undo(&root);
     let mut plan = plan(&setup)?;
-    // The problems of refused registries are reported first.
+    // A registry is *refused* if it cannot be configured to use the agent. The problems of those
+    // registries are reported first.
     let refused = plan.refused.iter();
     plan.problems.splice(
         ..0,

@@ -190,7 +190,7 @@ impl Store {
                 pinned: Mutex::default(),
             }
         });
-        // The first probe opens the directory and recovers the blobs.
+        // The first call of `probe_disk` opens the directory and recovers the blobs.
         let opened = {
             let _disk = lock(&store.context.disk_lock);
             store.probe_disk()
@@ -207,7 +207,8 @@ impl Store {
     #[must_use]
     pub fn find(&self, task: &TaskId) -> Option<Arc<Blob>> {
         let blob = lock(&self.index).get(task).map(Arc::clone)?;
-        // A runtime deletes its files at any time.
+        // An external blob is always checked, because a container runtime deletes its files at any
+        // time.
         let may_be_gone = blob.is_external()
             || blob.with_state(|state| state.idle(clock::now())) > EXISTENCE_CHECK_INTERVAL;
         if may_be_gone && !blob.exists_on_disk() {
@@ -417,7 +418,8 @@ impl Store {
                     let is_in_cache = state.area != CacheArea::External;
                     // External blobs take no space and are normally not evicted. But a task's id
                     // may include an upstream (`TaskId::claimed`), so any client can add any number
-                    // of tasks for one of the runtime's files. Those must expire.
+                    // of tasks for one of the runtime's files. Such tasks must expire, or their
+                    // number would have no bound.
                     let is_evictable =
                         is_in_cache || (blob.has_compound_id() && state.held_file_offset.is_none());
                     if !is_evictable {

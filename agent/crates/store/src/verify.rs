@@ -4,10 +4,11 @@
 //! the first and the read path the second, so unverified bytes cannot reach the disk, a peer or a
 //! client of the cache.
 //!
-//! A piece is checked against the BLAKE3 digest in its proof on arrival, and again when it is read
-//! from the disk, unless it was verified recently (see `checks`). Pieces in the cache of the module
-//! `memory` have not been read from disk and are not checked again. The SHA-256 or SHA-512 of the
-//! whole blob is computed incrementally, from memory where possible.
+//! A piece's *proof* has its BLAKE3 digest, signed by the member that fetched it from the upstream.
+//! A piece is checked against that digest on arrival, and again when it is read from the disk,
+//! unless it was verified recently (see `checks`). Pieces in the cache of the module `memory` have
+//! not been read from disk and are not checked again. The SHA-256 or SHA-512 of the whole blob is
+//! computed incrementally, from memory where possible.
 //!
 //! Before the caller passes a piece to the store, it verifies either the proof's own signature or
 //! the signature of a member that vouches for the proof (see `guarantees`). That member may also
@@ -181,7 +182,8 @@ impl VerifiedPiece {
         (self.proof, self.bytes)
     }
 
-    /// Returns up to `length` bytes, at most one chunk, starting at blob offset `offset`.
+    /// Returns up to `length` bytes, at most one *chunk* of `CHUNK_BYTES`, starting at blob offset
+    /// `offset`.
     pub(super) fn range(&self, geometry: &Geometry, offset: u64, length: u64) -> VerifiedRange {
         let from = (offset - geometry.offset(self.piece)) as usize;
         let length = chunk_length(geometry, self.piece, offset, length);
@@ -238,7 +240,8 @@ pub(super) fn read_and_verify_piece(
 }
 
 /// Returns whether a stored piece contradicts the digest in its proof, but still matches
-/// `midstates`, which shows that the disk has not changed it.
+/// `midstates`, which shows that the disk has not changed it. The piece was then wrong on arrival,
+/// and passed only because a member vouched for its midstates.
 pub(super) fn is_forged(files: &BlobFiles, piece: PieceIndex, midstates: &PieceMidstates) -> bool {
     read_with_proof(files, piece).is_ok_and(|(proof, bytes)| {
         PieceDigest::of(&bytes) != proof.digest && midstates.states.matches(&bytes)

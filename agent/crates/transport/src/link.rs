@@ -20,7 +20,8 @@ pub(super) struct QuicLink {
     usage: Mutex<LinkUsage>,
 }
 
-/// The live connections by peer, for liveness checks. The pools keep it up to date.
+/// The live connections by peer, with the counters that show whether a peer is alive. The
+/// connection pools of QUIC and of TCP keep it up to date.
 #[derive(Debug, Default)]
 pub(super) struct LiveConnections {
     quic: Mutex<BTreeMap<NodeId, Vec<quinn::Connection>>>,

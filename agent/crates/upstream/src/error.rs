@@ -215,8 +215,8 @@ fn requested_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     Some(pause.min(PAUSE_MAX))
 }
 
-/// Returns the time until an exhausted quota is reset. In `RateLimit`, `r` is the remainder of a
-/// quota and `t` its seconds (draft-ietf-httpapi-ratelimit-headers).
+/// Returns the time until an exhausted quota is reset. In `RateLimit`, `r` is what remains of a
+/// quota, and `t` is the number of seconds until its reset (draft-ietf-httpapi-ratelimit-headers).
 fn quota_reset(headers: &HeaderMap) -> Option<Duration> {
     let values = headers.get_all("ratelimit").iter();
     let quotas = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));

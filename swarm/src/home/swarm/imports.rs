@@ -1,11 +1,16 @@
 //! Decides which member *imports* a piece: takes it from another zone, for all of its own zone.
 //!
 //! Neighbours share a zone, so a piece crosses zones only if the home names a holder there. The
-//! home does that for one member per zone and piece.
+//! home does that for one member per zone and piece. That member is the piece's *importer*, and the
+//! holder is its *exporter*.
+//!
+//! While few members hold the whole blob, those holders are *spared*: once one of them sends a
+//! piece to any member, other zones must import the piece from that member (`exporters`).
 //!
 //! The *caller* is the member whose `PullPiece` call is being answered. The members that it
-//! distrusts (`blame`) count neither as holders nor as importers. So the caller imports a piece
-//! again if its own zone fails to deliver that piece.
+//! *distrusts* are those that it has complained about, those that the home has banned, and itself
+//! (`blame`). They count neither as holders nor as importers. So the caller imports a piece again
+//! if its own zone fails to deliver that piece.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -20,15 +25,15 @@ use crate::task::upstream_trial;
 use crate::{batch, import_mark, times};
 
 /// A member may be importing one piece, plus this many for each that has arrived since its last
-/// call. That window follows the member's rate, so a slow member holds up few pieces. With half of
-/// this value, a member does not fill a link of 25 Gb/s.
+/// call. That limit is the member's *window*. It follows the member's rate, so a slow member holds
+/// up few pieces. With half of this value, a member does not fill a link of 25 Gb/s.
 const WINDOW_GROWTH: usize = 4;
 
 /// Limit on the pieces that a member is importing. Further pieces wait, or go to other members.
 const WINDOW_MAX: usize = 1024;
 
-/// Limit on the runs that one response assigns. Each takes two entries of the response: its range,
-/// and the empty range that marks it as an import (`import_mark`).
+/// Limit on the ranges of consecutive pieces that one response assigns. Each takes two entries of
+/// the response: its range, and the empty range that marks it as an import (`import_mark`).
 const RUNS_MAX: usize = SOURCES_MAX / 2;
 
 /// The state of a zone's imports, as it concerns one caller.
@@ -36,9 +41,11 @@ const RUNS_MAX: usize = SOURCES_MAX / 2;
 struct ImportStatus {
     /// The number of the caller's imports that have yet to arrive.
     pending: usize,
-    /// The number of the caller's imports that have arrived in time since its last call.
+    /// The number of the caller's imports that have arrived since its last call, except those that
+    /// were assigned at least `times::SILENCE` ago.
     arrived: usize,
-    /// The caller's imports whose exporter is slow or has a long queue.
+    /// The caller's *late* imports, which have not arrived within `times::SILENCE`. Their exporter
+    /// is slow or has a long queue.
     late: Vec<PieceIndex>,
     /// The exporters that are late with an import of the zone.
     late_exporters: BTreeSet<NodeId>,
@@ -189,7 +196,8 @@ impl Swarm {
         }
         for source in sources {
             for piece in source.pieces.iter() {
-                // A second exporter does not extend the time, so that other members get their turn.
+                // A second exporter does not postpone the import's expiry. So the piece can go to
+                // another importer if this one keeps failing to get it.
                 let earlier = zone.imports.get(&piece);
                 let import = Import {
                     importer: call.from,
@@ -202,8 +210,9 @@ impl Swarm {
         }
     }
 
-    /// Tells a member that is alone in its zone, once, that another zone pulls the task. It has no
-    /// neighbours, and would otherwise give up on a failing upstream as quickly as a lone pull.
+    /// Tells a member that is alone in its zone, once, that another zone pulls the task. The member
+    /// has no neighbours. It would otherwise conclude that no peer can deliver, and give up early
+    /// if the upstream fails.
     pub(super) fn announce_other_zones(
         &mut self,
         call: &ZoneRequest<'_>,

@@ -35,12 +35,13 @@ pub(super) struct Run {
     pub(super) first_piece_at: Option<Instant>,
     /// When its latest piece arrived, or it started.
     pub(super) last_piece_at: Instant,
-    /// The start of the current measurement of the run's rate, which decides whether it is hedged
-    /// (`hedge`).
+    /// The start of the current measurement of the run's rate, which decides whether a second
+    /// request is sent for its remaining pieces (`hedge`).
     pub(super) measured_since: Instant,
     /// The value of `next` at that time.
     pub(super) measured_from: u32,
-    /// When the run last received bytes, started, or was held back for lack of a lease.
+    /// When the run last received bytes, started, or was kept from reading because it has no lease.
+    /// The timeout counts from this time.
     pub(super) last_active: Instant,
     pub(super) response: ResponseState,
     pub(super) extent: ResponseExtent,
@@ -92,8 +93,8 @@ impl Run {
         }
     }
 
-    /// Whether the run counts towards the limit on runs. One whose last pieces are in flight does
-    /// not, so that the next request overlaps with its end.
+    /// Whether the run counts towards the limit on runs. It does not once its last few pieces are
+    /// being read from the response (`credit`), so that the next request overlaps with its end.
     pub(super) fn is_open(&self) -> bool {
         self.scattered.is_none()
             && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
@@ -107,8 +108,10 @@ impl Run {
         speedup::run_rate(self.next - self.pieces.first.0, elapsed)
     }
 
-    /// Returns the number of pieces that are stored and announced together. A client waits for the
-    /// whole batch, so `count_min` does not apply to a run that is new or slow.
+    /// Returns the number of pieces that are stored and announced together. Such a *batch* has the
+    /// pieces that arrive within `run_batch_time`, and aims for at least `count_min`. A client gets
+    /// no piece until the whole batch has arrived, so a run that is new or slow stores single
+    /// pieces instead.
     pub(super) fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, count_min: u32) -> u32 {
         let in_time = (self.rate() * tuning.run_batch_time.as_secs_f64()) as u32;
         if in_time == 0 {

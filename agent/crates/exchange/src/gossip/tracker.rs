@@ -21,8 +21,9 @@ use super::search::HolderSearch;
 use super::view::AgentView;
 use crate::messages::{tracker_by_messages, unreachable};
 
-/// Blobs per manifest whose homes are dialled before a client requests any. This is more than a
-/// client requests at once, but a list of a thousand layers does not cause a thousand handshakes.
+/// The most blobs of one manifest whose homes are dialled before the client requests any blob. This
+/// is more than a client requests at once, but a list of a thousand layers does not cause a
+/// thousand handshakes.
 const PRECONNECTED_BLOBS_MAX: usize = 16;
 
 /// An input to the node's loop.

@@ -133,8 +133,9 @@ impl ByteAccount {
         counts.reason = counts.reason.max(Some(reason));
     }
 
-    /// Adds the time since the last sample to `wait`. The pulls of a file's parts share the time of
-    /// the last sample, so no time counts twice.
+    /// Takes a *sample*: a running pull calls this regularly with the reason, `wait`, for which its
+    /// next piece is missing. The time since the last sample is added to that reason. The pulls of
+    /// a file's parts share the time of the last sample, so no time counts twice.
     pub(super) fn record_wait(
         &self,
         wait: Wait,

@@ -2,8 +2,9 @@
 //!
 //! A range is read in the [`Form`] in which this node or another member has it. If nobody has it,
 //! the whole blob's task is used, provided that rounding the range up to that task's pieces adds
-//! little. Long reads and whole downloads then share their bytes. Otherwise the excerpt is used.
-//! [`continuation`] decides where a read goes after an interruption.
+//! little. Long reads and whole downloads then share their bytes. Otherwise the blob's *excerpt* is
+//! used, which is a second task with the same bytes in small pieces. [`continuation`] decides where
+//! a read goes after an interruption.
 
 pub(super) mod continuation;
 #[cfg(test)]
@@ -24,7 +25,7 @@ const SURPLUS_DIVISOR: u64 = 4;
 pub(super) enum Form {
     /// One task.
     Whole,
-    /// A task for each part. That needs less space.
+    /// A task for each *part*, a slice of a large file or layer. That needs less space.
     Parts,
     /// A second task with small pieces. That fetches less for a short range.
     Excerpt,
@@ -38,8 +39,8 @@ pub(super) struct RangeRead {
     pub(super) range: Range<u64>,
     pub(super) is_file: bool,
     pub(super) has_digest: bool,
-    /// Whether the task is itself a range of its upstream's file: a part, or a range that the
-    /// request's signature covers.
+    /// Whether the task is itself a range of its upstream's file: a part, or the range of an S3
+    /// request whose signature covers the `Range` header.
     pub(super) is_slice: bool,
     pub(super) intent: Intent,
 }
@@ -65,9 +66,9 @@ pub(super) struct Knowledge {
     /// Whether the range is the rest of a blob that this node stopped storing because of a slow
     /// disk.
     pub(super) is_start_discarded: bool,
-    /// The length of the scan, or series of consecutive ranges, that the range continues. The
-    /// length is in bytes. It is `None` for a whole download, for one of several ranges of a
-    /// request, and after a failure.
+    /// The length in bytes of the *scan* that the range continues. A scan is a series of requests
+    /// for consecutive ranges. The length is `None` for a whole download, for one of several ranges
+    /// of a request, and after a failure.
     pub(super) scanned_bytes: Option<u64>,
     /// The bytes that the upstream would have to send for the range: first if it is read in the
     /// form of a whole download ([`RangeRead::usual_form`]), and second if it is read from the
@@ -108,7 +109,7 @@ pub(super) enum Check {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reread {
     Never,
-    /// Only if a search finds a member that may have served the client the start of the file.
+    /// Only if asking the members finds one that may have served the client the start of the file.
     IfServed,
     Always,
 }
@@ -198,7 +199,8 @@ impl RangeRead {
 
     /// Returns whether the cache must keep its copy, however slow its disk is.
     pub(super) fn needs_stored_copy(&self, sizes: &Sizes) -> bool {
-        // Only this copy's digest covers the earlier bytes of a resumed download.
+        // The bytes that a resuming client got earlier can only be checked by comparing the stored
+        // blob with its digest.
         self.intent.keeps_copy || (self.has_digest && self.resumption(sizes).is_some())
     }
 

@@ -68,7 +68,7 @@ pub(super) struct PullReader {
 }
 
 impl PullReader {
-    /// Reads `range` of a blob that has it.
+    /// Reads `range` of a blob in which that range is already stored.
     pub(super) fn stored(blob: &Arc<Blob>, range: Range<u64>) -> Self {
         Self {
             reader: blob.reader(range),
@@ -182,7 +182,8 @@ impl PullReader {
             // Stored bytes are served even if the pull has failed since.
             biased;
             bytes = self.reader.next() => match bytes {
-                // The pull that discarded the blob has the actual error.
+                // `Gone` only says that the blob was discarded. If the pull has discarded it, the
+                // pull's own error says why.
                 Err(StoreError::Gone) => {
                     let error = handle.wait_for_end().await;
                     error.or(Some(StoreError::Gone.into()))

@@ -1,10 +1,10 @@
-//! Opens the rest of a task at a new *supplier*, the successor or the upstream, after another
-//! supplier has delivered its start.
+//! Opens the rest of a task at a new *supplier* of bytes, after another supplier has delivered its
+//! start. The new one is the upstream, or the *successor*: the agent that has replaced this one.
 //!
-//! A client that reads a whole blob relies on the agent to verify it, but the first supplier has
-//! left before that check. So the new supplier also reads the whole blob a second time. The last
-//! bytes are withheld from the client until that second read has passed its checks, and has matched
-//! the bytes that the client has received.
+//! A client that reads a whole blob relies on the agent to verify it, but that check comes at the
+//! blob's end, which the first supplier has not reached. So the new supplier also reads the whole
+//! blob a second time. The last bytes are withheld from the client until that second read has
+//! passed its checks, and has matched the bytes that the client has received.
 
 use std::future::ready;
 use std::sync::Arc;

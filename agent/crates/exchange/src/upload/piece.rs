@@ -2,6 +2,7 @@
 //!
 //! Two kinds of [`Shortcuts`] may go along, which make a piece cheaper to verify. *Midstates* are
 //! internal states of SHA-256 within a piece, so that its sections can be hashed in parallel. A
+//! piece's *proof* is a signature over its hash, by the member that fetched it from the upstream. A
 //! *voucher* is one signature for the proofs of a whole batch.
 
 use std::sync::Arc;
@@ -127,8 +128,8 @@ impl Uploader {
             }
             sent_bytes += u64::from(length);
         }
-        // The slot is held until the bytes are delivered, so that the next upload does not compete
-        // with them for the link.
+        // The upload slot is held until the bytes are delivered, so that the next upload does not
+        // compete with them for the link.
         stream.finish_and_wait().await?;
         let duration = began.map_or(Duration::ZERO, |began| began.elapsed());
         context.limits.upload.count(sent_bytes);

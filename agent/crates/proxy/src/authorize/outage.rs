@@ -56,7 +56,9 @@ const IMAGE_LEVELS: usize = 3;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StaleTerms {
     pub(crate) policy: WhenRegistryDown,
-    /// Whether the grants of the node identity count for the client, besides its own.
+    /// Whether the grants of the node identity count for the client, besides the client's own. The
+    /// *node identity* is the cloud role behind the passwords of the kubelet's credential
+    /// providers.
     pub(crate) has_node_identity: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Records a hub's responses as facts, from which stale responses are built in an outage.
+//! Records a model hub's responses as facts, from which stale responses are built in an outage.
 //!
 //! A branch is recorded with its newest known commit, and everything else is stored by commit. A
 //! client therefore never gets a mix of versions.
@@ -67,7 +67,8 @@ impl HubFacts {
             return None;
         }
         let resource = HubResource::parse(hub, client_request.url())?;
-        // A query with an unknown parameter may contain credentials, so it is part of the identity.
+        // A query with an unknown parameter may contain credentials, so it is part of the identity
+        // under which the client's grants are recorded.
         let query = client_request
             .url()
             .query()
@@ -191,7 +192,8 @@ impl HubFacts {
         })
     }
 
-    /// Records the task of a file without a SHA-256, once all of it has streamed to the client.
+    /// Records the task of a file without a SHA-256, once the whole file has streamed to the
+    /// client.
     pub(super) fn record_task_after_streaming(
         self,
         file: &HubFile,
@@ -314,7 +316,7 @@ impl HubFacts {
     }
 
     /// Returns a saved API response about a commit. A commit never changes, so the members are
-    /// asked only if this node has none.
+    /// asked only if this node has no such response.
     pub(super) async fn document(&self, subject: Subject) -> Option<SavedResponse> {
         let mut fact = self.get(&subject);
         if fact.value().is_none() {

@@ -51,7 +51,9 @@ pub(super) fn fetch_missing(
         if !job.begin(JOB_INTERVAL).await {
             return;
         }
-        // An image counts as complete only if the registry has confirmed its blobs.
+        // Having the bytes is not enough for an image to count as complete. The registry must also
+        // have confirmed that the repository has each blob, so any unconfirmed blob is checked
+        // first.
         for (item, blob) in &wanted {
             if !authorizer.knows(&repository, *item) {
                 authorizer.check(&blob.origin, &repository, *item).await;

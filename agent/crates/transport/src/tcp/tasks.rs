@@ -1,5 +1,5 @@
 //! The TCP pool's tokio tasks: handshakes in both directions, and supervision of connections in
-//! use.
+//! use. A connection carries one stream at a time, in frames that are called *chunks* (see `conn`).
 
 use std::future::poll_fn;
 use std::io;
@@ -97,7 +97,7 @@ fn to_open_error(error: NetError) -> TcpOpenError {
 pub(super) enum Accepted {
     /// It carries streams, and its handshake is complete.
     Tls(Box<server::TlsStream<BufferedTcp>>),
-    /// It carries datagrams (see `tunnel`), and nothing has been read from it.
+    /// It carries datagrams in place of UDP (see `tunnel`), and nothing has been read from it.
     Tunnel(TcpStream),
 }
 

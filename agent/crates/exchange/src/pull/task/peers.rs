@@ -1,4 +1,6 @@
-//! A pull's streams to its peers: sessions, requests for turns, and pieces in transit.
+//! A pull's streams to its peers: sessions, requests for turns, and pieces in transit. A *session*
+//! is the stream on which two neighbours tell each other which pieces they have. Each side begins
+//! it with an *offer*, which lists its pieces.
 
 use darter_swarm::node::NodeMessage;
 use darter_swarm::wire::{Offer, SessionFrame};
