@@ -17,9 +17,9 @@ use darter_tracker::{Bitmap, EventBody, Geometry, GossipEvent, NodeId, TaskId};
 
 use crate::lru::LruMap;
 
-/// Limit on tracked tasks, enough for the layers of a few thousand images. A task takes under 1 KiB
-/// if only the few members that its home has chosen for that announce it. At the limit, the least
-/// recently announced task is evicted, and members that want it ask its home.
+/// Limit on tracked tasks, enough for the layers of a few thousand images. A task's home chooses a
+/// few members to announce it. With only those authors, the task takes under 1 KiB. At the limit,
+/// the least recently announced task is evicted, and members that want it ask its home.
 pub const TASKS_MAX: usize = 16_384;
 /// Limit on authors per task. The home nominates about 3, with some turnover. At the limit, the
 /// least recently updated author is evicted, starting with those that hold nothing.

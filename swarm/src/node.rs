@@ -212,7 +212,8 @@ impl Node {
         self.next_pulse = self.next_pulse.min(now + times::PULSE);
     }
 
-    /// Whether this node has just stalled. Any event may be the first after a stall.
+    /// Whether this node has just stalled: its process was frozen or starved of CPU. Any event may
+    /// be the first after a stall, so this checks the time itself and does not wait for a pulse.
     fn has_stalled(&mut self, now: Instant) -> bool {
         self.wake_monitor.wake(now);
         self.wake_monitor

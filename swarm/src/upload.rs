@@ -7,9 +7,9 @@
 //!
 //! Tasks are served round-robin. Within a task, the peer with the fewest pieces goes first.
 //! Ordering by need across all tasks would let an image's last layers, which have barely started,
-//! starve its first ones. Their last pieces would stay with one holder for so long that they are
-//! fetched again. With 16 nodes at 25 Mb/s, that order fetches 1.02 to 1.04 copies from the
-//! upstream instead of 1.00 to 1.01.
+//! starve its first ones. The last pieces of those first layers would stay with one holder for so
+//! long that other members fetch them from the upstream again. With 16 nodes at 25 Mb/s, that order
+//! fetches 1.02 to 1.04 copies from the upstream instead of 1.00 to 1.01.
 //!
 //! The number of concurrent uploads depends on the uplink (`slots`) and on the round-trip time
 //! (`latency`).

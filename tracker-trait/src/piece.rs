@@ -10,8 +10,9 @@ use crate::peer::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PieceIndex(pub u32);
 
-/// A run of consecutive pieces. In a message, an empty run names no pieces, and instead encodes a
-/// flag, such as a [`Mark`](crate::Mark).
+/// A run of consecutive pieces. *Run* here means any such range, not only one that is fetched from
+/// the upstream. In a message, an empty run names no pieces, and instead encodes a flag, such as a
+/// [`Mark`](crate::Mark).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PieceRange {
     /// The first piece.

@@ -106,7 +106,7 @@ pub(super) async fn start(
     backend.serve_peers(peers, admin.clone());
     // An agent in pass-through mode could not use the operator's configuration, and only forwards
     // requests. It lacks the section `hold`, which lists what this node must always have, so it
-    // would take all of that content for removed.
+    // would conclude that the operator has removed all of that content.
     if !setup.passes_through {
         backend.start_holding(setup, &admin);
     }
@@ -228,7 +228,7 @@ fn build_upstream(config: &Config, metrics: &Arc<Metrics>) -> anyhow::Result<Arc
     Ok(Arc::new(upstream))
 }
 
-/// Returns the cluster's keys and this run's node key.
+/// Returns the cluster's keys and a new node key for this start of the agent.
 fn create_keys(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey>)> {
     let keys = match config.cluster_keys()? {
         Some(keys) => keys,
@@ -282,7 +282,8 @@ async fn join(
     let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone)
         .await
         .ok();
-    // Include the listen address: a wildcard covers every local address that discovery may list.
+    // Discovery leaves this agent's own addresses out of its results. The listen address is one of
+    // them, because a wildcard there stands for every address of this host.
     let own_addresses = vec![
         SocketAddr::new(config.node.advertise, config.gossip.listen.port()),
         config.gossip.listen,
@@ -352,7 +353,9 @@ impl Backend {
     ) -> anyhow::Result<Proxy> {
         let mut settings = proxy_settings::proxy(config)?;
         // The drain timeout is how long a stop waits for clients' transfers. The proxy's own is
-        // made longer than the agent's, because stopping the pulls ends their responses first.
+        // made longer than the agent's, by the time that the rest of the stop may take. So the
+        // agent stops the pulls, which ends their responses, before the proxy closes any
+        // connection.
         settings.drain += STOP_MAX - DRAIN_MIN;
         settings.sealed_url_key = blake3::derive_key("darter ticket v1", &key);
         if config.secrets.is_empty() {

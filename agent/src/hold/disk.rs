@@ -19,15 +19,15 @@
 //! .darter/entries/NAME/trash           a revision that is being deleted
 //! ```
 //!
-//! NAME is the name of an entry of `hold`, and a revision is one version of its files. KEY is
-//! `HeldFile::key`. SLOT is the hash of a file's path in the folder, and REV is a hash of the
-//! revision's file list. A file is *staged* when it is linked into `staged` for the next revision.
-//! A revision is *published* when the link NAME points at it. A complete file and a revision never
-//! change. A file is deleted once no revision links to it. Outside `.darter`, only the symlinks
-//! that point into it are ever removed.
+//! NAME is the name of an entry of `hold`, and a revision is one version of its files. KEY is the
+//! name under which a file is stored once for all folders (`HeldFile::key`). SLOT is the hash of a
+//! file's path in the folder, and REV is a hash of the revision's file list. A file is *staged*
+//! when it is linked into `staged` for the next revision. A revision is *published* when the link
+//! NAME points at it. A complete file and a revision never change. A file is deleted once no
+//! revision links to it. Outside `.darter`, only the symlinks that point into it are ever removed.
 //!
-//! `progress` records the complete files of an unfinished revision, and `retention` deletes old
-//! ones.
+//! The module `progress` records the complete files of an unfinished revision, and `retention`
+//! deletes old revisions.
 
 mod progress;
 mod retention;
@@ -353,8 +353,9 @@ impl FolderDisk {
         marker.sync_all()
     }
 
-    /// Gives a complete file, which is staged as `path`, its final key. If an intact file has that
-    /// key already, that one is staged instead, and the new one is deleted.
+    /// Gives a complete file, which is staged as `path`, its final key. The key may change because
+    /// the file's hash is known only once the file is written. If an intact file has that key
+    /// already, that one is staged instead, and the new one is deleted.
     pub(super) fn rename(
         &self,
         name: &str,

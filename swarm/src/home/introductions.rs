@@ -5,7 +5,7 @@
 //!
 //! The few nodes with too few neighbours finish last and determine when a pull ends, while more
 //! than [`DEGREE`] neighbours bring no speedup. Traffic between zones is billed, so no edge leaves
-//! a zone. The home decides separately which pieces cross between zones (`swarm::imports`).
+//! a zone. The home decides separately which pieces cross between zones (`home::swarm::imports`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

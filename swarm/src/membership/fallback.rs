@@ -14,8 +14,9 @@ use foca::Message;
 use super::limits::MEMBERS_MAX;
 use crate::lru::LruMap;
 
-/// How long a request waits for a response over UDP. The rest of a probe's timeout is enough for a
-/// TCP connection and two challenges of the replay protection (`seal`).
+/// How long a request waits for a response over UDP. The rest of SWIM's timeout for a probe is
+/// enough to open a TCP connection, and for each side to challenge the other to show that its
+/// datagrams are no replays (`seal`).
 pub(super) const UDP_WAIT: Duration = Duration::from_millis(200);
 /// Limit on the requests that wait for a response. Further ones are not repeated.
 const REQUESTS_MAX: usize = 64;

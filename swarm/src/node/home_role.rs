@@ -15,7 +15,8 @@ use crate::wire::Call;
 #[derive(Debug)]
 pub(super) struct HomeRole {
     pub(super) home: Home,
-    /// Packet counts of the members that the home watches.
+    /// The number of packets received from each member that the home watches for silence, such as
+    /// the holders of leases. A rising count shows that the member is alive.
     pub(super) packets: PacketCounts,
     pub(super) searches: Searches,
     /// The calls that wait for a search, oldest first.

@@ -161,15 +161,16 @@ impl Searches {
         if let Some(recent) = self.recent(task, now) {
             recent.fetched_until = now + times::GONE;
         }
-        // A member is already fetching, perhaps under the lease of a home that went silent. Waiting
-        // for the search would only stop that run.
+        // A member is already fetching, perhaps under the lease of a home that went silent. While
+        // leases wait for the search, that member would get no new lease, which would only stop its
+        // fetching.
         if let Some(search) = self.running.get_mut(&task) {
             search.awaited_until = now;
         }
     }
 
-    /// Records that a member has released a lease for `task`, which suggests that the registry
-    /// fails.
+    /// Records that a member has given back an unfinished lease for `task`, which suggests that the
+    /// registry fails.
     pub(super) fn record_failure(&mut self, task: &TaskId) {
         if let Some(search) = self.running.get_mut(task) {
             search.has_failed = true;

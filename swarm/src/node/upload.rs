@@ -134,8 +134,8 @@ impl Node {
         }
     }
 
-    /// Uses a peer's turn for `pieces`, or for the first ones if not all are worth sending.
-    /// A [`NodeOutput::Serve`] follows when a slot is free.
+    /// Uses a peer's turn for `pieces`, or for only the first ones if this node lacks a later one
+    /// or another peer can pass it on. A [`NodeOutput::Serve`] follows when a slot is free.
     ///
     /// # Errors
     /// The peer does not hold this turn, or this node lacks the first piece.

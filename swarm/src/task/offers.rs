@@ -47,8 +47,9 @@ impl Downloader {
             peer,
             existing.into_iter().flat_map(PieceRange::iter).take(total),
         );
-        // This is by far the most common event, so avoid the full pass of `advance`. It can only
-        // trigger a request to this neighbour or mark a fetched piece as passed on.
+        // This is by far the most common event, so avoid the full pass of `advance`. The event can
+        // only trigger a request to this neighbour, or show that a neighbour has taken a piece that
+        // this node has fetched from the upstream. Only the second needs the full pass.
         if self.upstream.has_awaiting_upload() {
             self.advance(now);
         } else {

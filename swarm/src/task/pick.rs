@@ -1,8 +1,9 @@
 //! Chooses the peers to ask for turns, and the piece to take on each turn. A *turn* is a peer's
 //! permission to request one batch of pieces now. Pieces are preferred in this order:
 //!
-//! 1. From one of a few holders of the whole blob, a piece that only they have (`stripes`).
-//!    Otherwise several holders would send the same pieces.
+//! 1. From one of a few holders of the whole blob, a piece that only they have, out of that
+//!    holder's share of the pieces, its *stripe* (`stripes`). Otherwise several holders would send
+//!    the same pieces.
 //! 2. The blob's first piece, if a reader is waiting for it. No client can start without it.
 //! 3. The piece that the sender suggests because no other member has it. Otherwise the sender's
 //!    uplink would carry copies while that piece waits.
@@ -96,9 +97,10 @@ impl Downloader {
         pieces
     }
 
-    /// The size of the aligned group of pieces that a batch from `neighbour` stays within. A batch
-    /// is passed on only when all of it has arrived. So while neighbours are still downloading,
-    /// groups are half as large, and shrink towards the end.
+    /// The size of the group of pieces that a batch from `neighbour` stays within. Groups are
+    /// aligned: each begins at a multiple of that size. A batch is passed on only when all of it
+    /// has arrived. So while neighbours are still downloading, groups are half as large, and shrink
+    /// towards the end.
     fn batch_size(&self, neighbour: &Neighbour) -> u32 {
         let is_pulling = |offered: &Bitmap| !offered.is_empty() && !offered.is_full();
         let mut count = neighbour.batch_size();
@@ -142,7 +144,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Cancels expired requests. A node that has stalled itself blames no peer for them.
+    /// Cancels expired requests. If this node has just stalled, as when its process was frozen, it
+    /// blames no peer for them.
     pub(super) fn expire_requests(&mut self, now: Instant) {
         let mut overdue: Vec<(NodeId, Option<PieceIndex>, bool)> = Vec::new();
         for (peer, neighbour) in self
@@ -352,8 +355,8 @@ impl Downloader {
     ) -> Option<PieceIndex> {
         let wanted = self.wanted().into_owned();
         if self.is_scattered {
-            // Small pieces are worth a turn only as a batch. Taking the lowest one lets the batch
-            // cover the rest of its range.
+            // The readers want many short ranges, so the pieces are small, and are worth a turn
+            // only as a batch. Taking the lowest one lets the batch cover the rest of its range.
             let awaited = self.first_awaited_piece(peer, &wanted, Duration::ZERO, now);
             return awaited.or_else(|| self.neighbours.get(&peer)?.offers(&wanted).next());
         }
@@ -366,8 +369,8 @@ impl Downloader {
         };
         let suggested = suggested.filter(exclusive);
         // The suggestion beats a reader's piece, except for the blob's first piece. No client can
-        // start without the first piece, and its holder has no other piece yet when the first one
-        // arrives there.
+        // start without the first piece, and a holder that has just received that piece has no
+        // other one to send yet.
         let awaited = self
             .first_awaited_piece(peer, &wanted, self.tuning.reader_priority_delay, now)
             .filter(|piece| suggested.is_none() || piece.0 == 0);

@@ -78,12 +78,13 @@ impl Adapter for RegistryRequest<'_> {
                     manifest(self).await?
                 }
                 // The client may have this digest from a stale response, and the tag may have moved
-                // since.
+                // since. The client would then delete another image than the one that it means.
                 (Resource::Manifest(digest), &Method::DELETE) if self.was_served_stale(*digest) => {
                     return Err(Refusal::StaleTag.into());
                 }
-                // Only what the registry accepts is forgotten. Otherwise any client could erase
-                // what the cluster knows of a repository.
+                // The cluster forgets a deleted or overwritten item only if the registry accepts
+                // the write. Otherwise any client could erase what the cluster knows of a
+                // repository.
                 (_, &Method::DELETE) | (Resource::Tag(_) | Resource::Manifest(_), &Method::PUT) => {
                     let reply = forward(None).await?;
                     if reply.response.status().is_success() {
@@ -209,9 +210,9 @@ impl Adapter for RegistryRequest<'_> {
                 return Some(stale);
             }
             // A registry that has lost only its storage still responds to probes, so its verdict is
-            // not `Down`. That is an outage all the same, and the configured terms apply. They do
-            // not apply to a tag at a pull-through cache, because the registry may have a newer
-            // one.
+            // not `Down`. That is an outage all the same, so the wider terms in `configured` apply.
+            // They do not apply to a tag at a pull-through cache, because at the registry behind
+            // that cache the tag may point to a newer image.
             if terms != configured
                 && self.route_info()?.fallback_tag.is_none()
                 && let Some(stale) = outage::stale_response(self, configured).await

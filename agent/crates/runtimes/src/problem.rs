@@ -1,6 +1,7 @@
 //! The reasons why a node's pulls bypass its agent. The agent cannot see the runtime's files, so
-//! this command saves the reasons in the cache directory, where the agent's health checks read
-//! them. Agents of release 0.4.0 read the same file, and ignore each problem's condition.
+//! `darter node configure` saves the reasons in the cache directory, where the agent's health
+//! checks read them. Agents of release 0.4.0 read the same file, and ignore each problem's
+//! condition.
 //!
 //! A registry is *connected* if the runtime pulls its images through the agent. *The test* is that
 //! of `crate::connection`: it has the runtime request an image, and checks that the request arrives
@@ -245,10 +246,10 @@ impl Problem {
         )
     }
 
-    /// Appends a step to the remedy. Callers append the step that runs this command again, because
-    /// that clears a saved problem.
+    /// Appends a step to the remedy. Callers append the step that configures the node again,
+    /// because that clears a saved problem.
     pub(crate) fn followed_by(mut self, step: &str) -> Self {
-        // This problem ends by itself.
+        // This problem stops applying once the agent has an HTTP proxy, so nothing has to clear it.
         if self.condition == Condition::AgentLacksProxy {
             return self;
         }

@@ -2,7 +2,7 @@
 //!
 //! - A disk is *behind* while writes wait for it most of the time. New pieces then stay in memory.
 //! - A disk *hangs* while an operation that a pull waits for is overdue. Further writes to the
-//!   cache then fail at once, and its clients read from their upstreams.
+//!   cache then fail at once, and the agent's clients are served from their upstreams.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -62,8 +62,8 @@ impl Store {
         // free.
         let pressure = free_bytes.filter(|free| free.saturating_add(held_bytes) <= min_free_bytes);
         // Disk pressure is not a fault if the runtime keeps its layers after unpacking them. A
-        // kubelet allows less free space than `min_free` may ask for, and the agent can still serve
-        // the images from the runtime's store.
+        // kubelet lets a node run with less free space than `min_free` may ask for, so such a node
+        // is normal. The agent can still serve the images from the runtime's store.
         let pressure = pressure.filter(|_| !self.runtime_keeps_layers()).map(|free| {
             let path = self.context.directory.path().display();
             format!(
@@ -111,7 +111,8 @@ impl Store {
     }
 
     /// Reopens the directory if it was removed, replaced or fixed, and checks that it is writable.
-    /// Blocking. The caller holds the disk lock.
+    /// Blocking. The caller holds the *disk lock*, which guards the creation, moving and removal of
+    /// the cache's files.
     pub(super) fn probe_disk(&self) -> Result<(), StoreError> {
         if !self.context.directory.is_current() {
             self.open_disk()?;

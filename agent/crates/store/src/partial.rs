@@ -46,11 +46,13 @@ pub(super) struct BlobFiles {
     /// for the `hold` list (see `held_files`). The store never writes to such a file.
     pub(super) blob_offset: u64,
     pub(super) journal: File,
-    /// The midstates that are not in the journal yet.
+    /// The midstates that are not in the journal yet. *Midstates* are the states of the blob's
+    /// SHA-256 within a piece, which let sections of the piece be verified in parallel.
     pub(super) midstates: Mutex<MidstateRecords>,
     /// The pieces that are in neither file yet.
     buffer: OnceLock<WriteBuffer>,
-    /// Held while a piece moves out of the buffer, so that a dropped piece does not come back.
+    /// Held while a piece moves out of the buffer, so that the move cannot restore a journal record
+    /// that `erase_record` erases at the same time.
     flush_lock: Mutex<()>,
     /// The pieces that were verified recently.
     checked: Mutex<CheckedPieces>,
@@ -189,8 +191,8 @@ impl BlobFiles {
         Ok(())
     }
 
-    /// Gives the disk space of the buffered pieces back to the file system. Returns the freed
-    /// bytes.
+    /// Gives the disk space that is reserved for the buffered pieces back to the file system.
+    /// Returns the freed bytes.
     pub(super) fn release_space(&self) -> u64 {
         let _flushing = lock(&self.flush_lock);
         let buffered = self.buffer.get().map(WriteBuffer::proofs);
@@ -495,7 +497,8 @@ impl BlobFiles {
         Ok(self.data.metadata()?.len())
     }
 
-    /// Returns the time of the last use, as recorded on disk.
+    /// Returns when the blob was last used. The store records that as the journal's modification
+    /// time.
     pub(super) fn last_used(&self) -> io::Result<SystemTime> {
         self.journal.metadata()?.modified()
     }

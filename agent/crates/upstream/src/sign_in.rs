@@ -280,8 +280,9 @@ impl SignedInRead<'_> {
             _ => None,
         };
         let response = self.take_steps(cached.as_ref()).await?;
-        // The registry has responded, and no new token has replaced the old one. The password may
-        // have been revoked, so running downloads must not keep that token either.
+        // The cached token was too old for this read, and the registry has responded without a new
+        // token replacing it. The password may have been revoked, so running downloads must not
+        // keep that token either.
         if !is_unavailable(response.status()) && matches!(judge_cached(), Some((Reuse::Skip, _))) {
             self.forget_accepted();
         }

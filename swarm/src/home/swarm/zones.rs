@@ -20,8 +20,9 @@ pub(super) struct ZoneState {
     holder_counts: Vec<u32>,
     /// The pieces that are on their way into the zone.
     pub(super) imports: BTreeMap<PieceIndex, Import>,
-    /// When a reader in the zone last waited too long for a piece that only spared holders had
-    /// (`exporters`).
+    /// When a reader in the zone last waited too long for a piece that only spared holders had.
+    /// While only a few members have the whole blob, the home *spares* them: if they send a piece
+    /// to one member anyway, other zones import it from that member (`exporters`).
     pub(super) starved_at: Option<Instant>,
 }
 

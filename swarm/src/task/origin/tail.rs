@@ -6,7 +6,8 @@
 //! run's position, and the task is complete when they meet. If the upstream refuses them, the long
 //! run still delivers every piece.
 //!
-//! The price is what the upstream has sent of the long response beyond the point where they meet.
+//! The price is wasted traffic: what the upstream has already sent of the long response beyond the
+//! point where they meet.
 
 use std::time::Instant;
 

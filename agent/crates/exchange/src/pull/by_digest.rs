@@ -3,7 +3,8 @@
 //! A blob that is shared only among the clients of one upstream has a task whose ID contains the
 //! digest. A blob can also be stored in parts, which are slices with a task each, or in an excerpt,
 //! a second task for short ranges. The IDs of those tasks are hashes, and cannot be traced back to
-//! the digest. So a task is listed in `split_tasks` once it is read in either of those forms.
+//! the digest. So a task is added to `split_tasks`, a list that is saved on disk, once it is read
+//! in either of those forms. The IDs of its parts and its excerpt are computed from that entry.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Fetches layers before their client requests them, as [`darter_swarm::prefetch`] decides, and
-//! connects to their homes.
+//! Fetches layers before their client requests them, and connects to their homes. The *planner* in
+//! [`darter_swarm::prefetch`] decides which layers are fetched, and when.
 //!
 //! One loop owns the pulls that it starts. Each of them is an ordinary pull without a reader, and
 //! uses few resources ([`darter_swarm::task::Downloader::handle_background`]) until its client
@@ -212,7 +212,8 @@ impl Drop for BackgroundGuard {
     }
 }
 
-/// Pulls one layer until it is complete or `stop` is cancelled.
+/// Pulls one layer until it is complete or `stop` is cancelled. `template` is the client's request
+/// for another layer of the image, and supplies the repository and the credentials.
 async fn fetch(
     pulls: &Arc<Pulls>,
     task: TaskId,
@@ -252,8 +253,8 @@ async fn fetch(
     tracing::debug!(%task, length, "a layer is fetched ahead");
     let blob = guard.handle.blob.clone();
     let before = blob.held();
-    // If the disk falls behind, the prefetch ends and leaves the write buffer to the layers that
-    // clients are reading.
+    // If the disk falls behind, the prefetch ends and leaves the store's write buffer, the memory
+    // in which pieces wait for the disk, to the layers that clients are reading.
     let disk_falls_behind = pulls.context.store.wait_until_behind();
     let stopped = tokio::select! {
         () = disk_falls_behind => false,

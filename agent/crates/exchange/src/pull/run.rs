@@ -95,8 +95,8 @@ impl Run {
         // registry waiting.
         let mut credit = credits.recv().await.ok_or(RunError::Unwanted)?;
         let mut body = self.await_headers(self.request(pieces, is_awaited)).await?;
-        // The response has confirmed the length. A full disk must be known before a client gets
-        // bytes.
+        // The response has confirmed the blob's length, so its space can be reserved. A full disk
+        // must be noticed before a client gets bytes.
         self.handle.blob.reserve().await?;
         let mut unstored = Vec::new();
         for piece in pieces.iter() {
@@ -110,9 +110,9 @@ impl Run {
             // This estimates when the next piece would be done. It allows twice the time of this
             // piece, and a moment to store the batch.
             let next_piece_due = clock::now() + 2 * clock::since(began) + times::PULSE;
-            // The run ends between two pieces if the agent would stop within the next piece. It
-            // does not end before its last piece, which may be short, because a signed URL may
-            // allow no further request.
+            // The run ends between two pieces if the agent is due to stop before the next piece is
+            // done. The run still finishes if only its last piece is left. That piece may be short,
+            // and a signed URL may allow no further request for it.
             let has_several_left = piece.0 + 2 < pieces.end();
             if has_several_left && self.pulls.running.stops_before(next_piece_due) {
                 break;
@@ -261,7 +261,8 @@ impl Run {
 }
 
 /// Logs a failed run. It is a warning only if `is_news`, because many runs often fail at once, and
-/// the failure of a hedge or a tail run costs the client nothing.
+/// the failure of an optional run costs the client nothing. A run is *optional* if it only competes
+/// with peers or with another run, such as a second request for the rest of a slow run.
 pub(super) fn log_failure(
     task: TaskId,
     request: &UpstreamRequest,

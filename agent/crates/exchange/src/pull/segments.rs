@@ -139,8 +139,9 @@ impl SegmentedFile {
         }
     }
 
-    /// Discards the start of a file whose read has not ended. An upstream that builds the file for
-    /// each request would continue it with other bytes. Blocking.
+    /// Discards the stored segments of a file that has not been read from the upstream to its end.
+    /// If the upstream builds the file anew for each request, a later read would yield other bytes,
+    /// which do not continue these segments. Blocking.
     fn discard(&self) {
         let store = &self.pulls.context.store;
         let mut offset = 0;
@@ -219,7 +220,7 @@ impl SegmentDelivery {
                     return Err(PullError::unsuited("members split the file differently"));
                 }
                 // Spawned so that it continues while the client is not reading. Other jobs may be
-                // waiting for resources that it holds.
+                // waiting for resources that the fetch holds.
                 let pulls = this.file.pulls.clone();
                 let fetch = async move { this.fetch_segment(offset, length).await };
                 let job = AbortOnDropHandle::new(pulls.running.spawn_uncancelled(fetch));

@@ -11,6 +11,7 @@ use crate::fact::{Fact, Scope, Subject};
 const QUEUE_MAX: usize = 1 << 16;
 
 /// A forwarded fact. The two agents may be of different releases, so its fields never change.
+/// `is_published` says whether the fact is also sent to its homes in the cluster.
 #[derive(Serialize, Deserialize)]
 struct LateFact {
     scope: Scope,

@@ -1,6 +1,6 @@
 //! The free space on containerd's disks. The kubelet frees space by deleting images, and cannot
-//! delete the agent's snapshots, which belong to no image yet. The agent must therefore stay clear
-//! of the kubelet's eviction thresholds.
+//! delete the snapshots that the agent has unpacked, which belong to no image yet. The agent must
+//! therefore stay clear of the kubelet's eviction thresholds.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +11,8 @@ use darter_tracker::Digest;
 
 use crate::plan::UnpackStep;
 
-/// By default, the kubelet evicts pods when only 5% of the inodes are free.
+/// The share of inodes to leave free. It is twice the 5% at which the kubelet evicts pods by
+/// default.
 const INODES_FREE_PERCENT_MIN: u64 = 10;
 
 /// A layer usually needs this many times its length: once as a blob, and thrice unpacked. No

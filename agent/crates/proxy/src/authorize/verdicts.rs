@@ -34,7 +34,8 @@ pub(super) struct AccessCache {
     /// When each client was last refused. No earlier grant counts.
     ///
     /// Removing the client's grants would not do: a check that is still in flight would add one
-    /// afterwards, and the challenge that begins each pull would cost a scan of the cache.
+    /// afterwards, and each removal would scan the cache. Refusals are frequent, because the
+    /// challenge (a 401) that begins each pull is one too.
     refused: LruCache<(Scope, OutageIdentity), Instant>,
     /// The lengths of blobs in the registry's own responses.
     lengths: LruCache<(Repository, Digest), u64>,

@@ -1,10 +1,11 @@
 //! Lets the agent's own downloads of a model, for a preheat or the setting `hold`, use the
 //! documents that the cluster has saved for an outage: the listing and the description of a commit,
-//! and the small files.
+//! and the small files. The *listing* is the hub's list of a commit's files, and the *description*
+//! is its metadata about the commit.
 //!
 //! A download keeps these documents with the model's other files. It also reads the listing from the
 //! cluster while the hub is up, because a commit never changes. A cluster of any size thus calls the
-//! hub's API once for each page.
+//! hub's API once for each page of the listing.
 
 use darter_config::WhenRegistryDown;
 use darter_tracker::{Digest, TaskId};
@@ -53,8 +54,8 @@ impl HubRequest<'_> {
             return None;
         }
         let found = self.find_stale(WhenRegistryDown::Seen).await?;
-        // A description that the agent has composed (see `description`) has only some of the
-        // fields, so the hub's own is preferred.
+        // A description that the agent has composed from the listing (see `description`) has only
+        // some of the fields, so the hub's own is preferred.
         let is_usable = match found.content {
             StaleContent::Absent(_) => false,
             StaleContent::Json(_) => resource.item != HubItem::Revision,

@@ -27,7 +27,8 @@ use crate::node_identity::{self, NodeIdentity, RefusalCause};
 /// How often the cluster checks the identity's access to a manifest that is in use.
 const PULL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How often it checks the access to a repository that refuses the nodes' clients.
+/// How often the cluster checks the identity's access to a repository that refuses the nodes'
+/// clients.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pauses, in seconds, after which a node looks for the result of a check that it has left to
@@ -156,7 +157,8 @@ impl IdentityCheck {
     }
 
     /// Carries out the check, unless a member has begun it within `interval`. In that case this
-    /// node fetches the result, so that the grant outlasts that member.
+    /// node fetches the result from the cluster's facts, so that the grant is still known if that
+    /// member leaves.
     async fn run(self, interval: Duration) {
         let started_at = WallTime::now();
         let has_result = || self.has_result(started_at, interval);
@@ -279,8 +281,9 @@ impl IdentityCheck {
             {
                 AccessResult::Granted { .. } => {}
                 // The image may have been deleted since the pull. The request for the blob shows
-                // whether the registry hides the whole repository. After a 403 that request is not
-                // sent, because its grant would cover the refused manifest too.
+                // whether the registry hides the whole repository. After a 403 the blob is not
+                // requested, because its grant would count for the whole repository, including the
+                // refused manifest.
                 AccessResult::Refused(response)
                     if item.is_manifest && !is_about_password(response.status()) => {}
                 AccessResult::Refused(response) if !is_blob_unknown(&response) => {

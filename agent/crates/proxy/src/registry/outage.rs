@@ -71,8 +71,9 @@ pub(super) async fn stale_response<'a>(
 /// password that the registry has accepted, and a rate limiter's 503 does not count.
 pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let services = request.services;
-    // An attempt must have failed. Silence shows no dead back end, and the client has no time left
-    // to wait for it again.
+    // An attempt of this request must have ended in a failure. If the registry was only silent,
+    // that does not show that its storage is lost, and the client has no time left to wait for the
+    // requests below.
     if !request.has_no_query()
         || request.client_request.is_rate_limited()
         || !request
@@ -243,7 +244,8 @@ async fn stale_blob<'a>(
 }
 
 /// Returns the tasks from which a blob of an untrusted registry may be read, if the blob's
-/// repository has proved that it has the bytes (see `possession`).
+/// repository has proved that it has the bytes (see `possession`). A registry is *untrusted* if the
+/// operator has not listed it. Each of its repositories then has its own task for a blob.
 async fn proved_tasks(
     request: &RegistryRequest<'_>,
     digest: Digest,
@@ -261,7 +263,8 @@ async fn proved_tasks(
 }
 
 /// Serves a blob from the first of `tasks` that a node has. The tasks are read from the nodes only,
-/// because the repository must not supply the bytes of other repositories' tasks.
+/// never from the upstream. Some of them belong to other repositories, and the requested repository
+/// must not supply bytes for those.
 async fn serve_any(
     request: &RegistryRequest<'_>,
     digest: Digest,

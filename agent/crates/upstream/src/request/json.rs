@@ -16,7 +16,8 @@ use crate::{serialized, stored_form};
 pub(super) struct RequestJson {
     #[serde(with = "serialized::url")]
     url: Uri,
-    /// The client's headers, with the delegation and the certificate in their `stored_form`.
+    /// The client's headers. `stored_form` adds the ID of the client certificate to them, and the
+    /// *delegation*: the credentials with which the agent signs in on somebody's behalf.
     #[serde(with = "serialized::headers")]
     headers: HeaderMap,
     version: Option<FileVersion>,

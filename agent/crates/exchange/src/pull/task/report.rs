@@ -31,7 +31,8 @@ impl PullIo {
         let blob = &self.pull_handle().blob;
         let continues_in_parts = blob.is_stream_only() && !blob.is_transient();
         if self.pull_handle().belongs_to_file || continues_in_parts {
-            // The reader of the segments or parts reports the outcome.
+            // The task is a slice of a file, or the download continues in parts because the disk is
+            // too slow. The code that reads the segments or parts logs the summary of the whole.
             return;
         }
         let snapshot = self.snapshot(node, outcome.as_ref().err());
@@ -95,7 +96,8 @@ impl PullIo {
                 .record_damage(task, resume_offset_max, step.now);
             distrust::discard_poisoned(&pulls, &self.pull_handle().blob);
             // A client whose connection broke earlier may have wrong bytes, and may resume its
-            // download. No open response would tell the members of that, so the pull does.
+            // download. The task's homes must know of the damage to refuse that. The client's
+            // response has ended and cannot tell them, so the pull does.
             let report = async move {
                 wrong_bytes::found_wrong(&pulls, task, Evidence::sent_before(resume_offset_max))
                     .await
