@@ -147,7 +147,8 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     };
     let started = drive_until(running, restart).await;
     running.extend(started);
-    // A renamed entry's blobs are pinned under its new name by now, so the old name's pins can go.
+    // The pins of the entries that are gone are removed only now. If an entry was merely renamed,
+    // its blobs are pinned under the new name by now, and so are never open to eviction.
     for name in &stopped {
         if running.iter().all(|current| current.entry.name != *name) {
             cached::pin(context, name, &[]);

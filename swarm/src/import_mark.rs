@@ -1,8 +1,9 @@
 //! The mark with which a home tells a member to import pieces from another zone.
 //!
-//! A member opens a session with each holder that its home names, and then takes any piece from it.
-//! An empty range before a holder's range is the mark. It tells the member to open no session, and
-//! to take only that range. A member of an earlier release ignores the mark.
+//! A member normally opens a session with each holder that its home names, learns all of the
+//! holder's pieces on it, and then takes any of them. An empty range before a holder's range is the
+//! mark. It tells the member to open no session, and to take only that range. A member of an
+//! earlier release ignores the mark.
 
 use darter_tracker::{NodeId, PieceIndex, PieceRange, PieceSource};
 

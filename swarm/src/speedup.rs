@@ -1,9 +1,10 @@
 //! Measures whether an upstream is faster with more connections.
 //!
 //! Object stores and CDNs limit the rate of each connection, while a link has the same rate for any
-//! number of them. A download begins with few runs, and then adds some. Their rates show which
-//! limit applies, usually within two responses. A node uses these rates to set the number of its
-//! own runs (`concurrency`). A home uses them to set the number of runs of its task.
+//! number of them. A download begins with few *runs*, which are range requests for consecutive
+//! pieces, and then adds some. Their rates show which limit applies, usually within two responses.
+//! A node uses these rates to set the number of its own runs (`concurrency`). A home uses them to
+//! set the number of runs of its task.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ const ELAPSED_MIN: Duration = Duration::from_millis(1);
 
 /// Returns the rate of a run that has delivered `pieces` within `elapsed` since its request.
 ///
-/// The rate of single pieces would be too high after every delay, because the bytes that have
-/// collected in the socket then arrive at once.
+/// The rate covers the whole run, since that of single pieces would be too high after every delay,
+/// because the bytes that have collected in the socket then arrive at once.
 pub(crate) fn run_rate(pieces: u32, elapsed: Duration) -> f64 {
     f64::from(pieces) / elapsed.max(ELAPSED_MIN).as_secs_f64()
 }

@@ -27,7 +27,7 @@ const CLAIM_SEPARATOR: char = '@';
 
 /// Identifies a task. There are three kinds:
 ///
-/// - A blob's digest. A layer that has two names is transferred once.
+/// - A blob's digest. A layer that is in two repositories is thus transferred once.
 /// - A digest and an upstream, as long as it is unconfirmed that the upstream has that blob. This
 ///   is called a *claimed* blob.
 /// - One version of a file with an unknown digest.

@@ -65,8 +65,8 @@ pub(super) struct BlobReporter {
 impl BlobReporter {
     /// Reports the blobs that were in the cache at the agent's start to their homes, and replies to
     /// the queries of homes. When members join, it reports the blobs that they are now home of.
-    /// After an isolation, it reports everything again, which also detects whether the node is
-    /// still cut off. Returns when gossip has ended.
+    /// After an isolation, it reports everything again. Those calls to the homes also show whether
+    /// the node is still cut off. Returns when gossip has ended.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
         let mut events = self.gossip.events();

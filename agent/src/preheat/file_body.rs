@@ -1,4 +1,6 @@
-//! The body of a file that a preheat or an entry of `hold` downloads.
+//! The body of a file that the agent downloads itself: for a preheat, which fetches content before
+//! any client asks for it, or for an entry of `hold`, the configured list of content that nodes
+//! must always have.
 //!
 //! A gateway may answer expired credentials with its sign-in page and status 200. If no listing of
 //! a model hub says what the file must be, the body itself is checked, so that such a page never

@@ -24,8 +24,8 @@ const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(5).unwrap();
 const TRANSMISSIONS_MAX: NonZeroU8 = NonZeroU8::new(14).unwrap();
 /// Time to refute a suspicion: 25 gossip rounds.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a dead member is remembered and receives announcements. Longer partitions heal through
-/// announcements to the bootstrap addresses (`schedule`).
+/// How long a dead member is remembered and receives *announcements*, which are SWIM's requests to
+/// join. Longer partitions heal through announcements to the bootstrap addresses (`schedule`).
 const DOWN_RETENTION: Duration = Duration::from_secs(15 * 60);
 /// Interval and fan-out of announcements to dead members, which heal partitions.
 const ANNOUNCE_TO_DOWN: PeriodicParams = PeriodicParams {
@@ -37,7 +37,7 @@ const GOSSIP: PeriodicParams = PeriodicParams {
     frequency: Duration::from_millis(200),
     num_members: NonZeroUsize::new(3).unwrap(),
 };
-/// The largest foca packet that fits in a sealed datagram.
+/// The largest foca packet that fits in a datagram after its encryption.
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(MESSAGE_BYTES_MAX).unwrap();
 
 const _: () = assert!(PROBE_RTT.as_millis() * 2 <= PROBE_PERIOD.as_millis());
@@ -58,8 +58,9 @@ pub(super) fn config() -> Config {
         // considers it dead. `Membership::is_refuted` prevents the needless rejoins that this
         // setting causes.
         notify_down_members: true,
-        // The module `compare` replaces periodic announcements. A comparison finds the actual
-        // differences, whereas an announcement returns 28 random members.
+        // The module `compare` replaces periodic announcements. There two members compare their
+        // lists of members. That finds the actual differences, whereas the reply to an announcement
+        // has 28 random members.
         periodic_announce: None,
         periodic_announce_to_down_members: Some(ANNOUNCE_TO_DOWN),
         periodic_gossip: Some(GOSSIP),

@@ -1,4 +1,6 @@
-//! A call to a home, or an offer of a session to a peer, that awaits its response.
+//! A call to a home, or an offer of a session to a peer, that awaits its response. A *call* is a
+//! request such as `Register` or `ReportPiece`. A *session* is the stream on which two members tell
+//! each other which pieces they have.
 
 use std::time::Instant;
 
@@ -13,7 +15,7 @@ pub(super) struct OpenRequest {
     /// The recipient's packet count (the packets received from it so far) when the request was
     /// sent.
     pub(super) packets_at_send: u64,
-    /// The time of the next check for signs of life.
+    /// The time of the next check for signs of life, which are any packets from the recipient.
     pub(super) check_at: Instant,
     /// The recipient's packet count at the previous check.
     pub(super) packets_at_check: u64,
@@ -26,9 +28,10 @@ pub(super) enum RequestKind {
     Pull(TaskId, Option<LeaseId>),
     /// A pull's offer of a session.
     Session(TaskId),
-    /// The home's update for another home.
+    /// The state of a task, which this node as the task's home sends to another home of the same
+    /// task. A task has several homes while members disagree about which member is its home.
     HomeUpdate,
-    /// A call whose reply is ignored.
+    /// A call for whose reply no pull waits. The reply only shows that the home responds.
     Notice,
     /// A call that the code which drives the node sends itself (`Node::expect_reply`).
     External,

@@ -6,8 +6,10 @@
 //! becomes current again. Runs in progress are registered with the new home
 //! ([`RegisterRequest::runs`]), so they are not fetched twice.
 //!
-//! A *report* in this module is a `ReportPiece` call, which tells the home about new pieces, and
-//! renews or releases a lease. A *sign of life* is any packet from the home.
+//! A `Register` call joins the task at a home. A `PullPiece` call asks the home for the holders of
+//! the pieces that this node lacks, or for a lease. A *report* in this module is a `ReportPiece`
+//! call, which tells the home about new pieces, and renews or releases a lease. A *sign of life* is
+//! any packet from the home.
 
 mod calls;
 
@@ -28,9 +30,10 @@ use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::silence::SilenceEstimator;
 use crate::{batch, run_length, scatter, times};
 
-/// Limit on the total size of the batches that a node's runs from one upstream are reading. Each
-/// run holds its current batch in memory, so large batches allow fewer runs. A partial read, whose
-/// readers want only some pieces, may exceed this, because each of its readers may have a run.
+/// Limit on the total size of the batches that a node's runs from one upstream are reading. A
+/// *batch* here is the consecutive pieces that a run reads and stores together. Each run holds its
+/// current batch in memory, so large batches allow fewer runs. A partial read, whose readers want
+/// only some pieces, may exceed this, because each of its readers may have a run.
 const RUNS_BYTES_MAX: u32 = 48 << 20;
 
 /// The state of the calls to the homes.
@@ -42,8 +45,8 @@ pub(super) struct HomeLink {
     current: usize,
     /// Whether the current home has answered a Register.
     registered: bool,
-    /// Whether any home has ever answered a Register. Later homes are told so, because leases of
-    /// the earlier home may still be active.
+    /// Whether any home has ever answered a Register. Later homes are told that the pull has moved
+    /// to them, because leases of the earlier home may still be active.
     has_ever_registered: bool,
     /// The Register state of each home that was tried.
     register_states: BTreeMap<NodeId, RegisterState>,
@@ -392,7 +395,8 @@ impl Downloader {
 
     /// Handles a membership change. A pull keeps the home it is registered with as long as that is
     /// a member, since that home knows the leases and holders. The exception is a home that comes
-    /// last in `homes`, since that may be this node as its own last resort.
+    /// last in `homes`, since that may be this node itself, which is its own home only if no other
+    /// responds.
     pub(crate) fn handle_members(
         &mut self,
         mut homes: Vec<NodeId>,
@@ -479,9 +483,9 @@ impl Downloader {
         self.actions.push_back(Action::Report { home, request });
     }
 
-    /// The number of this task's open runs, plus one if it has requested a lease. A run that still
-    /// awaits its response does not count, or a repository that hangs would hold up the node's
-    /// other tasks.
+    /// The number of this task's open runs, plus one if it has requested a lease. The node's tasks
+    /// at one upstream share a limit on this number. A run that still awaits its response does not
+    /// count, or a repository that hangs would use up the limit and hold up the other tasks.
     #[must_use]
     pub fn active_runs(&self) -> usize {
         self.upstream.open_count() - self.upstream.preparing_count()
@@ -504,8 +508,8 @@ impl Downloader {
     }
 
     /// Sets the number of runs that this node's other tasks have at the same upstream, and the
-    /// limit for all tasks together. Returns whether this task was waiting for a free run and now
-    /// resumes.
+    /// limit for all tasks together. Returns whether this task was waiting for room under that
+    /// limit and now resumes.
     pub(crate) fn handle_fetching_elsewhere(
         &mut self,
         runs: usize,
@@ -526,8 +530,9 @@ impl Downloader {
         resumes
     }
 
-    /// Whether this is a prefetch from an upstream that rate-limits this node. A prefetch must
-    /// leave the few requests that are allowed to the blobs that clients read.
+    /// Whether this is a prefetch, which no client reads yet, from an upstream that rate-limits
+    /// this node. A prefetch must leave the few requests that are allowed to the blobs that clients
+    /// read.
     pub(super) fn is_prefetch_suspended(&self) -> bool {
         self.readers.background && self.upstream.advice.is_limiting
     }
@@ -591,8 +596,8 @@ impl Downloader {
         // A reader that waits for a piece which no peer offers overrides the node's limit on runs.
         let overrides_run_limit = is_partial || self.reader_needs_unoffered(&unoffered, now);
         self.link.pull_calls.throttled = !overrides_run_limit && !self.may_fetch_more();
-        // With no neighbours and no free run, the call is pointless until a reader has waited long
-        // enough to override the limit.
+        // With no neighbours and no room under the limit on runs, the call is pointless until a
+        // reader has waited long enough to override the limit.
         if self.link.pull_calls.throttled
             && self.neighbours.is_empty()
             && let Some(override_at) = self
@@ -606,14 +611,15 @@ impl Downloader {
             self.link.pull_calls.next_at = override_at;
             return;
         }
-        // A node whose neighbours are slow to take its pieces leaves further leases to others.
-        // Otherwise pieces would pile up behind its uplink.
+        // A node whose neighbours are slow to download the pieces that it has fetched leaves
+        // further leases to others. Otherwise pieces would pile up behind its uplink.
         let can_fetch = self.upstream.can_start(now)
             && !self.link.pull_calls.throttled
             && (overrides_run_limit || self.upstream.keeps_up(self.tuning.taken_within, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
         // the home time, and it may have thousands of members. With zones, the home needs the call
-        // to learn which pieces each zone has, and to assign imports.
+        // to learn which pieces each zone has, and to assign *imports*, in which one member brings
+        // a piece from another zone.
         if urgent.is_none()
             && !self.has_zones
             && (unoffered.is_empty() || is_supplied && !can_fetch)
@@ -631,8 +637,9 @@ impl Downloader {
         } else {
             PieceRange::gather(unoffered.iter())
         };
-        // A piece that at most one neighbour offers but does not deliver counts as lacking. The
-        // home may know other holders.
+        // An urgent piece that only one neighbour offers, but does not deliver, is listed as
+        // lacking too, because the home may know other holders. That does not apply if the pull has
+        // waited behind this node's other pulls, since the neighbour is then not at fault.
         if let Some(piece) = urgent.filter(|piece| self.pieces.offer_count(*piece) <= 1)
             && !unoffered.contains(piece)
             && !self.stalled.is_queued(now)
@@ -664,9 +671,10 @@ impl Downloader {
         if is_partial {
             Mark::Only.put(&mut lacking);
         } else if self.readers.window.is_some() {
-            // This pull normally fetches only a window ahead of its readers, but now wants all
-            // pieces. That means that it needs one response for the rest of the blob (see
-            // `move_window`).
+            // This pull normally fetches only a *window*, a limited number of pieces ahead of its
+            // readers, but now wants all pieces. `move_window` lifts the window only if the
+            // upstream could not resume the download. So the mark asks for a lease that covers as
+            // much as one response can.
             Mark::Last.put(&mut lacking);
         }
         self.send_pull(home, lacking, urgent, can_fetch, now);

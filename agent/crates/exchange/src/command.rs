@@ -35,7 +35,8 @@ use crate::pull::{Pulls, tasks_of};
 const CONCURRENT_TASKS_MAX: usize = 3;
 
 /// How many pulls a member starts for one command before it reports a failure. One attempt is not
-/// enough, because a pull ends early if no peer offers it a turn for a few seconds.
+/// enough, because such a pull has no upstream, and ends early if no peer offers it a turn (an
+/// upload) for a few seconds.
 const FETCH_ATTEMPTS: usize = 3;
 
 /// The members that a command applies to. The member that the operator contacts is always included.

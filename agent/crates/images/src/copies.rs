@@ -150,8 +150,8 @@ impl BlobCopies<'_> {
         self.content.read_cached(task, length).await
     }
 
-    /// Returns whether this node has a task and has checked its digest. It fetches the task from
-    /// its peers if necessary.
+    /// Returns whether this node has a task and has checked its digest. The task is first fetched
+    /// from peers if necessary.
     pub async fn fetch_and_verify(&self, task: TaskId, length: u64) -> bool {
         self.content.is_verified(task, length)
             || self.pulls.fetch_from_peers(task, length).await == Ok(true)

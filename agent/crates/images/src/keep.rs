@@ -1,7 +1,8 @@
 //! Keeps an image on a number of nodes, its *keepers*, and replaces any keeper that leaves.
 //!
 //! An *order* asks a node to keep an image. It comes from a command, or from a *rule*, which is the
-//! `keep` setting of a repository. A *release* is an order for zero copies.
+//! `keep` setting of a repository. A *release* is an order for zero copies, which ends the keeping
+//! of that image.
 //!
 //! All members rank the nodes the same way (`placement`). Each node that holds an order
 //! periodically sends it down that ranking until enough nodes have replied that they keep the
@@ -155,8 +156,8 @@ impl Keeper {
         .await
     }
 
-    /// Sends a release to all members. A keeper that misses it finds out when it next sends its own
-    /// order to the other keepers.
+    /// Sends a release to all members. A keeper that misses the release finds out when it next
+    /// sends its own order to the other keepers, which reply that the order is superseded.
     pub(crate) async fn release(&self, name: &ImageName) {
         let image = Image {
             name: name.clone(),
@@ -224,7 +225,9 @@ impl Keeper {
     }
 
     /// Returns orders for the local images that a rule keeps, if the keepers have not heard of the
-    /// image or of its latest use (see `offered`).
+    /// image, or must hear of it again (see `offered`). They must if the image has gained a
+    /// platform, or if a later pull has advanced its `named_at` by a minute or past another
+    /// image's. The time matters because keepers drop the oldest images first.
     async fn new_orders(&self, offered: &mut Offered) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
         let mut images = self.inventory.distinct_images(is_kept).await;
@@ -334,11 +337,11 @@ impl Keeper {
         }
     }
 
-    /// Fetches the blobs of an order, and then records the order in the ledger. The orders that it
-    /// replaces stay in force until it is recorded.
+    /// Fetches the blobs of an order, and then records the order in the ledger. Any earlier orders
+    /// that the new order replaces stay in force until then.
     pub(crate) async fn execute(&self, order: KeepOrder) -> KeepReply {
-        // Otherwise nodes would keep passing around the orders of a rule that the operator has
-        // removed.
+        // An order from a rule must match this node's own `keep` setting. Otherwise nodes would
+        // keep passing around the orders of a rule that the operator has removed.
         if order.is_by_rule && order.copies != self.copies_by_rule(order.image.name.repository()) {
             return KeepReply::Failed;
         }

@@ -28,7 +28,8 @@ use crate::pulled::{self, PulledImage, PulledRepository};
 /// How long members may take to list their images.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most platforms of one copy that the forecast considers. More would not fit into a frame.
+/// The most platforms that the forecast considers of one node's copy of an image. More would not
+/// fit into a frame, the unit of a message between members.
 const MANIFESTS_MAX: usize = 64;
 
 /// The images of the cluster.
@@ -56,8 +57,8 @@ pub struct ListedImage {
     /// The number of members, of any role, that have all of it. Even if that is zero, several
     /// members may have its blobs between them.
     pub nodes: usize,
-    /// The number of those nodes that keep it. For an index, the platform with the fewest keepers
-    /// counts.
+    /// The number of those nodes that keep it, which means that they pin it under an order of
+    /// `keep`. For an index, the platform with the fewest keepers counts.
     pub kept: usize,
     /// The platforms of an index that the nodes have.
     #[serde(default)]
@@ -265,7 +266,8 @@ impl Lister<'_> {
 /// Adds the pulled images to those of the inventories. A digest gets no line of its own if it is a
 /// tag's target, or a platform of an index.
 fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
-    // If a tag has moved to an image that no node has, the line of its earlier image says so.
+    // A tag may have moved to an image that no node has. That image gets no line if an inventory
+    // still lists the tag, because the forecast on the line of the earlier image covers the move.
     let names: BTreeSet<&ImageName> = totals.keys().map(|(name, _)| name).collect();
     pulled.retain(|image| image.has_root || !names.contains(&image.name));
     let mut included = BTreeSet::new();
@@ -303,7 +305,8 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
 
 /// Converts the totals into the input of the forecast, in the same order.
 fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
-    // In a shared repository, a name resolves to the image that got it last on any node.
+    // A *shared* repository is one whose images the nodes serve even if the registry lacks them.
+    // There, a name resolves to the image that got it last on any node.
     let mut latest = BTreeMap::new();
     for ((name, digest), total) in totals {
         let entry = latest.entry(name).or_insert(None);

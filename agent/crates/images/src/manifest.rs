@@ -72,9 +72,9 @@ pub struct ImageManifest {
     pub blobs: Vec<Descriptor>,
     /// The digest of the config blob.
     pub config: Option<Digest>,
-    /// Whether it lacks the config of an image. The list is then only the pusher's claim: the
-    /// distribution specification does not require a registry to check that the blobs are in the
-    /// repository, and version 1 of the registry zot does not check it.
+    /// Whether this is an OCI manifest whose config is not that of an image. `blobs` is then only
+    /// the pusher's claim: the distribution specification does not require a registry to check that
+    /// the blobs are in the repository, and version 1 of the registry zot does not check it.
     pub is_artifact: bool,
 }
 
@@ -117,7 +117,8 @@ impl ImageManifest {
         match self.blobs.first() {
             _ if !self.is_artifact => &self.blobs,
             // An artifact's empty config counts as well. It is no secret, and `oras pull` never
-            // requests it, so nothing else would confirm it.
+            // requests it, so no response of the registry would ever confirm that the repository
+            // has it.
             Some(config) if (config.digest, config.size) == (sha256("{}"), 2) => &self.blobs[..1],
             _ => &[],
         }

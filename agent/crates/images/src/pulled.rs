@@ -33,7 +33,8 @@ pub(crate) struct PulledImage {
     pub(crate) root: Digest,
     /// The repository at the server that has served it.
     pub(crate) scope: Scope,
-    /// Whether any node has its manifest or index. Otherwise a client may only have looked it up.
+    /// Whether any node has `root`, the image's manifest or index. Otherwise a client may only have
+    /// looked the image up.
     pub(crate) has_root: bool,
     /// If the root is an index, those of its manifests that some node has, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
@@ -120,7 +121,8 @@ impl PulledRepository {
         manifests.filter_map(|manifest| Some((self.own_task(manifest.digest)?, manifest)))
     }
 
-    /// Returns the repository's images. `entries` has the [`Self::manifests`] that some node has.
+    /// Returns the repository's images. For each of the [`Self::manifests`] that some node has,
+    /// `entries` has the manifests or blobs that it lists.
     pub(crate) fn images(
         &self,
         holdings: &Holdings,

@@ -2,11 +2,12 @@
 //! own credentials: those of the client that filled the cache prove nothing about the next.
 //!
 //! A *grant* is the upstream's confirmation that given credentials may read given content. It is
-//! cached briefly in `verdicts`, and `outage` stores it for use while the upstream is down. An
-//! image's manifest also authorizes its recipient for the blobs that it lists, within the same
-//! repository. Some registries, however, serve manifests to credentials that may not read blobs, so
-//! some clients must first prove their access by getting one byte of a blob: see the module
-//! `readers`.
+//! cached briefly in `verdicts`, and `outage` stores it for use while the upstream is down. A
+//! *verdict* here is the result of an access check, and not the judgement of whether an upstream is
+//! down. An image's manifest also authorizes its recipient for the blobs that it lists, within the
+//! same repository. Some registries, however, serve manifests to credentials that may not read
+//! blobs, so some clients must first prove their access by getting one byte of a blob: see the
+//! module `readers`.
 
 mod check;
 pub(crate) mod destination;
@@ -61,8 +62,8 @@ pub(crate) use self::verdicts::GRANT_TTL;
 const KNOWN_CONTENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a client waits to learn whether its manifest is blocked (see `Authorizer::block`). The
-/// agent asks the homes of the repository's facts. A live home takes milliseconds. After that, this
-/// node's own facts decide.
+/// agent asks the homes of the repository's facts, which are the members that get a copy of each. A
+/// live home takes milliseconds. After that, this node's own facts decide.
 const HOMES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The grant that follows from the registry's response to a GET of a manifest, as opposed to a
@@ -82,7 +83,8 @@ pub(crate) struct Authorizer {
     /// Which clients have proved that they may read a repository's blobs, and not only its
     /// manifests.
     pub(crate) blob_grants: BlobGrants,
-    /// The recent checks of files, each of which covers one client's short ranges.
+    /// The recent access checks of files. Each also covers the short ranges that the same client
+    /// reads right after it.
     pub(crate) files: FileChecks,
     /// The access checks of `file::access` that are in flight, by URL and credentials. Each yields
     /// the time at which the upstream sent bytes of the file for those credentials.
@@ -210,8 +212,9 @@ impl Authorizer {
         };
         if let AccessResult::Granted { length, headers } = &verdict {
             if by_get {
-                // The client has proved that it may read blobs, so the grants that `blob_grants`
-                // has deferred for its manifests are recorded now.
+                // The client has proved that it may read blobs. Until now, the manifests that it
+                // was served gave it no grant for their images in an outage, and `blob_grants` only
+                // remembered them. Those grants are recorded now.
                 for (image, at) in self.blob_grants.insert(repository, principal, requested_at) {
                     self.record_served(repository, principal, Some(image), at);
                 }
@@ -268,8 +271,8 @@ impl Authorizer {
     }
 
     /// Records that the registry has served a client's request that was sent `at`, and how the
-    /// client had signed in. An outage challenges the next client in the same way. `image` is the
-    /// manifest that the client has been served.
+    /// client had signed in. During an outage, the agent asks the next client to sign in the same
+    /// way. `image` is the manifest that the client has been served.
     pub(crate) fn record_served(
         &self,
         repository: &Repository,
@@ -288,7 +291,8 @@ impl Authorizer {
         }
         // A token that was not fetched through the agent may outlast the revocation of its
         // credentials by minutes, and the agent would not see the revocation. So such a client gets
-        // no lasting grant for the image itself.
+        // no lasting grant for the image itself, and its access in an outage rests on its grant for
+        // the repository.
         let image = image.filter(|_| !matches!(client.proof, IdentityProof::ForeignToken { .. }));
         // Until the client has proved that it may read blobs (see `readers`), its grant covers only
         // manifests.
@@ -298,8 +302,9 @@ impl Authorizer {
         if !client.identity.is_anonymous() && scheme != SignInScheme::Open {
             outage_grants.record(repository, Subject::SignIn(scheme), FactValue::Yes, at);
         }
-        // Only a token that was fetched through the agent shows that agents can reach the token
-        // service.
+        // The way of signing in is also recorded for the registry as a whole. Only a token that was
+        // fetched through the agent shows that agents can reach the token service, so any other
+        // token is recorded there as no sign-in.
         let scheme = match client.proof {
             IdentityProof::ForeignToken { .. } => SignInScheme::Open,
             _ => scheme,
@@ -430,7 +435,8 @@ impl Authorizer {
     /// Records that the registry refuses the GET of a manifest to a client that may read its
     /// repository. Such a *block* may come from a vulnerability scanner. Until a GET succeeds, no
     /// node serves the manifest in the registry's place. Other members serve manifests on their
-    /// cached grants whatever `when_registry_down` says, so this fact is always replicated.
+    /// cached grants whatever `when_registry_down` says. So this fact is replicated to them even if
+    /// that setting is `deny`.
     pub(crate) fn block(&self, repository: &Repository, digest: Digest) {
         let facts = &self.outage_grants.facts;
         let subject = Subject::manifest_get(digest);

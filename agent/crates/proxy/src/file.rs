@@ -76,9 +76,10 @@ impl Adapter for FileAdapter<'_> {
                 return pass(MissReason::Unusual).await;
             }
             if hints.digest.is_some() {
-                // The agent fetches the pieces of a file with a digest without comparing validators
-                // (see below). If an earlier access check were reused, a change of the file would
-                // go unnoticed, and two versions could mix.
+                // If the client names the file's digest, the requests for its pieces do not compare
+                // validators (`ETag` or `Last-Modified`), because `version` is cleared below. If an
+                // earlier access check were reused, a change of the file would go unnoticed, and
+                // two versions could mix.
                 services
                     .authorizer
                     .files
@@ -153,8 +154,9 @@ impl Adapter for FileAdapter<'_> {
                     |error| matches!(error, PullError::Replaced { .. })
                 },
             };
-            // In either of these two cases, `access::describe` has already made a GET for this
-            // client.
+            // If the task's name leaves out the client's credentials, for either of these two
+            // reasons, `access::describe` has already made a GET for this client. Otherwise it may
+            // only have made a HEAD, and `access::is_granted` must prove the access.
             let is_access_proven =
                 needs_get || name::is_shared_as_public(&upstream_request, &headers);
             let content = Content {

@@ -116,8 +116,8 @@ async fn from_swarm(
     {
         requested = RangeRequest::Whole;
     }
-    // This check comes before the reasons to bypass the swarm, because the upstream would let the
-    // client resume an unsafe download too.
+    // This check comes before the reasons to bypass the swarm, because the upstream knows nothing
+    // of the wrong bytes that the client may have, and would serve the rest.
     if let RangeRequest::One(spec) = requested
         && let Some(range) = spec.within(length)
     {
@@ -151,8 +151,9 @@ async fn from_swarm(
         let authorizer = services.authorizer.clone();
         let upstream_request = content.upstream_request.clone();
         let blobs = services.blobs.clone();
-        // The guard records how far an aborted response has got, so that no client resumes it with
-        // another version of the file.
+        // If `aborts` accepts the error that ends this response, the position that the response has
+        // reached is recorded under the guard's `name`. `check_resumption` then keeps clients from
+        // resuming the download with another version of the file.
         let report = move |error: &BoxError, sent_bytes| {
             // The file may have changed, which the client's retry must find out.
             authorizer.files.forget(&upstream_request);
@@ -269,11 +270,12 @@ async fn from_upstream(
     let upstream_request = &content.upstream_request;
     let forwarder = &services.forwarder;
     let is_ranged = upstream_request.headers.contains_key(RANGE);
-    // The agent removes the client's credentials from a request to a pull-through cache.
+    // The agent removes the client's credentials from a request to a pull-through cache, and
+    // `Credentials::Anonymous` marks such a request.
     let is_cache = upstream_request.auth.credentials == Credentials::Anonymous;
     let (follows_redirects, is_confirmed) = match content.kind {
-        // Clients that request several ranges of a blob follow no redirect. After a refusal they
-        // retry one range at a time.
+        // Clients that request several ranges of a blob follow no redirect. So the agent refuses
+        // such a request instead of forwarding it, and they retry one range at a time.
         ContentKind::Blob { .. }
             if reason != MissReason::Unusual
                 && matches!(
@@ -299,7 +301,8 @@ async fn from_upstream(
         .await?;
     let mut response = forwarder.require_success(response)?;
     let headers = response.headers();
-    // Such a response of a pull-through cache is a web page, for example one for signing in.
+    // A response of a pull-through cache that names no digest, and is HTML, XML or compressed, is
+    // taken for a web page, for example one for signing in.
     if is_cache && !headers.contains_key(DIGEST) && (is_web_page(headers) || is_encoded(headers)) {
         return Err(UpstreamError::Broken("it is no blob").into());
     }
@@ -307,7 +310,8 @@ async fn from_upstream(
         (Ok(grant), _) if matches!(content.kind, ContentKind::HubFile) => {
             response.headers_mut().extend(grant.headers.clone());
         }
-        // Without a grant, only this response has shown that the client is authorised.
+        // Without a grant, `from_swarm` has returned before its check of a resumed download. Only
+        // this response has shown that the client is authorised, so the check is made now.
         (Err(_), Some((range, length))) => {
             check_resumption(services, content, &range, length).await?
         }

@@ -175,7 +175,9 @@ impl RuntimeSetup<'_> {
         let Some(mut saved) = problem::load(cache) else {
             return Vec::new();
         };
-        // A run for CRI-O replaces the list of its registries.
+        // The saved problems of all of the runtime's registries are outdated if this run covers
+        // them all. A run for CRI-O always does, because it replaces the list of CRI-O's
+        // registries.
         let is_complete = self.args.registries.is_empty()
             || self.args.selects_all_registries()
             || self.args.runtime == RuntimeKind::Crio;

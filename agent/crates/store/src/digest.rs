@@ -83,8 +83,8 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     }
 }
 
-/// Advances `hasher` over a piece, and records the piece's midstates. Fails if the piece is corrupt
-/// on disk.
+/// Advances `hasher` over a piece, and records the piece's *midstates*, which are the states of the
+/// blob's SHA-256 within that piece. Fails if the piece is corrupt on disk.
 fn hash_piece(
     blob: &Blob,
     files: &BlobFiles,
@@ -98,7 +98,8 @@ fn hash_piece(
         None => files.midstates(piece),
     };
     // A piece that is known to be intact need not be read if there is no digest to compute, or if
-    // its midstates continue the digest.
+    // its midstates start from the hasher's present state. The hasher can then jump to their last
+    // state.
     if cached.is_some() || files.is_checked(piece) {
         if hasher.has_no_digest() {
             return Ok(());
@@ -119,8 +120,9 @@ fn hash_piece(
         let digest = verified.proof().digest;
         let midstates = PieceMidstates::for_blob(states);
         // A new generation means that the piece may have been dropped and fetched again with other
-        // bytes. An unconfirmed piece (see `guarantees`) keeps the midstates that it arrived with,
-        // because the member that has vouched for it has signed only those.
+        // bytes. A piece is *unconfirmed* if it was checked only against midstates that a member
+        // has signed, and not yet against the hash in its proof (see `guarantees`). Such a piece
+        // keeps the midstates that it arrived with, because that member has signed only those.
         blob.with_state(|state| {
             if state.hash_generation() == generation && !state.guarantees.is_unconfirmed(piece) {
                 lock(&files.midstates).insert(piece, &digest, &midstates);

@@ -2,8 +2,9 @@
 //!
 //! Published blobs, which are the complete ones under `blobs/`, are trusted by name and size, and
 //! their pieces are verified on use. Pieces of partial blobs are verified here for up to
-//! [`VERIFY_TIME_MAX`], and the rest on use. All pieces that a journal lists are intact after
-//! `kill -9`. After a power cut, the corrupt ones are dropped.
+//! [`VERIFY_TIME_MAX`], and the rest on use. A blob has two files: its bytes, and its *journal*,
+//! which has its piece layout and the proof of each stored piece. All pieces that a journal lists
+//! are intact after `kill -9`. After a power cut, the corrupt ones are dropped.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -33,8 +34,8 @@ enum FileArrangement {
     Published,
     /// Both files are in `partial/`.
     Partial,
-    /// A crash occurred between the two renames of a move. Both files are complete and were synced
-    /// before it.
+    /// A crash occurred between the two renames that move a blob from `partial/` to `blobs/`. Both
+    /// files are complete and were synced before the move.
     HalfMoved,
     /// The files do not form a pair, and are removed.
     Orphaned,

@@ -27,12 +27,13 @@ use crate::writeback::POLL_INTERVAL;
 /// Limit on a transient blob's window, which is the bytes that may arrive ahead of its reader.
 const WINDOW_BYTES_MAX: u64 = 256 << 20;
 
-/// The write buffer has room for this many windows. That is one more than the three layers that
-/// runtimes pull at once.
+/// The write buffer, which is the memory for pieces that are not on disk yet, has room for this
+/// many windows. That is one more than the three layers that runtimes pull at once.
 const WINDOWS: u64 = 4;
 
-/// How often a reader checks whether the digest has caught up. It is about the time that hashing
-/// takes for a batch, the consecutive pieces that are stored together.
+/// How often the reader of a truncated blob checks whether the hashing of the blob has reached the
+/// reader's position. It is about the time that hashing takes for a batch, the consecutive pieces
+/// that are stored together.
 const HASH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// After this many checks, the reader stops waiting for the digest and reads its next chunk.
@@ -159,9 +160,9 @@ impl Blob {
     /// Waits until the digest of a truncated blob has reached `offset`, and returns the position
     /// and the state of the digest. All bytes before `offset` must be stored.
     ///
-    /// `lost_pieces` is the blob's count of lost pieces when the reader began. Returns `None` if
-    /// that count has changed, the truncation is not in effect, all pieces are hashed, or the wait
-    /// times out.
+    /// `lost_pieces` is the value of `BlobState::lost_pieces` when the reader began. That counts
+    /// the pieces which were dropped as corrupt. Returns `None` if that count has changed, the
+    /// truncation is not in effect, all pieces are hashed, or the wait times out.
     pub(super) async fn wait_for_digest_at(
         &self,
         offset: u64,
@@ -186,8 +187,9 @@ impl Blob {
 
     /// Frees the pieces of a transient blob that have been read and hashed. Blocking.
     pub(super) fn free_read_pieces(&self, files: &BlobFiles) {
-        // The state changes first. Otherwise a reader could miss a freed piece in memory, and read
-        // the hole in the data file instead.
+        // The state marks the pieces as freed before their bytes go. Otherwise a reader could take
+        // such a piece for stored, not find it in memory, and read the hole in the data file
+        // instead.
         if let Some(end) = self.with_state(|state| state.advance_freed()) {
             files.free_before(end);
         }

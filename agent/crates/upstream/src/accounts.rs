@@ -9,9 +9,10 @@
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
-//! Each part has its own bound across all accounts. A *lockout* keeps the agent from sending a
-//! password that the registry has just refused. Clients can create any number of sessions, and must
-//! not be able to evict a lockout that way.
+//! Each part has its own bound across all accounts. A *session* is the state of the agent's sign-in
+//! at one repository. A *lockout* keeps the agent from sending a password that the registry has
+//! just refused. Clients can create any number of sessions, and must not be able to evict a lockout
+//! that way.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -30,7 +31,8 @@ use crate::credential_hash::CredentialHash;
 use crate::lockout::{Lockout, ROOT};
 use crate::session::{Accepted, ImagePullGuard, Session};
 
-/// The number of sessions. For the least recently used, the agent signs in again.
+/// The number of sessions that are remembered. Beyond it the least recently used is forgotten, and
+/// the agent signs in again at that repository's next request.
 const SESSIONS_MAX: usize = 1024;
 
 /// The number of stored passwords whose refusals are remembered. Any other is tried again.
@@ -57,8 +59,8 @@ pub(crate) struct SessionKey {
 /// The progress of the refresh of one expired token.
 #[derive(Default)]
 pub(crate) struct TokenRefresh {
-    /// Completes with the first attempt. The others wait for it, because a registry may lock a user
-    /// who repeats a wrong password.
+    /// Completes with the first attempt to refresh the token. Concurrent attempts wait for that
+    /// one, because a registry may lock a user who repeats a wrong password.
     pub(crate) first_attempt: OnceCell<()>,
     /// Whether the registry has refused an attempt. No further one is made then.
     pub(crate) is_refused: AtomicBool,

@@ -19,8 +19,10 @@ use crate::stored_form;
 pub struct CredentialHash([u8; 32]);
 
 impl CredentialHash {
-    /// Hashes the delegation and the certificate of `auth`, and every header that could identify
-    /// the client. Unknown headers count, because some upstreams accept API keys in custom headers.
+    /// Hashes every header that could identify the client, and two things in `auth`: the client
+    /// certificate, and the *delegation*, which has the credentials with which the agent signs in
+    /// on somebody's behalf. Unknown headers count, because some upstreams accept API keys in
+    /// custom headers.
     #[must_use]
     pub fn new(headers: &HeaderMap, auth: &Auth) -> Self {
         Self::of_headers(&stored_form::embed(headers, auth))

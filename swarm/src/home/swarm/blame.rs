@@ -1,9 +1,10 @@
 //! Complaints about members that failed a peer or lacked a piece they were listed for.
 //!
-//! A single complaint affects only the complainant, or a few pieces. The home acts for all members
-//! once two have complained. The accused member is then *banned*: the home names it to nobody as a
-//! holder or a neighbour. A member's *distrusted* set consists of the banned members, those that it
-//! has complained about, and itself.
+//! After a single complaint, the home only stops naming the accused member to the complainant, or
+//! stops listing it for a few pieces. The home acts for all members once two have complained. The
+//! accused member is then *banned*: the home names it to nobody as a holder or a neighbour. A
+//! member's *distrusted* set consists of the banned members, those that it has complained about,
+//! and itself.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -88,8 +89,9 @@ impl Swarm {
             member
                 .blamed_by
                 .retain(|_, complaint| complaint.is_fresh(now));
-            // Repeated silence towards one member, but not towards this home, points to a bad path
-            // between the two.
+            // If the accused member is silent towards the complainant again, although this home has
+            // heard from it in between, the network path between those two members is probably bad.
+            // Such a silence counts as a full complaint.
             let is_repeated =
                 |before: &Complaint| !before.silent || member.last_seen > Some(before.at);
             let silent = silent && !member.blamed_by.get(&complainant).is_some_and(is_repeated);
@@ -108,7 +110,8 @@ impl Swarm {
                 .blamed_by
                 .insert(complainant, Complaint { at: now, silent });
             self.suspects.insert(accused);
-            // A banned fetcher is named to nobody, so the pieces of its leases would never spread.
+            // A banned member is named to nobody, so the pieces that it fetches under its leases
+            // would never spread.
             if self.banned(now).contains(&accused) {
                 self.leases.release_all(accused);
             }

@@ -1,8 +1,10 @@
-//! Chooses the *exporter* of a piece: the holder in another zone from which a member imports it.
+//! Chooses the *exporter* of a piece: the holder in another zone from which a member imports it. To
+//! *import* a piece is to bring it into one's own zone, for all members there.
 //!
-//! If the blob comes from a few caches, their uplinks are the bottleneck. So while fewer members
-//! than there are zones hold the whole blob, these holders are *spared*. If they send a piece to
-//! one member anyway, other zones import it from that member.
+//! If only a few members have the blob in their caches, their uplinks are the bottleneck. So while
+//! fewer members than there are zones hold the whole blob, these holders are *spared*: they do not
+//! export a piece that another member has or is about to get. Other zones import the piece from
+//! that member.
 
 use darter_tracker::{Bitmap, NodeId, PieceIndex};
 use rand::Rng;
@@ -13,7 +15,8 @@ use super::zones::ZoneRequest;
 use crate::home::introductions::Zone;
 
 /// Limit on the concurrent imports of a piece, per member that holds it. Further zones wait for
-/// more holders, or dozens of zones would queue at the piece's fetcher.
+/// more holders, or dozens of zones would queue at the piece's *fetcher*, the member that has got
+/// it from the upstream.
 const IMPORTS_PER_HOLDER: usize = 2;
 
 /// The members from which one member, the caller of a `PullPiece`, may import.

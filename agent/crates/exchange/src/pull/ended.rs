@@ -13,8 +13,8 @@ use super::names::TaskNames;
 use super::parts::tasks_of;
 use super::pulls::{PullContext, Pulls};
 
-/// Logs, traces and records the end of a pull. A file that is pulled in slices (parts or segments)
-/// gets one such report for all of their pulls.
+/// Logs, traces and records the end of a pull. A file that is pulled in slices with a task each
+/// (*parts*, or *segments* if its length is unknown) gets one such report for all of their pulls.
 pub(super) fn report(
     pulls: &Pulls,
     task: &TaskId,
@@ -41,8 +41,9 @@ pub(super) fn report(
     }
     summary.log(task, outcome);
     traces.record_pull(task, node.id(), || summary.to_span());
-    // An excerpt only has the short ranges that clients have read. So its map of pieces on the
-    // status page would look like that of a failed pull.
+    // An excerpt, which is a second task with a blob's bytes in small pieces, only has the short
+    // ranges that clients have read. So its map of pieces on the status page would look like that
+    // of a failed pull.
     let snapshot = snapshot.filter(|_| !is_excerpt(task));
     pulls.history.record(summary, snapshot);
 }

@@ -4,7 +4,7 @@
 //! - `wrong_bytes` is the one reaction to wrong bytes, and refuses to resume downloads that may
 //!   contain some. `damage_log` is its saved record.
 //! - `distrust` makes the next pull of a blob that has failed its digest avoid the peers, and finds
-//!   the member to blame.
+//!   the member to blame from what members have signed about the blob's pieces.
 
 mod damage_log;
 pub(super) mod distrust;

@@ -26,7 +26,7 @@ const JOIN_ATTEMPTS: usize = 3;
 
 /// Tells whether a stream has ended early because the cache has *truncated* its blob: the disk is
 /// too slow, so the cache stores no further pieces (see `task::slow_disk`). Also has what is needed
-/// to read the rest in parts.
+/// to read the rest in *parts*, which are large slices of the blob with a task each.
 pub(super) struct Truncation {
     pub(super) end: oneshot::Receiver<EarlyEnd>,
     /// The download of the truncated blob, whose byte counts the parts add to.
@@ -40,7 +40,9 @@ impl Truncation {
     }
 }
 
-/// Opens a range of a blob, an excerpt or a part. A part's bytes are counted towards its `file`.
+/// Opens a range of a blob, a part or an *excerpt*, which is a second task with a blob's bytes in
+/// small pieces. A part's bytes are counted towards `file`, the download of the whole that it
+/// belongs to.
 pub(super) async fn find_or_pull(
     pulls: &Arc<Pulls>,
     request: BlobRequest,
@@ -90,7 +92,8 @@ pub(super) async fn find_or_pull(
         if request.is_committed {
             reader.disable_early_failure();
         }
-        // A runtime repeats a request after a 429, but curl and wget do not.
+        // A runtime repeats a request after a 429, but curl and wget do not. So the reader of a
+        // file waits for a short rate limit to end, instead of failing.
         if request.is_file || file.is_some() {
             reader.wait_out_short_rate_limits();
         }

@@ -156,8 +156,9 @@ impl FactExchange {
         let copies = homes.iter().flatten();
         let copies = copies.map(|home| self.store_at(*home, scope, &updates));
         let mut replies = join_all(copies).await.into_iter().flatten();
-        // Many nodes may learn of the same change. Comparing it with what the home knew lets only
-        // the first of them tell all members.
+        // Many nodes may learn of the same change. Each compares the change with what the first
+        // home knew before. Only the first of those nodes finds a difference, and so only that node
+        // tells all members.
         if homes.first().is_some_and(Option::is_some) {
             let known = replies.next().into_iter().flatten();
             before.extend(known.filter(|(_, fact)| !fact.is_empty()));
@@ -193,8 +194,9 @@ impl FactExchange {
         facts.truncate(MESSAGE_FACTS_MAX);
         let subjects: Vec<Subject> = facts.iter().map(|(subject, _)| subject.clone()).collect();
         let mut known = self.local_facts(scope, subjects.clone());
-        // A member keeps only the facts that bear on those it has. Otherwise every survey would
-        // copy its facts to all members.
+        // In a comparison, a member keeps a received fact only if it has one with the same subject,
+        // or one that the received fact may overrule. Otherwise every survey would copy its facts
+        // to all members.
         if request.purpose == FactPurpose::Compare {
             let has = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
             facts.retain(|(subject, fact)| {
@@ -226,8 +228,9 @@ impl FactExchange {
     /// Converts the times of a request's facts to this node's clock.
     ///
     /// An old timestamp may mean a slow clock or a delayed request, and only a round trip to the
-    /// sender tells which. If the round trip fails, no value is made newer, and no withdrawal
-    /// older.
+    /// sender tells which. If the round trip fails, the doubt is settled against access. No value
+    /// is made newer, and no *withdrawal* older, which is the fact that an upstream has deleted or
+    /// refused something.
     async fn receive(&self, sender: NodeId, scope: &Scope, mut facts: SentFacts) -> Facts {
         let now = WallTime::now();
         if facts.has_times() && facts.offset(now, now) != ClockOffset::default() {
@@ -355,7 +358,8 @@ fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
         // Every pull from a registry with tokens begins with this refusal, so it is not sent to all
         // members.
         (Subject::Access(Grantee::NoCredentials), None) => false,
-        // A new home does not know of earlier grants, so it assumes that a refusal ends one.
+        // If nothing is known of a client's access, the home may be new and lack an earlier grant
+        // that other members have. So a refusal is assumed to end such a grant.
         (Subject::Access(_), None) => before.is_empty() && after.value().is_none(),
         // Likewise, a home without an earlier value assumes that a tag or branch has moved.
         (Subject::Tag(_) | Subject::NarrowTag(_) | Subject::Revision(_), None) => before.is_empty(),

@@ -36,9 +36,10 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// The keys of the present secret and of twelve former ones are kept. Each key adds to the facts
-/// that are fetched in an outage. Beyond that the oldest is forgotten, and with it the grants that
-/// have not been renewed since.
+/// The keys of the present secret and of twelve former ones are kept. The number is limited because
+/// an outage looks a client's credentials up under every key, and so fetches more facts with each.
+/// Beyond the limit the oldest key is forgotten, and the grants that are recorded only under that
+/// key can no longer be found.
 const CREDENTIALS_KEYS_MAX: usize = 13;
 
 /// The number of *followers* to which each member sends the keys. They are the members that come
@@ -89,8 +90,9 @@ impl LastingKeys {
         };
         let mut copies = file.iter().flat_map(|file| &file.credentials_keys);
         let stored = copies.find_map(|copy| secrets.iter().find_map(|secret| unseal(secret, copy)));
-        // Only the first secret's key is added. A further secret may be the next one, and its key
-        // must not reach a member that has only the present secret.
+        // Only the first secret's key is added. A further secret may be the one that the rotation
+        // is about to introduce. The added keys are passed on, and that secret's key must not reach
+        // a member that has only the present secret.
         let present = secrets.first().map(|secret| UsedCredentialsKey {
             key: credentials_key(secret.expose()),
             used_at: WallTime::now(),

@@ -1,4 +1,5 @@
-//! Unpacks the new image of a rolling update on nodes that have not pulled it yet.
+//! Unpacks the new image of a rolling update, which extracts its layers into containerd's
+//! snapshots, on nodes that have not pulled it yet.
 //!
 //! When containerd on one node pulls a new image of a repository for which the configuration sets
 //! `unpack`, that node tells the repository's home, a member that is chosen from the repository's
@@ -44,8 +45,8 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a home tries to tell all members.
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of manifests that are examined at once. Further ones wait, and the oldest of those
-/// are dropped.
+/// The number of manifests that are examined at once. Further ones wait in the channel of served
+/// manifests, which drops its oldest when it is full.
 const WATCHED_MAX: usize = 64;
 
 /// The number of announced images that are remembered. A forgotten one may be announced again.

@@ -95,7 +95,7 @@ impl Repository {
         scoped_task(context, &self.scope(), digest)
     }
 
-    /// Returns the scope of its facts.
+    /// Returns the key under which the repository's facts are stored.
     pub(crate) fn scope(&self) -> Scope {
         Scope {
             server: self.registry.to_string(),

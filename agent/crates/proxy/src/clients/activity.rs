@@ -23,7 +23,7 @@ struct ActivityState {
     stalled_since: Option<Instant>,
     /// The HTTP/2 responses, one per stream.
     streams: ResponseCounts,
-    /// Since when all streams have been blocked by their own flow control.
+    /// Since when all of those responses have been blocked by the flow control of their streams.
     streams_stalled_since: Option<Instant>,
     /// The number of running requests and tunnels. It is `None` before the first one, so that a new
     /// connection does not count as unused.
@@ -87,7 +87,8 @@ impl Activity {
     }
 
     /// Updates the counts of HTTP/2 responses. The connection is stalled while all open responses
-    /// are unread, which its socket does not show.
+    /// are unread, which the socket does not show, because HTTP/2's flow control stops the writes
+    /// before they reach it.
     pub(crate) fn count_streams(&self, update: impl FnOnce(&mut ResponseCounts)) {
         let mut state = lock(&self.state);
         update(&mut state.streams);

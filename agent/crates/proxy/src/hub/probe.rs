@@ -37,8 +37,9 @@ impl HubRequest<'_> {
             let forwarder = &self.services.forwarder;
             let mut upstream_response = forwarder.read(&Method::HEAD, &probe, false).await?;
             let response = &mut upstream_response.response;
-            // Only the first response of a chain may name the commit, so it is carried along. It
-            // does not apply to another repository.
+            // In a chain of redirects, the first response may be the only one that names the
+            // commit. So the commit is copied into the later responses, unless a redirect has led
+            // to another repository.
             let is_same_repository = pin::split_repository(probe.url.path())
                 .is_none_or(|(name, _)| name == pin::repository(upstream_request.url.path()));
             let earlier = if is_same_repository { commit } else { None };
@@ -115,7 +116,8 @@ impl HubRequest<'_> {
         if let Some(digest) = known.and_then(|known| known.digest) {
             return Some(digest);
         }
-        // A branch could move between the two requests.
+        // Unless the URL names a commit, its branch could move between the HEAD and the request to
+        // the API.
         if !file.is_pinned {
             return None;
         }

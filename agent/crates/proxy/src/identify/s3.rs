@@ -96,7 +96,8 @@ impl Identifier {
     }
 }
 
-/// Checks that `Host` is that of the URL. The client has signed its spelling, so it is forwarded.
+/// Checks that `Host` is that of the URL. The header is forwarded unchanged, because the client has
+/// signed its spelling.
 fn check_host(url: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
     let is_url_host = |host: &str| {
         let written = format!("{}://{host}", url.scheme_str().unwrap_or_default());

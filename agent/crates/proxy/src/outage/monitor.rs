@@ -6,7 +6,8 @@
 //! requests then need not wait for the same verdict again.
 //!
 //! The monitor also keeps each upstream's *baseline* up to date. That is the response which a probe
-//! gets while the upstream works (see `probe`).
+//! gets while the upstream works (see `probe`). It tells the upstream from a *gateway*, such as a
+//! load balancer, which responds even if the upstream behind it is down.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -49,7 +50,8 @@ const LIMIT_TTL: Duration = Duration::from_secs(60);
 /// Probing stops when no client has needed the upstream for this long.
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The same for an upstream whose outage the operator is not shown.
+/// The same for an upstream whose outage is left out of the log and the metrics
+/// (`Suspicion::is_shown`), such as the registry behind a pull-through cache.
 const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
 
 /// The same for a single tag at the registry behind a pull-through cache.
@@ -217,10 +219,11 @@ impl UpstreamMonitor {
         });
     }
 
-    /// Finds out whether an outage affects only this node, by asking the members whether a route's
-    /// upstreams fail them too. The reply is recorded with the failed requests for `host` whose
-    /// images the cluster had, but withheld from their clients. Only the health checks of
-    /// `darter status` need the reply, so no client waits for it.
+    /// Finds out whether an outage affects only this node, by asking the members whether the
+    /// upstreams that the request needs are down for them too. The metrics have records of the
+    /// requests for `host` that have failed although the cluster had their images, because the
+    /// client was not allowed a stale response. The reply is added to those records. Only the
+    /// health checks of `darter status` need the reply, so no client waits for it.
     pub(crate) fn find_outage_extent(&self, route: &RouteInfo, host: String) {
         if !self.has_recent_scope.insert_new(host.clone()) {
             return;
@@ -273,7 +276,8 @@ impl UpstreamMonitor {
         let [own, content, everywhere] = limit_keys(route);
         self.limits.insert(own, limit);
         self.limits.insert(content, limit);
-        // Once tags hang in two repositories, the limit applies to all requests of the client.
+        // Once the client's requests for tags have got no response in two repositories, the limit
+        // applies to all requests of the client.
         if limit.is_silent() && route.mutable_ref.is_some() {
             let client = (route.upstream.clone(), route.identity);
             let last_hang = self.last_hang.get(&client);
@@ -313,8 +317,10 @@ impl UpstreamView for UpstreamMonitor {
 /// Returns the keys for a limit on this request, on the repository's immutable content, and on all
 /// requests of the client.
 ///
-/// A limit on a tag also applies to the immutable content of its repository. Silence at tags in two
-/// repositories applies everywhere. A limit on immutable content never shortens the wait for a tag.
+/// A limit on a tag also applies to the immutable content of its repository. If requests for tags
+/// get no response in two repositories, the limit applies to all requests of the client. A limit on
+/// immutable content does not apply to tags, so a request for a tag then waits for a verdict of its
+/// own.
 fn limit_keys(route: &RouteInfo) -> [LimitKey; 3] {
     let keys = [
         (route.repository.clone(), route.mutable_ref.clone()),

@@ -38,7 +38,7 @@ use crate::client_request::ClientRequest;
 pub(super) const REFUSED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How many stale responses for tags are remembered, and for how long. A tool that deletes an image
-/// does so right after it has resolved the tag.
+/// does so right after it has resolved the tag, so a short time is enough.
 const SERVED_STALE_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const SERVED_STALE_TTL: Duration = Duration::from_secs(60);
 
@@ -46,8 +46,9 @@ const SERVED_STALE_TTL: Duration = Duration::from_secs(60);
 /// skipped until its next pull.
 const COMPLETIONS_MAX: usize = 16;
 
-/// The number of tasks of `background_checks` that run at one time. A further check is skipped
-/// until its client's next request.
+/// The number of tokio tasks of `background_checks` that run at one time. They get grants for the
+/// blobs and manifests of an image that a client does not request. A further check is skipped until
+/// its client's next request.
 const CHECKS_MAX: usize = 64;
 
 /// The number of manifests that `identity_grants`, and likewise `possession`, works on at one time.
@@ -61,8 +62,10 @@ const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
 
 /// How many passwords are kept, sealed (encrypted), after a client has got a token with them, and
-/// for how long. A pull may use its token for minutes. `password` cannot test a password that is
-/// not kept, so a refusal of its token revokes the grants for only one repository.
+/// for how long. A pull may use its token for minutes. If the registry refuses the token, the
+/// module `password` tests whether the password has become wrong for the whole registry. It cannot
+/// test a password that is not kept, so the refusal then revokes the grants for only one
+/// repository.
 const SEALED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 const SEALED_TTL: Duration = Duration::from_secs(900);
 
@@ -87,7 +90,8 @@ pub(crate) struct RegistryState {
     /// The tasks of `identity_grants` that follow a refusal. Pulls must not crowd these out,
     /// because they end grants.
     pub(super) identity_rechecks: BackgroundTasks,
-    /// The tasks of `possession`.
+    /// The tasks of `possession`. Each has a repository of an untrusted registry prove that it has
+    /// the layers that a client has skipped.
     pub(super) proofs: BackgroundTasks,
     /// The blobs whose proof `possession` is working on, or for which the repository has
     /// recently served wrong bytes.
@@ -128,9 +132,11 @@ impl RegistryState {
     /// Invalidates the resolution of a tag or digest and its shared grants, for all credentials.
     pub(crate) async fn invalidate(&self, repository: &Repository, name: &str) {
         let tag = TagQuery::for_all_clients(repository, name).tag;
-        // The entry at the tag's home is invalidated first, because the lookups in flight read it.
-        // Those lookups follow. The grants that nodes share are last, because they come from
-        // lookups. In another order, a client could restore what has just been invalidated.
+        // The tag's home caches the digest that the tag resolves to. That entry is invalidated
+        // first, because this node's running lookups of the tag read it. Next, those lookups are
+        // closed to further clients. The grants that nodes share under `manifest_ttl` are last,
+        // because they come from lookups. In another order, a client could restore what has just
+        // been invalidated.
         self.tags.homes.tell(tag, TagUpdate::Forget).await;
         self.tags
             .in_flight
@@ -385,7 +391,8 @@ impl<'a> RegistryRequest<'a> {
             .contains(&(self.repository.clone(), digest))
     }
 
-    /// Lists the repository's manifests among this node's images.
+    /// Records the repository's name as image names spell it, if its registry is trusted. With that
+    /// fact, the repository's manifests are listed among this node's images.
     pub(super) fn record_repository(&self) {
         if let Some(image) = self.image() {
             let name = FactValue::Text(image.repository().to_owned());

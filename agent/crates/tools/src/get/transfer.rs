@@ -28,8 +28,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The window for measuring `--minrate`. Time spent on the disk or rate limits does not count.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The reason that a file did not come through the agent. The variants' names appear in dfget's
-/// debug log.
+/// The reason that a file did not come through the agent. The variants' names appear in the debug
+/// log of `dfget`, the form of this command for scripts that were written for Dragonfly v1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BypassReason {
     /// The user has chosen to bypass the agent, or has set options that require a direct

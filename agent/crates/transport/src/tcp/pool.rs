@@ -122,7 +122,8 @@ pub(crate) struct TcpPool {
     listener: TcpListener,
     /// This agent's own address, from which it also dials.
     listen: SocketAddr,
-    /// Takes the connections that carry QUIC's datagrams.
+    /// Takes the accepted connections that are *tunnels*: they carry QUIC's datagrams where the
+    /// network drops UDP.
     tunnels: Arc<Tunnels>,
     acceptor: TlsAcceptor,
     tls: Arc<TlsConfigs>,
@@ -510,8 +511,9 @@ impl TcpPool {
         }
     }
 
-    /// Removes a peer that has no connection. The peer's count of reads in `live_connections` is
-    /// removed too, so that count lasts as long as the peer has a connection.
+    /// Removes a peer that has no connection. `live_connections` counts the reads on a peer's TCP
+    /// connections, as signs that the peer is alive. That count is removed too, so it lasts as long
+    /// as the peer has a connection.
     fn remove_if_empty(&mut self, peer: NodeId) {
         let waiting = self
             .peers

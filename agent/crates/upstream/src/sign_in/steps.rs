@@ -1,8 +1,9 @@
 //! The decisions of a sign-in, as functions without IO. `sign_in` carries them out.
 //!
-//! A *read* is a GET or HEAD for which the agent signs in. It begins with the `Authorization` that
-//! [`reuse`] chooses. [`next_step`] then chooses each further request from the outcome of the
-//! previous one. The usual cases are:
+//! A *read* is a GET or HEAD for which the agent signs in. Its *session* caches the `Authorization`
+//! that the registry last accepted for the same repository and credentials. A read begins with the
+//! `Authorization` that [`reuse`] chooses. [`next_step`] then chooses each further request from the
+//! outcome of the previous one. The usual cases are:
 //!
 //! ```text
 //! with a valid token:   Send(Token) 200
@@ -40,8 +41,8 @@ const NODE_LOCKOUT: Duration = Duration::from_secs(30);
 /// The kind of credentials with which the agent signs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Signer {
-    /// No credentials. The agent gets an anonymous token for a client whose own credentials were
-    /// withheld.
+    /// No credentials. The agent gets an anonymous token for a client whose own credentials it has
+    /// removed, because they are meant for another server.
     Anonymous,
     /// The password in the operator's `credentials_file`.
     File,
@@ -168,7 +169,8 @@ pub(super) fn next_step(signer: Signer, step: Step, outcome: Outcome) -> Next {
         (Step::AskRoot, Status(_) | NotSent) => Next::ReturnPrevious,
         (Step::AskRoot, Failed) => Next::Return,
 
-        // The challenge to a token may only say that the token has expired. The client needs one
+        // The sign-in has failed, so the client gets a 401. The challenge that the registry sent
+        // for the token may only say that the token has expired, and the client needs a challenge
         // that is about its credentials.
         (
             Step::SignIn {

@@ -2,9 +2,9 @@
 //!
 //! This member holds the *claim*, the permission to do so. The claim is an ordinary lease from the
 //! home of the file's ID, for a one-byte blob that is never stored. The claim is renewed during the
-//! read and released at its end. It expires if its holder is silent for a second. The next member
-//! that lacks a segment then reads the upstream from the start and stores the missing *segments*,
-//! the slices in which the file is shared.
+//! read and released at its end. It expires if its holder is silent for a second. The file is
+//! shared in slices with a task each, its *segments*. After an expiry, the next member that lacks a
+//! segment reads the upstream from the start and stores the missing ones.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -265,7 +265,8 @@ impl SegmentedFile {
         let layout = pulls.geometry(&task, bytes.len() as u64)?;
         let blob = loop {
             match pulls.create_blob(task, layout).await {
-                // Space frees up as clients receive the segments held for them.
+                // `held` keeps stored segments from eviction until the clients have received them,
+                // so space frees up as the clients read on.
                 Err(PullError::Full { .. }) if !lock(held).is_empty() => sleep(times::PULSE).await,
                 created => break created?,
             }

@@ -1,4 +1,6 @@
-//! A pull's open sessions, and its outstanding requests to neighbours.
+//! A pull's open sessions, and its outstanding requests to neighbours. A *session* is the stream on
+//! which two neighbours tell each other which pieces they have. A *turn* is a neighbour's offer to
+//! upload now, and a *batch* is the consecutive pieces that travel on one turn.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

@@ -50,8 +50,8 @@ impl PullIo {
         } else if downloader.awaits_holders() {
             Wait::Home
         } else if is_paused || downloader.is_upstream_in_use() {
-            // A pause need not be a backoff. The home also tells this node to pause while the
-            // upstream prepares its response to another node.
+            // A pause of the requests to the upstream need not follow a failure. The home also
+            // tells this node to pause while the upstream prepares its response to another node.
             Wait::Upstream
         } else if has_neighbours {
             Wait::OtherDownloads
