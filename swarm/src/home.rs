@@ -37,7 +37,8 @@ use crate::tuning::Tuning;
 use crate::wire::{Call, Holder, HomeUpdate, Reply};
 
 /// Limit on tasks per home. At the limit, the least recently used task is evicted and its members
-/// register again.
+/// register again. A task is *used* when a member calls this home about it, or the home learns of a
+/// holder.
 pub const TASKS_MAX: usize = 4096;
 
 /// Approximate memory limit for all tasks ([`Swarm::bytes`]), enough for thirty layers pulled by

@@ -35,6 +35,9 @@
 //! A *reader* is a response that is being streamed to a local client. A *turn* is a peer's
 //! permission to request one *batch* of consecutive pieces now. A *sign of life* is any packet from
 //! a member.
+//!
+//! A *call* is a request to the home. `Register` joins the task, `PullPiece` asks for a lease or
+//! for the holders of pieces, and `ReportPiece` lists the pieces that have arrived.
 
 pub mod action;
 mod alarm;
@@ -101,7 +104,8 @@ pub struct Downloader {
     stalled: StalledPieces,
     /// The state of the trial that compares the upstream's rate with the peers'.
     trial: TrialState,
-    /// Whether the upstream has won the last trial, until the node has polled that result.
+    /// Whether the upstream has won the last trial. It is `None` once the node has polled that
+    /// result.
     has_won_trial: Option<bool>,
     /// How long each peer may be silent before its requests fail.
     timeouts: SilenceEstimator,
@@ -185,8 +189,8 @@ impl Downloader {
         self.is_scattered = is_scattered;
     }
 
-    /// Makes this the pull of a part of a file that has `length` bytes. Call this before the first
-    /// event.
+    /// Makes this the pull of a part, which is a slice of a large file that is shared as a task of
+    /// its own. The whole file has `length` bytes. Call this before the first event.
     pub(crate) fn set_file_length(&mut self, length: u64) {
         self.batch_count_min = batch::count_min(&self.geometry, length);
     }
@@ -412,7 +416,9 @@ impl Downloader {
             .neighbours
             .get_mut(&peer)
             .and_then(|neighbour| neighbour.mark_alive(now));
-        // The gap starts at the earliest time since which any request has waited for this peer.
+        // A *gap* is the time for which a peer has owed a response and sent nothing. A long gap
+        // that ends with a sign of life lengthens the timeouts (`silence`). This gap starts at the
+        // earliest time since which any request has waited for this peer.
         let last = [
             waited,
             self.link.mark_alive(peer, now),
@@ -539,8 +545,8 @@ impl Downloader {
         }
     }
 
-    /// Makes a full *pass* over the task's state after an event: due calls are sent, slots are
-    /// filled, runs continue and expired waits end.
+    /// Makes a full *pass* over the task's state after an event: due calls are sent, turns are
+    /// requested from peers, runs continue and expired waits end.
     fn advance(&mut self, now: Instant) {
         self.alarm.record_pass(now);
         self.upstream.reads = if self.is_partial_read() {
@@ -599,8 +605,8 @@ impl Downloader {
         }
     }
 
-    /// Whether silence may count as a failure. After a stall of this node, the peers' responses may
-    /// still be waiting unread, and healthy peers would be blamed.
+    /// Whether silence may count as a failure. After this node has been frozen or starved of CPU,
+    /// the peers' responses may still be waiting unread, and healthy peers would be blamed.
     fn may_judge_peers(&self, now: Instant) -> bool {
         self.alarm.grace(now).is_none()
     }

@@ -37,20 +37,22 @@ pub struct Tuning {
     /// Concurrent runs of a task whose upstream limits each connection. At the 85 MB/s of a
     /// connection to S3, this many fill 10 Gb/s.
     pub fetchers_max: usize,
-    /// The longest time that a single member fetches alone while no piece is held. Every client
-    /// waits for the first piece, so it should not share the registry's link with other runs.
+    /// The longest time that a single member fetches alone while no member holds a piece of the
+    /// task. Every client waits for the first piece, so it should not share the registry's link
+    /// with other runs.
     pub first_alone: Duration,
     /// A piece counts as withheld if its holder has not served it to a waiting reader for this
     /// long, provided that pieces take less than an eighth of this time. The holder is then blamed.
     pub withheld: Duration,
 
     // === the home: introductions ===
-    /// The number of next-ranked members that an active home announces itself to. A member that
-    /// knows only half the cluster uses one of the next twelve as its home in 4095 of 4096 cases,
-    /// and the two homes then coordinate.
+    /// All members rank the possible homes of a task in the same order, and each uses the first
+    /// that it knows. An active home announces itself to this many of the best-ranked other
+    /// members. A member that knows only half the cluster, and not this home, uses one of the next
+    /// twelve as its home in 4095 of 4096 cases, and the two homes then coordinate.
     pub homes_told: usize,
-    /// For this long after a piece is fetched, its holder is listed only for members with a reader
-    /// waiting for it. Other members get the piece through their neighbours.
+    /// For this long after a piece is fetched, the home names its holder only to members with a
+    /// reader waiting for it. Other members get the piece through their neighbours.
     pub spreading: Duration,
 
     // === the home: zones ===
@@ -73,7 +75,8 @@ pub struct Tuning {
     /// throughput. Without this limit, one slow node might fetch all layers of an image.
     pub runs_per_node: usize,
     /// A run stores and announces as many pieces at once as it delivers in this time. Each such
-    /// step wakes several threads and neighbours. This delays a piece once, and not at every hop.
+    /// step wakes several threads and neighbours. The wait delays a piece only at its fetcher, and
+    /// not at every hop between peers.
     pub run_batch_time: Duration,
 
     // === the downloader and its neighbours ===
@@ -96,14 +99,15 @@ pub struct Tuning {
     /// receivers can pass it on sooner if they share the link with fewer others.
     pub first_uploads: usize,
     /// Concurrent downloads. This is one more than a sender's uploads, so the link stays full even
-    /// if some are slow. At the limit, a turn is passed up, because holding it would idle one of
-    /// the sender's slots.
+    /// if some senders are slow. At the limit, a turn is passed up, because holding it would idle
+    /// one of the sender's slots.
     pub downloads: usize,
     /// Limit on extra pieces in flight when latency is high relative to transfer time. A 10 Gb/s
     /// link carries this many in 2.5 ms.
     pub more_in_flight: usize,
-    /// A batch has as many pieces as its sender delivers in this time. They are passed on only when
-    /// all have arrived. A longer time saves CPU time, but makes a holder send more pieces twice.
+    /// A batch has as many pieces as its sender delivers in this time. The receiver passes them on
+    /// only when all have arrived, so until then other peers must still get them from the sender. A
+    /// longer time therefore makes the sender upload more pieces twice, but it saves CPU time.
     pub batch_time: Duration,
 }
 

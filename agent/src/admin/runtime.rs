@@ -77,7 +77,8 @@ impl AdminState {
     }
 
     /// Reads the file. If a runtime's requests for a registry have disproved a problem, it writes
-    /// the file again without that problem, so that the next agent knows this too.
+    /// the file again without that problem, so that the problem does not return when the agent
+    /// restarts.
     async fn read_runtime_problems(&self) {
         let cache = self.store.path().to_owned();
         let requests = self.metrics.runtime_requests.latest();
@@ -94,7 +95,8 @@ impl AdminState {
         let saved = tokio::task::spawn_blocking(refresh).await;
         let saved = saved.unwrap_or_default();
         let mut known = lock(&self.runtime_problems.0);
-        // `darter node configure --undo` removes the file.
+        // `darter node configure --undo` removes the file. The runtime's earlier requests then no
+        // longer show that it pulls through this agent.
         if known.is_some() && saved.is_none() {
             self.metrics.runtime_requests.forget();
         }

@@ -1,11 +1,12 @@
 //! Finds the revisions of folders that are mounted, in the kernel's mount tables. Blocking.
 //!
-//! A *revision* is one version of the folder of an entry of `hold`. Each is a directory of its own,
-//! and the entry's symbolic link points at the current one.
+//! An *entry* of the configuration's `hold` list, such as a model, can be stored as a folder that
+//! pods mount. A *revision* is one version of that folder. Each is a directory of its own, and the
+//! entry's symbolic link points at the current one.
 //!
-//! The fourth field of a line is the mounted directory, as a path within its file system
-//! (<https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html>). The kernel resolves the
-//! entry's link when it mounts the folder, so that path names a revision.
+//! The fourth field of a line in a mount table is the mounted directory, as a path within its file
+//! system (<https://man7.org/linux/man-pages/man5/proc_pid_mountinfo.5.html>). The kernel resolves
+//! the entry's link when it mounts the folder, so that path names a revision.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,7 @@
 //! The state of each entry of `hold` in the whole cluster, as the members report it.
+//!
+//! `hold` is a section of the configuration. Each of its *entries* is an image, a model or a file
+//! that chosen nodes must always have.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -132,7 +135,8 @@ fn describe(state: &HoldState, working: &str) -> String {
 }
 
 /// Asks all members about this node's entries. `is_settled` says that this node knows all members,
-/// and that none of them is in a hot restart.
+/// and that none of them is in a hot restart. If `age_max` returns a time for an entry's name,
+/// members first check that entry's upstream, unless they have done so within that time.
 pub(crate) async fn views(
     status: &HoldStatus,
     commander: Option<&Commander>,

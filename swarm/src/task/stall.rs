@@ -77,7 +77,8 @@ impl StalledPieces {
     }
 }
 
-/// When a reader that has been waiting since `since` may need a fallback.
+/// When a reader that has been waiting since `since` may need a fallback, which is to get its piece
+/// from the upstream instead of from peers (see `fallback`).
 pub(super) fn deadline(since: Instant, now: Instant) -> Option<Instant> {
     let deadline = since + times::SILENCE;
     (deadline > now).then_some(deadline)

@@ -1,10 +1,11 @@
 //! Divides a blob among the few neighbours that have all of it, so that together they send each
 //! piece once.
 //!
-//! Holders do not know each other, and all suggest the pieces in the same order. The receivers
-//! therefore assign every n-th piece to each of n holders, in the order of their ids. The pieces of
-//! one holder are its *stripe*. A holder continues its suggestions after the piece that was taken
-//! ([`crate::upload::Uploads::take`]).
+//! In this module, a *holder* is such a neighbour. With each *turn* (offer to upload), a holder
+//! suggests a piece. Holders do not know each other, and all suggest the pieces in the same order.
+//! The receivers therefore assign every n-th piece to each of n holders, in the order of their ids.
+//! The pieces of one holder are its *stripe*. A holder continues its suggestions after the piece
+//! that a receiver has chosen ([`crate::upload::Uploads::take`]).
 
 use std::time::Instant;
 
@@ -62,7 +63,8 @@ impl Downloader {
         // The holder of another stripe, or the member that took a piece from that holder, may fail
         // to deliver the piece. A reader therefore takes its piece from any stripe after half the
         // longest wait for an offered piece (`stall`). After the whole wait, this node would blame
-        // all holders. It takes the blob's first piece much sooner.
+        // all holders. The blob's first piece is taken from any stripe much sooner, after
+        // `SILENCE`, if a neighbour that is no holder offers it too.
         let wait_min = self.stalled.timeout(&self.tuning) / 2;
         let first_is_stuck =
             |piece: &PieceIndex| piece.0 == 0 && self.pieces.offer_count(*piece) > stripes;
@@ -77,7 +79,7 @@ impl Downloader {
         let in_stripe =
             only_at_holders().find(|piece| *piece >= suggested && piece.0 % stripes == stripe);
         // A holder that has finished its stripe helps the others. A random piece is unlikely to be
-        // in flight.
+        // on its way to another receiver already.
         in_stripe.or_else(|| only_at_holders().choose(&mut self.rng))
     }
 }

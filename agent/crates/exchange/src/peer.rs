@@ -84,8 +84,7 @@ pub struct OfferedTurn {
 /// the peer serves members with few pieces first. Reuses `turn_stream` from an earlier turn if it
 /// still works.
 ///
-/// # Errors
-/// See [`PeerError`]. Returns [`PeerError::NotHeld`] if the peer has no part of the task.
+/// # Errors See [`PeerError`]. Returns [`PeerError::NotHeld`] if the peer has nothing of the task.
 pub async fn wait_for_turn(
     transport: &Transport,
     peer: Peer,

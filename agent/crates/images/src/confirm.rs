@@ -28,7 +28,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// second.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(20);
 
-/// The interval between rounds starts here, and doubles up to [`INTERVAL_MAX`].
+/// A *round* is one pass over containerd's images. The interval between rounds starts here, and
+/// doubles up to [`INTERVAL_MAX`].
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The longest interval between rounds. A registry that fails gets one request per round.

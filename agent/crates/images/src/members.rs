@@ -26,7 +26,8 @@ use tokio::time::{sleep, timeout};
 use crate::image::{Image, ImageContent, ImageCopy, ImageName, KeepOrder, Platforms};
 use crate::plan::{UnpackPlan, UnpackState};
 
-/// Maximum number of images read from one member. The rest of its list is ignored.
+/// Maximum number of items, such as images, that are read from one member's list. The rest of its
+/// list is ignored.
 const LISTED_MAX: usize = 16384;
 
 /// How long a member may be silent while it works on a request.
@@ -131,7 +132,8 @@ pub(crate) async fn request_list(client: &MemberClient, member: Member) -> Optio
     )
 }
 
-/// Sends a request whose reply is a list. Returns `None` if the member does not know the request.
+/// Sends a request whose reply is a list. Returns `None` if the member does not know the request,
+/// or if the stream fails.
 pub(crate) async fn request_items<T: DeserializeOwned>(
     client: &MemberClient,
     member: Member,

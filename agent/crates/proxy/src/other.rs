@@ -23,8 +23,8 @@ impl Adapter for Passthrough<'_> {
             let is_content = client_request.is_get() && !matches!(client_request.item, Item::Token);
             let miss = is_content.then_some(MissReason::Unusual);
             let outcome = self.services.forwarder.forward(client_request, miss).await;
-            // The client may now know a newer version of a file than the cached check of its URL
-            // describes.
+            // The agent briefly caches its check of a file's URL, with the version that the
+            // upstream had then. The client may now know a newer version, so that check is dropped.
             self.services
                 .authorizer
                 .files

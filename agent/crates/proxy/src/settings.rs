@@ -246,7 +246,8 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         } else {
             config.secrets.clone()
         },
-        // An agent without a secret has no peers, so its hashes stay in the process.
+        // The secret keys the hashes of credentials under which grants are shared. An agent without
+        // a secret has no peers, so its hashes stay in the process, and an empty secret will do.
         grants: GrantSharing::new(
             config.manifest_ttl,
             config.secrets.first().map_or(&[], |secret| secret.expose()),

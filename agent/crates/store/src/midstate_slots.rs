@@ -64,8 +64,8 @@ impl BlobFiles {
     }
 
     /// Returns a piece's record from memory, or `None` if the journal has to be read. A piece in
-    /// the write buffer that has no record gets an empty one, because the journal cannot have one
-    /// yet.
+    /// the write buffer is not on disk yet, so the journal cannot have its record. If memory has
+    /// none either, the result is an empty record.
     fn unsaved(&self, piece: PieceIndex) -> Option<Vec<u8>> {
         let record = lock(&self.midstates).by_piece.get(&piece).cloned();
         record.or_else(|| self.buffered(piece).map(|_| Vec::new()))

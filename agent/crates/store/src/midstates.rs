@@ -45,7 +45,7 @@ impl PieceMidstates {
 
     /// Returns whether `chunks`, as read from this piece of a part, are still the bytes that were
     /// hashed. This cheap check is needed because the store does not notice damage on disk while it
-    /// trusts an earlier verification.
+    /// trusts an earlier verification of the piece (see `checks`).
     #[must_use]
     pub fn matches_bytes(&self, chunks: &[Bytes]) -> bool {
         let length: usize = chunks.iter().map(Bytes::len).sum();

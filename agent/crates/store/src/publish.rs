@@ -28,11 +28,12 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
         return false;
     }
     if blob.task().content().is_some() {
-        // The digest has confirmed all pieces, so no guarantor can be to blame any more.
+        // The digest has confirmed all pieces, so no guarantor (a member that has vouched for a
+        // piece) can be to blame any more.
         blob.with_state(|state| state.guarantees.forget_guarantors());
     }
     blob.context.memory.remove_blob(blob.id);
-    // An external blob has no files of its own to publish.
+    // The bytes of an external blob are outside the cache, so it has no data file to publish.
     if blob.is_external() {
         return true;
     }
@@ -44,7 +45,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
     true
 }
 
-/// Syncs a complete blob that has no buffered pieces, and moves its files to `blobs/`.
+/// Syncs a complete blob of which no piece is only in memory, and moves its files to `blobs/`.
 pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     files.save_midstates();
     let synced = files.set_sparse(false).and_then(|()| files.sync());
@@ -156,8 +157,9 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
         return;
     }
     let proof = files.proof(piece).ok().flatten();
-    // An unconfirmed piece was never compared with its proof's digest, so that digest may not
-    // describe the bytes that readers have seen.
+    // An *unconfirmed* piece was checked only against the midstates that a member has vouched for.
+    // It was never compared with its proof's digest, so that digest may not describe the bytes that
+    // readers have seen.
     let former_digest = proof.map(|proof| proof.digest).filter(|_| !is_unconfirmed);
     dropped.insert(piece, former_digest);
     blob.context.memory.remove(blob.id, piece);

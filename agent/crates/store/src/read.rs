@@ -11,7 +11,8 @@
 //!   digest. A client that requested the whole blob thus never receives the end of a wrong one. For
 //!   a range that starts later, such as a resumed download, the caller must provide that
 //!   protection.
-//! - If so configured, nothing is available until the blob matches its digest.
+//! - With the setting `verify_before_stream`, nothing is available until the blob matches its
+//!   digest.
 //! - Nothing is available from a poisoned blob, which is one whose bytes are known to be wrong.
 
 use std::ops::Range;
@@ -35,8 +36,9 @@ use super::verify::{self, VerifiedRange};
 pub(crate) const READS_MAX: usize = 32;
 
 /// A chunk, which is the bytes that a reader returns at a time, may be a slice of the buffer in
-/// which its piece arrived, and then keeps that whole buffer alive. While buffers outside the write
-/// buffer take more than this, readers get copies of their chunks instead.
+/// which its piece arrived, and then keeps that whole buffer alive. While such buffers take more
+/// than this, readers get copies of their chunks instead. The *write buffer*, which has the pieces
+/// that are not on disk yet, does not count towards this limit.
 pub(crate) const RETAINED_BYTES_MAX: u64 = 128 << 20;
 
 /// Reads a range of a blob in order, waiting for missing pieces. It holds at most one chunk in
@@ -281,8 +283,9 @@ impl BlobReader {
         self.end == self.blob.geometry().length()
     }
 
-    /// Returns whether the blob has moved to other files since this reader opened it. The reader's
-    /// old files still have the complete blob.
+    /// Returns whether the blob has moved to other files since this reader opened it, as it does
+    /// between the cache and the runtime's store. The reader's old files still have the complete
+    /// blob.
     fn has_replaced_files(&self) -> bool {
         self.files.as_ref().is_some_and(|files| files.is_replaced())
     }
@@ -315,7 +318,7 @@ impl BlobReader {
                 })
         };
         // The read runs in a task of its own. Otherwise a reader that is no longer polled would
-        // keep its permit.
+        // keep its permit, one of `READS_MAX`.
         let chunk = AbortOnDropHandle::new(tokio::spawn(async move {
             let _permit = context.reads.acquire().await;
             context.blocking(read).await?

@@ -423,7 +423,8 @@ impl MissLog {
         lock(&self.records).iter().rev().cloned().collect()
     }
 
-    /// Returns the bytes that bypassed the swarm, excluding tunnels.
+    /// Returns the bytes that bypassed the swarm, excluding the `CONNECT` tunnels that the agent
+    /// only relays.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)

@@ -240,7 +240,8 @@ impl GossipLoop {
                 true = self.seeds.changed() => self.update_seeds(),
                 () = tokio::time::sleep_until(due.into()) => {}
             }
-            // Timers also run while datagrams keep arriving, or a busy node would never probe.
+            // Timers also run while datagrams keep arriving, or a busy node would never probe
+            // whether other members are alive.
             self.membership.handle_timer(now());
         }
     }

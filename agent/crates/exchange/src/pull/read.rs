@@ -1,5 +1,9 @@
 //! The entry points of reads. Each range of a request is planned, given to a [`RangeReader`], and
 //! then checked as its plan demands.
+//!
+//! The plan chooses the range's *form*, which is the way in which it is shared: as the whole blob,
+//! as its *parts* (large slices with a task each), or as its *excerpt* (a second task with the
+//! blob's bytes in small pieces).
 
 use std::iter::once;
 use std::ops::Range;
@@ -28,8 +32,8 @@ use super::task_read::TaskRead;
 use super::withhold::withhold_end;
 use super::{audit, excerpt};
 
-/// The ranges of one request that are planned at a time. Planning a range of a large file asks the
-/// members for each of its parts.
+/// The ranges of one request that are planned at a time. Planning a range of a large file may ask
+/// the members, for each of its parts, whether they have that part.
 const CONCURRENT_PLANS_MAX: usize = 32;
 
 /// Opens the ranges of a request, whose bytes then follow each other in one stream. Most failures
@@ -53,8 +57,9 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
         return open_several(blob, ranges).boxed().await;
     }
     let range = PlannedRange::new(blob, range, scanned_bytes).await;
-    // The client's first bytes came from a copy that the cache has discarded. The digest of a
-    // second copy would say nothing about them.
+    // The range is the rest of a blob that the cache has stopped storing, because its disk was too
+    // slow. The client's first bytes came from that discarded copy. If a newly fetched copy matched
+    // the digest, that would say nothing about those bytes.
     if range.known.is_start_discarded && (range.read.intent.may_resume || range.form != Form::Parts)
     {
         return Err(PullError::unsuited("the cache's disk was too slow"));
@@ -197,8 +202,9 @@ fn open_checked(range: PlannedRange) -> BoxFuture<'static, Result<BlobStream, Pu
     })
 }
 
-/// A second copy of a range that a client has requested with `no-cache`. Other clients may be
-/// served from it, so it must not keep bytes that the upstream no longer sends.
+/// A range that a client has requested with `no-cache`, in another form than the one that this
+/// client reads. Other clients may be served from that copy, so it must not keep bytes that the
+/// upstream no longer sends.
 struct OtherCopy {
     blob: RequestedBlob,
     form: Form,
@@ -230,8 +236,9 @@ impl OtherCopy {
 
     async fn refresh_unless_equal(&self, expected_checksum: u32) {
         if self.client_reads_verified_blob {
-            // This needs no upstream. The other copy is the excerpt. At the end of a pull of the
-            // excerpt, the module `audit` checks it against the digest.
+            // This node has the right bytes, so the check needs no upstream. The other copy is the
+            // excerpt. It is enough to read the excerpt's range from peers: at the end of that
+            // pull, the module `audit` checks the excerpt against the digest.
             let BlobRequest { task, length, .. } = *self.blob.request;
             let pulls = self.blob.pulls.clone();
             let range = self.range.clone();

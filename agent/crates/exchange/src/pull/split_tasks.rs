@@ -1,8 +1,9 @@
 //! The saved list of the tasks that this node has read in parts or short ranges.
 //!
-//! Such bytes are stored under other IDs: those of the parts, or of the task's excerpt. These IDs
-//! are hashes and cannot be traced back, so `by_digest` needs this list to find the bytes of a
-//! digest.
+//! Such bytes are stored under other IDs: those of the parts, or of the task's excerpt. A *part* is
+//! a slice of a large file, and an *excerpt* is a second task with a blob's bytes in small pieces.
+//! The IDs of both are hashes and cannot be traced back, so `by_digest` needs this list to find the
+//! bytes of a digest.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -20,8 +21,9 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// The limit on the listed tasks. Beyond it the oldest small task is forgotten, or else the oldest.
-/// The parts and the excerpt of a forgotten task can no longer be found by its digest.
+/// The limit on the listed tasks. Beyond it the oldest task that is no longer than two parts is
+/// forgotten, or else the oldest of all. The parts and the excerpt of a forgotten task can no
+/// longer be found by its digest.
 const SPLIT_TASKS_MAX: usize = 4096;
 
 /// The tasks with a digest that this node has read in parts or short ranges, oldest first.

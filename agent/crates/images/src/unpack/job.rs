@@ -1,7 +1,8 @@
 //! Unpacks one image, and removes the leases that have ended. Only one job runs at a time.
 //!
 //! A *lease* here is containerd's: it protects blobs and snapshots from the garbage collector. A
-//! *pull* is containerd's pull of an image.
+//! *pull* is containerd's pull of an image. A *work lease* protects what the running job uses, and
+//! an *image's lease* protects the unpacked image until containerd pulls it (see `leases`).
 
 use std::collections::BTreeSet;
 use std::io;

@@ -26,8 +26,9 @@ const NOTE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Asks the upstream to describe the file, with a HEAD where that is enough.
 ///
 /// With `by_get`, the check is a GET. A client needs that if it shares its task with clients that
-/// have other credentials. A request that is likely to be refused is checked with a GET too,
-/// because the refusal of a HEAD has no body for the client.
+/// have other credentials, because the task's name then says nothing about this client's access. A
+/// request that is likely to be refused is checked with a GET too, because the refusal of a HEAD
+/// has no body for the client.
 pub(super) async fn describe(
     services: &Services,
     file: &UpstreamRequest,

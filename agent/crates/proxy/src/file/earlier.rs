@@ -2,9 +2,10 @@
 //! still finds such files in its cache.
 //!
 //! That name covers the whole URL with its signature, and more of the headers. It is therefore at
-//! least as specific as the one from `name`, and gives no client access to anything more. A digest
-//! or a filter of query parameters that the client has chosen proves nothing, so a request with
-//! either has no earlier name.
+//! least as specific as the one from `name`, and gives no client access to anything more. But the
+//! earlier name does not show which digest a client has given, or which query parameters the client
+//! has chosen to filter out. A client can choose both freely, so a request with either has no
+//! earlier name.
 
 use darter_common::cache_control::CacheControl;
 use darter_tracker::TaskId;

@@ -57,9 +57,9 @@ pub(crate) fn for_version(
     let mut name = NameHasher::for_version(&url, hints, version, length);
     name.add_varying_headers(&request.stored_headers(), response)?;
     let mut client = request.clone();
-    // Load balancers give each client a cookie of its own, but no session changes a package that
-    // has a digest. So the cookie's value is left out. Each such client proves its access with a
-    // GET (see `omits_credentials`).
+    // Load balancers give each client a cookie of its own, but a package with a digest is the same
+    // whatever the cookie. So the cookie's value is left out. Each such client proves its access
+    // with a GET (see `omits_credentials`).
     if digest.is_some() && !hints.is_from_darter_get && client.headers.contains_key(COOKIE) {
         client
             .headers
@@ -90,7 +90,8 @@ pub(crate) fn for_version(
 }
 
 /// Returns the task for a file whose URL redirects to these `destinations`. nginx makes an `ETag`
-/// from a file's size and time, so `task` alone may stand for several files.
+/// from a file's size and time, so the files at two destinations may have the same one. `task`
+/// alone would not tell them apart.
 pub(super) fn after_redirects(task: TaskId, destinations: &[String]) -> TaskId {
     let hasher = blake3::Hasher::new_derive_key("darter: a file behind redirects");
     let mut name = NameHasher { hasher };
@@ -197,8 +198,8 @@ pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: b
         .copied()
         .filter(|pair| !strips_signature || !is_signature(names.clone(), parameter_name(pair)))
         .collect();
-    // A client can make any URL look signed, so the name must differ from the plain URL's. A URL
-    // cannot contain a space.
+    // A client can make any URL look signed, so the name must differ from the plain URL's. No real
+    // URL has the prefix below, because a URL cannot contain a space.
     let signed = if unsigned.len() < retained.len() {
         "signed "
     } else {

@@ -10,8 +10,10 @@ use serde_json::{Value, json};
 use super::pin;
 use super::resource::MAIN;
 
-/// The number of branches and tags of one list that are updated from newer facts. That is the most
-/// that one query for facts can ask for. Any further name keeps the commit that the saved list has.
+/// In an outage, the agent serves a saved list of branches and tags, and updates their commits from
+/// newer facts. This is the number of names in one list that are recorded as facts, and updated
+/// from them. That is the most that one query for facts can ask for. Any further name keeps the
+/// commit that the saved list has.
 const NAMES_MAX: usize = 32;
 
 /// The keys of the lists in the hub's response.

@@ -133,7 +133,9 @@ pub(super) fn identity(
 }
 
 /// Returns whether a request may use the node's client certificate and its identity. Only a client
-/// on the node may. The endpoints, which pods share, never do, nor do the clients of a gateway.
+/// on the node may. A request to an endpoint, such as `/hf`, never may, because pods share the
+/// endpoints. Nor may a request that has passed a gateway, which is a reverse proxy in front of the
+/// agent.
 pub(super) fn may_act_as_node(
     inbound: &Inbound,
     has_gateway: bool,

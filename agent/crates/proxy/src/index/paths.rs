@@ -5,9 +5,10 @@
 //! validator. A client can put any digest there, so it is only part of the file's task name
 //! (`file::name`).
 //!
-//! Lock files keep these paths for months, and use them on any node. That node may never have seen
-//! the index link to the package's server, which it checks for a remote client. So a path also
-//! names the page that links to it, unless `default_page` gives that page for the file's name.
+//! Lock files keep these paths for months, and use them on any node. A client on another machine
+//! may reach a package's server only if the index links to that server, and the node may never have
+//! seen such a link. So a path also names the page that links to the package, unless `default_page`
+//! gives that page for the file's name.
 
 use std::sync::Arc;
 

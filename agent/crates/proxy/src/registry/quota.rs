@@ -1,13 +1,14 @@
 //! Recognises the registries that *meter* the GETs of manifests: they count each against a quota,
-//! as Docker Hub does. Only there does a HEAD authorize a client's GET. Any other registry gets the
-//! GET. Its vulnerability scanner may refuse a GET but not a HEAD, and it may record only a GET as
-//! a pull.
+//! as Docker Hub does. Only at such a registry does the agent check with a HEAD whether a client
+//! may GET a manifest. Any other registry gets the GET itself, because its vulnerability scanner
+//! may refuse a GET but not a HEAD, and it may record only a GET as a pull.
 //!
 //! Docker Hub counts no HEAD, and reports its quota in the responses to both methods:
 //! <https://docs.docker.com/docker-hub/usage/pulls/>
 //!
-//! The server that the agent contacts decides. A pull-through cache in front of Docker Hub
-//! therefore meters only in the repositories for which it passes the quota's headers on.
+//! Metering is a property of the server that the agent contacts, and not of the registry in the
+//! image's name. A pull-through cache in front of Docker Hub therefore meters only in the
+//! repositories for which it passes the quota's headers on.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;

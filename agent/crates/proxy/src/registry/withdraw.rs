@@ -37,7 +37,8 @@ use crate::authorize::headers::named_digest;
 use crate::authorize::{AccessResult, IdentityProof, OutageIdentity, RepositoryItem, check_file};
 use crate::outcome::Failure;
 
-/// How long a refused client waits for the request for a witness.
+/// How long a refused client waits for each of the agent's own requests: the one for a witness, and
+/// any that repeats the client's request.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The number of tags of one push that are forgotten. Further ones stay cached until they expire.
@@ -161,8 +162,8 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     let aliases = request.under_all_names();
     match (retest(request, refused_digest).await, request.tag()) {
         (result @ (Retest::Denied | Retest::Inconclusive), _) => {
-            // A block needs a second denial. Forgetting needs less evidence, because any client's
-            // HEAD restores what was forgotten.
+            // A block is recorded only if the retest was denied too. Forgetting needs less
+            // evidence, because any client's HEAD restores what was forgotten.
             let is_blocked = result == Retest::Denied && is_refused_get(request, &denial);
             let forget = |alias| forget(alias, &denial, refused_digest, is_blocked);
             join_all(aliases.iter().map(forget)).await;
@@ -257,7 +258,7 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
         || (was_public && identities.contains(&OutageIdentity::NoCredentials));
     if is_now_private && request.repository.allows_stale() {
         // Members that run the release of commit 13a7c7a record a public repository as a tag with
-        // an empty name.
+        // an empty name. That tag's home must forget it too.
         let public = TagQuery::for_all_clients(&request.repository, "").tag;
         request
             .state
@@ -344,7 +345,8 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
         }
         _ => Vec::new(),
     };
-    // The cluster knows nothing about the item, so a wrong denial would remove no fact.
+    // The cluster knows nothing about the item, so a wrong denial would remove no fact, and is not
+    // worth a request.
     if refused_digest.is_none() && known.iter().all(|fact| fact.value().is_none()) {
         return Retest::Denied;
     }

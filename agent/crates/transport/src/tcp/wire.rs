@@ -3,8 +3,8 @@
 //! rustls 0.23 reads 4 KiB at a time, which would take many system calls. See `READ_SIZE` in
 //! <https://github.com/rustls/rustls/blob/f04804fa1334/rustls/src/msgs/deframer/buffers.rs>
 //!
-//! The buffer starts small, grows once a read fills it, and is freed when a stream ends. An idle
-//! connection therefore costs only kilobytes.
+//! The buffer starts small, grows once a read fills it, and is freed when a stream between members
+//! has finished with the connection. An idle connection therefore costs only kilobytes.
 
 use std::io;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
 //! Streams a range of a file part by part, fetches the next parts ahead, and checks the file's
-//! digest.
+//! digest. A *part* is a slice of a large file that is shared as a task of its own.
 //!
 //! Each part has a [`RangeReader`], which continues it after a hot restart or a failure of the
 //! cache. The digest covers the bytes that those readers return, whichever *supplier* has delivered
@@ -168,7 +168,8 @@ impl PartsReader {
         if self.digest.take().is_none_or(FileDigest::finish) {
             return Ok(None);
         }
-        // This is set now, because the client may leave during the request below.
+        // `drop` logs this error. It is set now, because the client may leave during the request
+        // below.
         self.error = Some(PullError::Poisoned);
         // If a manifest understates the length, the digest fails although the parts are right. A
         // request for one byte shows the real length.
@@ -203,13 +204,16 @@ impl PartsReader {
         loop {
             if let Some(chunk) = self.current.next().await {
                 // Before the current part delivers, a part ahead could take the only connection
-                // that the upstream allows.
+                // that the upstream allows. So fetching ahead waits for a chunk.
                 self.fetch_ahead();
                 return chunk.map(Some);
             }
-            // Ending the part lets it be evicted, which the next part may be waiting for. The part
-            // may have changed its supplier after its last chunk, before the store had compared
-            // that chunk. `current_digest` notices such a change.
+            // Ending the part lets it be evicted, which the next part may be waiting for. Ending it
+            // also saves the part's midstates (states of the file's SHA-256) with the cache's copy,
+            // which is right only if the client has got that copy's bytes. But a chunk may reach
+            // the client straight from the upstream, and be compared with the stored piece only at
+            // the next read. If the supplier has changed after the last chunk, that comparison may
+            // be missing. `current_digest` notices the change, and no midstates are saved then.
             if let Some(digest) = self.current_digest() {
                 digest.end_part().await?;
             }
@@ -249,8 +253,9 @@ impl PartsReader {
             let offset = self.next_offset + self.pending_parts.len() as u64 * part_bytes;
             let bytes_in_use = (pulls.reads.parts_in_use() + 1) * part_bytes;
             let limit = pulls.context.store.buffer_size_if_disk_is_behind();
-            // The other half of the limit is left to preheats, which download content before any
-            // client asks for it.
+            // While the disk is too slow, `limit` is the memory for pieces that are not written
+            // yet, and the parts of all clients must fit in half of it. The other half is left to
+            // preheats, which download content before any client asks for it.
             let exceeds_limit =
                 limit.is_some_and(|limit| limit >= part_bytes && bytes_in_use > limit / 2);
             if offset >= range.end || exceeds_limit {
@@ -388,7 +393,8 @@ impl FileInParts {
         let in_use = self.pulls.reads.use_part();
         let job = async move {
             let (mut part, copy) = self.open_part(offset, space_timeout).await?;
-            // A pull continues only while a reader waits for a piece.
+            // A pull continues only while a reader waits for a piece, so this job waits for the
+            // part's first chunk.
             let first = part.next().await;
             Ok((stream::iter(first).chain(part).boxed(), copy))
         };
@@ -402,8 +408,9 @@ impl FileInParts {
     /// which one is wrong.
     fn discard_parts(&self) {
         let Self { pulls, request, .. } = self;
-        // The start came from a truncated copy of the whole blob, and the wrong bytes may have been
-        // in that copy.
+        // A checked range begins after the first byte only if `open_rest` has opened it. The
+        // earlier bytes then came from the file's own task, and the wrong bytes may have been among
+        // them.
         if request.range.start > 0 {
             pulls.integrity.avoid_peers(request.task, Vec::new);
         }

@@ -36,7 +36,8 @@ pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> Pend
 }
 
 /// Awaits an attempt whose client has got a stale response, and records what the upstream says.
-/// Some upstreams delay only their refusals, and those must still end the client's grant.
+/// Some upstreams delay only their refusals, and those must still end the client's grant. Any
+/// authoritative response also shows that the upstream no longer rate-limits this client.
 pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: PendingAttempt) {
     let Attempt { request, result } = attempt.await;
     let is_authoritative = !result.as_ref().is_err_and(Failure::is_outage);

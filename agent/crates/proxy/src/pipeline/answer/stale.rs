@@ -15,10 +15,12 @@ use crate::outcome::Outcome;
 use crate::pipeline::adapters::Adapters;
 use crate::respond;
 
-/// The pause between two tries to serve stale while a member is in a hot restart.
+/// The pause between two tries to serve a stale response while a member is in a hot restart, in
+/// which a new agent replaces it.
 const HOT_RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// A candidate for a stale response, with the request on its route.
+/// A candidate for a stale response, with the request on its route. A *route* is one way to the
+/// upstream: directly, or through a pull-through cache.
 pub(super) type CandidateRequest = (Candidate, Arc<ClientRequest>);
 
 pub(super) struct StaleResponder<'a> {
@@ -30,7 +32,8 @@ pub(super) struct StaleResponder<'a> {
 }
 
 impl StaleResponder<'_> {
-    /// Returns the kind of the first candidate's stale response. Nothing is served or recorded.
+    /// Returns the kind of the stale response of the first candidate that has one. Nothing is
+    /// served or recorded.
     pub(super) async fn look_up(&self, candidates: &[CandidateRequest]) -> Option<StaleKind> {
         for (candidate, request) in candidates {
             let adapter = self.adapters.for_request(request);
