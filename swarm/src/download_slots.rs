@@ -1,12 +1,14 @@
-//! Limits the pieces in flight to this node across all tasks, and decides which pull requests the
-//! next one. All pulls share the node's link, and a piece stays in memory until it is complete.
+//! Limits the pieces *in flight*, which this node has requested from peers and not yet received.
+//! The limit covers all tasks, and this module decides which pull may request the next piece. All
+//! pulls share the node's link, and a piece stays in memory until it is complete.
 //!
 //! A *slot* is the permission for one transfer from a peer: one piece, or a batch of consecutive
 //! pieces.
 //!
 //! A sender serves several pieces at a time, and the members together send as much as they receive.
-//! A higher limit delays every piece and ties up senders that could serve other peers. A lower
-//! limit leaves the link idle whenever one sender is slow.
+//! So a node should receive about as many pieces at a time as a sender serves. A higher limit
+//! delays every piece and ties up senders that could serve other peers. A lower limit leaves the
+//! link idle whenever one sender is slow.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -35,7 +37,7 @@ pub struct DownloadSlots<W> {
     bytes: u64,
     /// The current limit on `bytes`.
     window_bytes: u64,
-    /// The slots that are added for high latency.
+    /// The slots that are added because peers take long to respond.
     extra_slots: usize,
     /// Arrival times and sizes of the latest batches.
     arrivals: VecDeque<(Instant, u32)>,

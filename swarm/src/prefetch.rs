@@ -231,16 +231,16 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         }
     }
 
-    /// Records that a prefetch ended on its own after `bytes`. They are kept if the layer is
-    /// `whole`.
+    /// Records that a prefetch ended on its own after `bytes`. If the layer is `whole`, the caller
+    /// keeps it for the client. Otherwise the prefetch counts as cancelled.
     pub fn record_prefetch_end(&mut self, id: PrefetchId, whole: bool, bytes: u64, now: Instant) {
         if let Some(layer) = self.layer(id)
             && let Some(started) = &mut layer.started
         {
             started.running = false;
             started.bytes = bytes;
-            // A `Stop` may have raced with the end. The `Stop` is then issued again, so that the
-            // caller releases the layer.
+            // A `Stop` may have raced with the end. The caller keeps a finished layer in use until
+            // it gets a `Stop`, so the `Stop` is then issued again.
             layer.stopping = false;
             if !whole {
                 layer.cancel(now);
@@ -395,7 +395,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     fn evict(&mut self, image: ListedManifest<C, T>) {
         for layer in image.layers {
             self.unread_bytes += layer.wasted.map_or(0, |(bytes, _)| bytes);
-            // A running prefetch reports its bytes once it has stopped.
+            // The bytes of a running prefetch are counted later, in `record_prefetch_stopped`.
             if let Some(started) = layer.started {
                 self.orphans.push(started.id);
                 self.unread_bytes += if started.running || layer.requested {

@@ -137,7 +137,7 @@ pub(super) fn list(store: &Store, pulls: &Pulls) -> Vec<TaskView> {
 }
 
 /// Lists the cluster's tasks as far as this node knows them. Only the first few members that pull a
-/// task announce it.
+/// task announce it in gossip, so the list may lack some holders.
 pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec<TaskView> {
     let mut known = gossip.progress_by_task();
     let here = store.tasks();
@@ -163,7 +163,8 @@ pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec
     all
 }
 
-/// Looks up a task by name or digest. Of several with one digest, it returns the most complete.
+/// Looks up a task by `name`, which here is the text of its ID or of a digest. Of several with one
+/// digest, it returns the most complete.
 pub(super) fn find_by_name(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     let tasks = pulls.tasks_named(name.parse().ok()?).into_iter();
     let views = tasks.filter_map(|task| find(task, store, pulls));

@@ -86,7 +86,8 @@ impl Destination for Download<'_> {
         // the node has stored already.
         let is_the_file =
             held.task.is_some() || body.length.is_some() && body.length == listed.size;
-        // The proxy saves a small file only if all of it is read.
+        // The proxy saves a small file for outages only if all of it is read. So a small file is
+        // downloaded even if this node has stored it already.
         let is_small = listed.size.is_some_and(HubDocuments::is_small_file);
         let known_key = known_key(&listed.url, &held).filter(|_| !is_small);
         let key = known_key.clone().filter(|_| is_the_file);
@@ -177,8 +178,8 @@ impl<'a> Download<'a> {
         listed.verify(body.length, None)?;
         let (task, has_version) = match body.served_from {
             ServedFrom::Swarm(task) => (task, task.is_some()),
-            // `Uncached` means that the proxy knew the file's version, and only the pull has
-            // failed.
+            // `Uncached` means that the proxy knew the file's version, and only the pull through
+            // the swarm has failed.
             ServedFrom::Missed(reason, _) => (None, reason == MissReason::Uncached),
             ServedFrom::Other => (None, false),
         };
@@ -262,8 +263,9 @@ impl<'a> Download<'a> {
         Ok(staged.await?)
     }
 
-    /// Writes a body to its file. The cache drops its copy of each part of `task` as soon as the
-    /// file has that part.
+    /// Writes a body to its file. A large file is shared in *parts*, which are slices with tasks of
+    /// their own. The cache drops its copy of `task`, or of each part, as soon as the file has all
+    /// of those bytes.
     async fn write(
         &self,
         mut body: FileBody,

@@ -1,6 +1,7 @@
-//! Fetches the current revision of an entry that is a model: its files, and the hub's *documents*.
-//! Those are the listing and the descriptions of the revision, which clients need to load the model
-//! in an outage.
+//! Fetches a model that an *entry* of the configuration's section `hold` tells this node to always
+//! have. It fetches the files of the current *revision*, which is one commit of the model, and the
+//! hub's *documents*. The documents are the listing and the descriptions of the revision, which
+//! clients need to load the model in an outage.
 
 use darter_tools::revision::{Revision, RevisionFile};
 

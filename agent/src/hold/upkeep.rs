@@ -1,8 +1,9 @@
 //! The periodic work on all folders of a node: deleting old revisions, and scrubbing.
 //!
-//! A *folder* has the plain files of an entry of `hold`, and a *revision* is one version of those
-//! files. To *sweep* is to delete the old revisions that are due. To *scrub* is to read the files
-//! again and compare them with their saved hashes.
+//! An *entry* is an item of the configuration's section `hold`, which lists the content that a node
+//! must always have. A *folder* has the plain files of one entry, and a *revision* is one version
+//! of those files. To *sweep* is to delete the old revisions that are due. To *scrub* is to read
+//! the files again and compare them with their saved hashes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -50,8 +51,8 @@ pub(super) async fn keep_sweeping(context: &HoldContext) {
 }
 
 /// Rereads each file of the folders once per `interval`, because pods read the files directly, and
-/// the agent would otherwise never notice damage. The entry of a damaged file fetches it again at
-/// its next check. Never returns.
+/// the agent would otherwise never notice damage. A damaged file is fetched again when the agent
+/// next checks the file's entry. Never returns.
 pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Duration>) {
     let Some(interval) = interval else {
         return std::future::pending().await;
@@ -104,7 +105,8 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
     Ok(())
 }
 
-/// Reads a file within `limit`, and returns whether it has the hash that it was written with.
+/// Reads a file within the rate `limit`, and returns whether it has the hash that it was written
+/// with. `key` is the file's name among the stored files of all folders.
 async fn hash_matches(
     context: &HoldContext,
     key: &str,

@@ -2,7 +2,8 @@
 //!
 //! A *session* is the stream on which the peer *offers* pieces, which means that it says that it
 //! has them. A *turn* is the peer's permission to request one batch of pieces now. A *sign of life*
-//! is any packet from the peer.
+//! is any packet from the peer. The peer is *silent* while a request is pending and no sign of life
+//! arrives.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,12 +15,13 @@ use rand::rngs::StdRng;
 use crate::backoff::backoff;
 use crate::{batch, times};
 
-/// Limit on peers per downloader: the 20 neighbours that it was introduced to, as many that were
-/// introduced to it, and the holders that the home names.
+/// Limit on peers per downloader: the 20 neighbours that the home has named to it, as many to which
+/// the home has named this node, and the holders that the home names.
 pub const NEIGHBOURS_MAX: usize = 48;
 
-/// Limit on the peers beyond [`NEIGHBOURS_MAX`] that a downloader imports from. A whole zone waits
-/// for their pieces, so ordinary neighbours must not crowd them out.
+/// Limit on the peers beyond [`NEIGHBOURS_MAX`] that a downloader *imports* from: they are in other
+/// zones, and this node fetches their pieces for its own zone. That whole zone waits for their
+/// pieces, so ordinary neighbours must not crowd them out.
 pub const EXPORTERS_MAX: usize = 32;
 
 /// Batches requested from one peer at a time: one in transit and one waiting for the sender's link.
@@ -128,8 +130,8 @@ impl Neighbour {
         self.backoff_until = self.backoff_until.max(Some(until));
     }
 
-    /// Whether the peer can be evicted at no cost: it has no session, no pending request and no
-    /// useful piece.
+    /// Whether the peer can be dropped from the downloader's neighbours at no cost: it has no
+    /// session, no pending request and no useful piece.
     pub(super) fn is_evictable(&self, have: &Bitmap, now: Instant) -> bool {
         let useful =
             !self.is_backed_off(now) && self.offered.iter().any(|piece| !have.contains(piece));

@@ -1,14 +1,17 @@
 //! The state of the runs that this node fetches from the upstream, and the reports that the home
 //! gets about them. `run` is one of them, `runs` starts and ends them, `events` handles their
-//! responses, `hedge` replaces slow ones, and `tail` speeds up a long one.
+//! responses, `hedge` replaces slow ones, and `tail` speeds up a long one. A *hedge* is a second
+//! request for the rest of a slow run, and a *tail run* is a further request for the last pieces of
+//! a long one.
 //!
-//! A run is read on *credit*: the caller reads only the pieces that [`Action::ReadBatch`] allows.
-//! The task can thus stop reading a response for a while, and bounds the pieces that wait in memory
-//! for the disk.
+//! A run is read on *credit*: the caller reads only the pieces that [`Action::ReadBatch`] allows. A
+//! piece is *in flight* from that permission until it is stored. The task can thus stop reading a
+//! response for a while, and bounds the pieces that wait in memory for the disk.
 //!
 //! A *report* is a `ReportPiece` call, which renews or releases a run's lease. The *registry* is
 //! the upstream, of whatever kind. It is *preparing* a response if it is unusually slow to begin
-//! it.
+//! it. A *pause* is a time in which the registry gets no request, usually because it has asked for
+//! that.
 
 mod events;
 mod hedge;
@@ -32,16 +35,17 @@ use crate::retry::{ErrorClass, RetryPolicy};
 use crate::times;
 
 /// Time to first byte for a registry that has already served part of the blob. It allows for a cold
-/// object store behind two redirects. Longer silence costs the lease. Until the registry has
-/// responded quickly, [`times::LONGEST_WAIT`] applies.
+/// object store behind two redirects. After a longer silence the run fails, and loses its lease.
+/// Until the registry has responded quickly, [`times::LONGEST_WAIT`] applies.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limit on the batches of a run that the caller may read but has not yet passed to
 /// `handle_origin_pieces`. Each has at least one piece.
 pub const CREDITS_MAX: u32 = READ_AHEAD_PIECES;
 
-/// Limit on concurrent runs for partial reads. It is one less than a Register can list, because one
-/// more run may overlap with them.
+/// Limit on concurrent runs for partial reads, in which clients want only ranges of the blob. It is
+/// one less than a `Register` call to the home can list, because one more run may overlap with
+/// them.
 const READS_MAX: usize = RegisterRequest::RUNS_MAX - 1;
 
 const _: () = assert!(
@@ -76,8 +80,8 @@ pub(super) struct UpstreamRuns {
     /// Fetched pieces that no neighbour has taken, with their fetch time. Entries expire after
     /// [`times::GONE`], so idle neighbours cannot stop this node from fetching.
     awaiting_upload: BTreeMap<PieceIndex, Instant>,
-    /// Fetched, imported or previously held pieces that were never uploaded and that no neighbour
-    /// is known to hold.
+    /// The pieces that this node has never uploaded, and that no neighbour is known to hold. They
+    /// have come from the upstream or from another zone, or were stored before the pull began.
     unshared: BTreeSet<PieceIndex>,
     pub(super) policy: RetryPolicy,
     /// When the latest failure was counted, if the upstream asked for a pause with it.
@@ -341,7 +345,8 @@ impl UpstreamRuns {
             return;
         }
         if error_class == ErrorClass::WholeOnly && !is_replaced {
-            // The lease ends when the whole blob is requested from the home.
+            // The run's lease is not released here. It ends when this node asks the home for a
+            // lease for the whole blob.
             self.whole_only = true;
             return;
         }
@@ -454,13 +459,14 @@ impl UpstreamRuns {
         self.unshared.remove(&piece);
     }
 
-    /// Whether an open run will deliver `piece`.
+    /// Whether any run will deliver `piece`.
     pub(super) fn will_deliver(&self, piece: PieceIndex) -> bool {
         self.runs.values().any(|run| run.will_deliver(piece))
     }
 
     /// Whether another run may start. The next one may start while the last pieces of the previous
-    /// one are in flight, which avoids a gap, unless the upstream may be counting connections.
+    /// one are in flight, which avoids a gap, unless the upstream's rate limits have reduced this
+    /// node to one run at a time.
     pub(super) fn can_start(&self, now: Instant) -> bool {
         let runs = if self.advice.is_limiting {
             self.outstanding().len()
@@ -483,7 +489,8 @@ impl UpstreamRuns {
             .all(|since| now.saturating_duration_since(*since) < within)
     }
 
-    /// The number of runs with pieces left to read.
+    /// The number of runs with pieces that are not in flight yet (see `Run::is_open`). Scattered
+    /// runs do not count.
     pub(super) fn open_count(&self) -> usize {
         self.runs.values().filter(|run| run.is_open()).count()
     }
@@ -505,7 +512,7 @@ impl UpstreamRuns {
         !self.awaiting_upload.is_empty()
     }
 
-    /// Whether an open run started after `then`.
+    /// Whether any current run started after `then`.
     pub(super) fn began_since(&self, then: Instant) -> bool {
         self.runs.values().any(|run| run.started_at > then)
     }
@@ -515,7 +522,7 @@ impl UpstreamRuns {
         self.runs.is_empty()
     }
 
-    /// The pieces that open runs will deliver.
+    /// The pieces that the runs will deliver.
     pub(super) fn pending_pieces(&self) -> impl Iterator<Item = PieceIndex> + '_ {
         self.runs.values().flat_map(|run| {
             let end = if run.scattered.is_some() {
@@ -530,8 +537,8 @@ impl UpstreamRuns {
     }
 
     /// Whether any registry request is allowed. One run beyond the concurrency limit may be open,
-    /// to overlap with the end of another or to fetch an urgent piece, if a Register could
-    /// still list them all.
+    /// to overlap with the end of another or to fetch a piece that a reader has waited too long
+    /// for. A `Register` call must still be able to list all runs.
     pub(super) fn may_request(&self, now: Instant) -> bool {
         let runs_max = (self.concurrency() + 1).min(RegisterRequest::RUNS_MAX);
         self.policy.may_request(now) && self.runs.len() < runs_max
@@ -601,8 +608,8 @@ impl UpstreamRuns {
             let left = paused_until
                 .map(|until| until.saturating_duration_since(now))
                 .filter(|left| !left.is_zero());
-            // The code that sends the call fills in the registry's tag, which this crate does not
-            // know.
+            // The code that sends the call fills in the `RegistryTag`, the hash that identifies the
+            // registry, which this crate does not know.
             let pause = left.map(|left| Pause {
                 registry: RegistryTag::default(),
                 left,
@@ -623,8 +630,8 @@ impl UpstreamRuns {
         let run = due.min_by_key(|run| run.reported_at)?;
         let is_alive = now.saturating_duration_since(run.last_active) < times::SIGN_OF_LIFE * 2
             || run.response != ResponseState::Streaming;
-        // A stalled registry eventually costs the lease. The report still shows that the fetcher is
-        // alive.
+        // If the response has stalled, the report does not renew the lease, which then expires. The
+        // report is still sent, to show the home that this node is alive.
         let renewed = run.lease.filter(|_| run.unreported || is_alive);
         run.unreported = false;
         run.reported_at = now;

@@ -65,8 +65,9 @@ impl Config {
             }
         }
         for ca in &self.imported_cas.cas {
-            // A runtime may still have the CAs of registries that nobody uses, so only the CAs of
-            // hosts in `registries` or `hijack.hosts` count.
+            // These CAs are imported from the container runtime's configuration, which may still
+            // have those of registries that nobody uses. So only the CAs of hosts in `registries`
+            // or `hijack.hosts` count.
             let intercepted = self.hijack.hosts.iter().map(|pattern| &pattern.host);
             let mut configured = self.registries.keys().chain(intercepted);
             if configured.any(|host| host.host == ca.server.host) {

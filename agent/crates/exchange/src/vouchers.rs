@@ -148,7 +148,8 @@ impl<'a> BatchVouchers<'a> {
         let mut voucher = with_midstates.and_then(|claim| known.by_claim.get(&claim));
         if voucher.is_none() {
             blob.confirm(piece, proof, bytes).await?;
-            // A new claim that covers the midstates saves each receiver a hash. If another member
+            // A new claim that covers the midstates lets each receiver check the piece by its
+            // midstates alone, without also computing the digest in its proof. If another member
             // has signed the proof, this node must first check that signature. That check pays off
             // only if this node has the whole blob, because it then has many receivers. Otherwise
             // an existing voucher without midstates is used.

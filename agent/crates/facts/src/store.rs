@@ -58,14 +58,15 @@ const SAVE_BYTES_PER_SECOND: f64 = 100_000.0;
 /// How often expired grants are removed from a file that does not change otherwise.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// How often the grants for images are compared with the images that this node has.
+/// How often old grants for single images are removed, if this node does not have those images.
 const ABSENT_IMAGES_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The number of scopes whose changes are being replicated at one time.
 const PUBLISHERS: usize = 32;
 
-/// The most messages for one [`FactStore::fetch`]. That is enough for the hashes of a client's
-/// credentials under all of the keys in [`LastingKeys`]. Further subjects are left out.
+/// The most messages for one [`FactStore::fetch`]. Facts name a client's credentials by one hash
+/// for each key in [`LastingKeys`], and this is enough to ask about all those hashes. Further
+/// subjects are left out.
 const FETCH_MESSAGES_MAX: usize = 4;
 
 /// The number of manifests that are queued for a slow subscriber of [`FactStore::served`]. The
@@ -228,14 +229,15 @@ impl FactStore {
         }
     }
 
-    /// Returns the repository as image names spell it, if its registry is trusted.
+    /// Returns the repository as image names spell it, if its registry is *trusted*, which means
+    /// that the operator has listed it in the configuration.
     pub fn repository(&self, scope: &Scope) -> Option<String> {
         let table = lock(&self.exchange.table);
         image_repository(table.scopes().get(scope)?).map(str::to_owned)
     }
 
-    /// Merges a fact that this agent or the one before it has learnt first-hand, and queues it for
-    /// its homes if `is_published`.
+    /// Merges a fact that this agent, or its predecessor in a hot restart, has learnt first-hand,
+    /// and queues it for its homes if `is_published`.
     fn add(&self, scope: &Scope, subject: Subject, fact: Fact, is_published: bool) {
         self.forward_to_successor(scope, &subject, &fact, is_published);
         let before = self.get(scope, &subject);
@@ -271,7 +273,8 @@ impl FactStore {
     }
 
     /// Returns whether the file that was read at the start was written by release 0.3.0. The module
-    /// `migration` of the crate `images` then reviews its facts.
+    /// `migration` of the crate `images` then erases the facts in it that may wrongly list a blob
+    /// as part of a repository.
     #[must_use]
     pub fn needs_migration(&self) -> bool {
         self.needs_migration

@@ -88,7 +88,7 @@ pub enum PlanError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UnpackState {
-    /// It waits for a pull of containerd, or for another image.
+    /// The node waits until containerd has finished a pull, or another image is unpacked.
     Waiting,
     /// It is fetching and unpacking.
     Working {

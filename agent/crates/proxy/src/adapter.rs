@@ -22,8 +22,8 @@ use crate::outcome::{Failure, Outcome, Reply};
 use crate::provider::BlobProvider;
 use crate::realm::RealmKeys;
 
-/// The number of redirect targets that are remembered. The target of a forgotten one is shared only
-/// if one of the operator's rules (`identify::rules`) matches it.
+/// The number of redirect targets that are remembered. A forgotten target is served through the
+/// swarm only if one of the operator's rules (`identify::rules`) matches it.
 const REDIRECTS_MAX: usize = 1024;
 
 /// The protocol of one kind of upstream.
@@ -88,8 +88,8 @@ pub(crate) struct Services {
     pub(crate) monitor: UpstreamMonitor,
     pub(crate) realm: Arc<RealmKeys>,
     pub(crate) sealed_urls: SealedUrls,
-    /// The hashed targets of redirects from shared files. Such a target is shared like the file
-    /// itself, whatever the rules say about its URL.
+    /// The hashed targets of redirects from files that are served through the swarm. Such a target
+    /// is served in the same way, whatever the rules say about its URL.
     pub(crate) redirects: LruTable<blake3::Hash, (), REDIRECTS_MAX>,
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,

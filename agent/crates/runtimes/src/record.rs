@@ -1,4 +1,5 @@
-//! Writes a runtime's files so that the change can be undone exactly.
+//! Writes a runtime's files so that the change can be undone exactly. "This command" is `darter
+//! node configure`, and a *run* is one invocation of it.
 //!
 //! A record in `/etc/darter/node/` holds the old and new contents of each file. It is saved before
 //! the first file is touched, so an interrupted run can be undone too. Undo never touches a file

@@ -19,7 +19,8 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 #[derive(Clone, Debug)]
 pub(super) struct FsRoot {
     folder: PathBuf,
-    /// An overlay for planning: these paths are read as having this text, or as missing.
+    /// An overlay, with which changes are planned without touching the disk: these paths are read
+    /// as having this text, or as missing.
     overlay: BTreeMap<PathBuf, Option<String>>,
 }
 

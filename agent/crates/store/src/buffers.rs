@@ -1,5 +1,5 @@
-//! The pool of buffers for pieces. A piece arrives in one, and is then hashed, kept in the write
-//! buffer and sent to clients and peers from that same memory.
+//! The pool of buffers for pieces. A piece arrives in one, and is then hashed, kept until it is
+//! written to the disk (see `write_buffer`), and sent to clients and peers from that same memory.
 //!
 //! Faulting in a fresh page costs more than hashing its bytes. Buffers are therefore reused, and
 //! large ones ask for huge pages. They are anonymous mappings, because their memory then returns to

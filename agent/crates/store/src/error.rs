@@ -1,5 +1,8 @@
 //! Cache errors. Each tells the caller whether to try another peer, fetch again, or continue
 //! without the disk.
+//!
+//! A piece's *proof* has the piece's digest, signed by the member that fetched it from the
+//! upstream.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -83,8 +86,8 @@ pub enum StoreError {
     Differs,
     /// Every piece matched its proof, but the blob does not match its digest. A member that has
     /// signed one of the proofs is at fault. The blob is not served. Discard it and fetch it again.
-    /// A forged piece (see `publish`) and a container runtime's file with the wrong bytes give this
-    /// error too.
+    /// A container runtime's file with the wrong bytes gives this error too. So does a *forged*
+    /// piece, for which a member has vouched although it does not match its proof (see `publish`).
     #[error("the blob does not match its digest")]
     Poisoned,
     /// The blob was discarded, or its files were deleted externally. Create it again.

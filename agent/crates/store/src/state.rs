@@ -1,6 +1,12 @@
 //! The in-memory state of one blob and its transitions. It is one value behind one lock, and does
-//! no I/O. `stream_only` defines *transient* and *truncated* blobs, `publish` a *forged* piece, and
-//! `space` a *provisional* blob.
+//! no I/O.
+//!
+//! If the disk is too slow, the cache does not keep a blob (see `stream_only`). A *transient* blob
+//! then frees each piece once it is read and hashed. A *truncated* blob ends its readers early, and
+//! they read the rest elsewhere.
+//!
+//! A piece is *forged* if it matches the SHA-256 states that a member has vouched for, but not the
+//! digest in its proof (see `publish`).
 //!
 //! ```text
 //! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
@@ -90,9 +96,11 @@ pub(super) struct BlobState {
     use_persisted: bool,
     /// The location of the files.
     pub(super) area: CacheArea,
-    /// The offset of the blob in its held file (see `held_files`), if it has one.
+    /// The offset of the blob in its *held file*, if it has one. That is a file outside the cache,
+    /// such as one in a model's folder, from which the blob is served (see `held_files`).
     pub(super) held_file_offset: Option<u64>,
-    /// When the blob was created, as long as it is provisional. `None` once space is reserved for
+    /// When the blob was created, as long as it is *provisional*: no upstream or member has
+    /// confirmed its length, so it takes no space (see `space`). `None` once space is reserved for
     /// it.
     pub(super) provisional_since: Option<Instant>,
     pub(super) reservation: Reservation,
@@ -110,7 +118,7 @@ pub(super) struct BlobState {
     /// the blob count.
     pub(super) awaited: Option<PieceIndex>,
     /// How long those readers have waited for pieces that went to the disk because the write buffer
-    /// was full.
+    /// was full. That buffer is the memory in which new pieces wait to be written.
     pub(super) reader_waits: ReaderWaits,
     /// Whether the blob frees its pieces after they are read. See `stream_only`.
     pub(super) is_transient: bool,
@@ -124,8 +132,8 @@ pub(super) struct BlobState {
     pub(super) freed_before: PieceIndex,
     /// Whether a sync failed. Pieces are then verified on every read.
     pub(super) always_verify: bool,
-    /// The time at which `scrub` last began to verify the blob, or else the time at which the blob
-    /// was loaded.
+    /// The time at which `scrub` last began to reread the blob in search of damage, or else the
+    /// time at which the blob was loaded.
     pub(super) scrubbed_at: Instant,
     /// Whether pieces were lost, and `Store::take_damaged` has not yet returned the blob for a
     /// repair.
@@ -137,7 +145,8 @@ pub(super) struct BlobState {
     pub(super) poisoned_statements: Vec<Statement>,
 }
 
-/// The time of a blob's last use, as an instant minus a duration.
+/// The time of a blob's last use, as an instant minus a duration. Storing a piece, reading one and
+/// serving one to a peer all count as a *use*, and so does `Store::mark_used`.
 ///
 /// The last use may precede this process. No `Instant` is available for such a time, and wall
 /// clocks jump.
@@ -304,8 +313,8 @@ impl BlobState {
         // ranges.
         self.damaged |= self.status == BlobStatus::Complete || self.reservation.is_for_whole();
         let in_progress = self.hashing.hasher.is_none() && piece == self.hashing.next;
-        // If the digest has consumed the piece, it starts over. A thread that holds the hasher
-        // notices the new generation in `end_hash_step`.
+        // If the hasher has consumed the piece, the hashing starts over. A thread that holds the
+        // hasher notices the new generation in `end_hash_step`.
         if piece < self.hashing.next || in_progress || self.status == BlobStatus::Complete {
             self.hashing.generation += 1;
             self.hashing.next = PieceIndex(0);
@@ -361,8 +370,8 @@ impl BlobState {
         }
     }
 
-    /// Records the result of the digest check. Returns whether it still applies to the stored
-    /// bytes.
+    /// Records the result of the digest check. Returns whether that result still applies, which it
+    /// does not if a piece was dropped or the status has changed meanwhile.
     pub(super) fn record_digest_check(&mut self, generation: u64, status: BlobStatus) -> bool {
         if self.status != BlobStatus::Incomplete
             || generation != self.hashing.generation

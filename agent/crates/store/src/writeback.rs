@@ -1,7 +1,8 @@
 //! Decides whether and when a new blob is written to disk. The blob's client is about to write the
 //! same bytes, so the cache lets the client's write go first.
 //!
-//! One job manages each new blob. It keeps the blob's files open, and with them its write buffer:
+//! One job manages each new blob. It keeps the blob's files open, and with them its *write buffer*,
+//! the memory with the pieces that are not on disk yet:
 //!
 //! - Once the container runtime has stored the blob, the job *offloads* it: the blob is served from
 //!   the runtime's file from then on (see `runtime_blobs`), and the cache never writes it.
@@ -129,8 +130,8 @@ struct WritebackJob {
     offloaded_at: Option<Instant>,
     /// Whether an offload has failed. It is not tried again.
     has_offload_failed: bool,
-    /// Whether writing the blob to the disk has failed. The blob then lasts only while it is in
-    /// use.
+    /// Whether writing the blob to the disk has failed. The blob is then dropped as soon as nobody
+    /// uses it.
     has_write_failed: bool,
     /// The bytes that [`WritebackStep::ReleaseSpace`] has given back to the file system. `None`
     /// before that step.
@@ -270,7 +271,7 @@ impl WritebackJob {
             WritebackStep::Wait => true,
             WritebackStep::ReleaseSpace => {
                 // The disk lock keeps an eviction from seeing the space as free before it is
-                // counted as released.
+                // counted in `released_bytes`. The blob needs that space again if it is written.
                 let _disk = lock(&store.context.disk_lock);
                 self.set_released(self.files.release_space());
                 true
@@ -355,7 +356,8 @@ impl WritebackJob {
         if status == BlobStatus::Complete && !is_past_close_deadline {
             publish::publish(&blob, &self.files);
         }
-        // A blob that became stream-only meanwhile (see `stream_only`) still has to be dropped.
+        // The disk may have proved too slow meanwhile, so that the blob is not to be kept (see
+        // `stream_only`). The job then continues, in order to drop the blob.
         Ok(blob.is_stream_only())
     }
 }

@@ -1,7 +1,9 @@
-//! A QUIC endpoint whose datagrams travel through TCP tunnels.
+//! A QUIC endpoint whose datagrams travel through *tunnels*, which are TCP connections to peers. It
+//! serves networks that drop UDP.
 //!
-//! Its connections carry any number of streams and acknowledge every packet, so the limits on
-//! streams, and the packet counts that show whether a peer is alive, work as they do over UDP.
+//! The endpoint's connections carry any number of streams and acknowledge every packet, so the
+//! limits on streams, and the packet counts that show whether a peer is alive, work as they do over
+//! UDP.
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};

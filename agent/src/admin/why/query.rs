@@ -108,8 +108,8 @@ impl<'a> WhyQuery<'a> {
     }
 
     /// Returns whether a tunnel to `host` that has carried `bytes` may have served what the query
-    /// names. The name of a model or an object has no host, so any tunnel with a large download may
-    /// have served it.
+    /// names. The agent relays such a `CONNECT` tunnel without seeing the requests in it. The name
+    /// of a model or an object has no host, so any tunnel with a large download may have served it.
     pub(super) fn matches_tunnel(&self, host: &str, bytes: u64) -> bool {
         match self {
             Self::Item(_) => self.names_host(host),

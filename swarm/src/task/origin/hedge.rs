@@ -1,5 +1,6 @@
-//! Hedges a slow response with a second request for its remaining pieces. Without this, one bad
-//! connection would slow down every member that waits for those pieces.
+//! Hedges a slow response of the upstream with a second request for its remaining pieces. That
+//! request is called the *hedge*. Without this, one bad connection would slow down every member
+//! that waits for those pieces.
 //!
 //! The slow response continues until the new one delivers, because the upstream may refuse a second
 //! request. That happens if a signed URL has expired or the file has changed.
@@ -16,8 +17,9 @@ use crate::tuning::FAR_FASTER;
 
 impl Downloader {
     /// Requests the rest of a run again if it is far from done, and far slower than the previous
-    /// run. If there is no previous run to compare with, the run must be most of what the pull
-    /// waits for.
+    /// run. If there is no previous run to compare with, the pull must depend on this run: either
+    /// it has no neighbours, or the run's rest is at least half as large as the other pieces that
+    /// it wants.
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_due = |run: &Run| {
             run.extent == ResponseExtent::Exact

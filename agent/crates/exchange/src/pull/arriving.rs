@@ -5,9 +5,9 @@
 //!
 //! The upstream's bytes have no digest per piece, so only the whole blob can be verified. Waiting
 //! for a whole piece would verify nothing, so the bytes are forwarded as received.
-//! [`darter_store::BlobReader`] later compares them with the stored piece, which may have come from
-//! a peer or from another run. Pieces from peers are never forwarded before they match their
-//! digest.
+//! [`darter_store::BlobReader`] later compares the forwarded bytes with the stored piece, which may
+//! have come from a peer or from another run. Pieces from peers are never forwarded before they
+//! match their digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -44,8 +44,9 @@ struct ArrivingState {
 
 #[derive(Debug, Default)]
 struct PartialPiece {
-    /// The ID of the arrival that readers follow. If a home responds late, two runs may fetch the
-    /// same piece. Readers then follow the arrival that started last.
+    /// The ID of the arrival that readers follow. Two runs may fetch the same piece, for example if
+    /// the rest of a slow run is requested a second time. Readers then follow the arrival that
+    /// started last.
     arrival: u64,
     chunks: Vec<Bytes>,
     /// The bytes received since readers were last woken.

@@ -4,6 +4,10 @@
 //! rest there. The *supplier* is whoever delivers the bytes at the moment: this agent's cache, the
 //! agent's successor after a hot restart, or the upstream.
 //!
+//! A large file is shared in *parts*, which are slices with tasks of their own. A range's *form*
+//! says which tasks it is read from: the whole blob, its parts, or its *excerpt*, a second task
+//! with the same bytes in small pieces.
+//!
 //! A file in parts has one reader for the client's range, and below it one for each part. The
 //! file's digest is computed between the two, in `parts::reader`. The hashing therefore goes on
 //! when a part continues at the successor or at the upstream.
@@ -64,11 +68,14 @@ pub(super) struct RangeReader {
     supplier: Supplier,
     /// The supplier's bytes from the position on.
     bytes: BlobStream,
-    /// Set while `bytes` come from a copy that the cache may truncate.
+    /// Set while `bytes` come from a copy that the cache may *truncate*: if the disk is too slow,
+    /// the stream ends early, and the rest is read in parts.
     truncation: Option<Truncation>,
-    /// Set if the client wants the bytes compared with the upstream's.
+    /// Set if the client has sent `no-cache`, and so wants the cached bytes compared with the
+    /// upstream's.
     refresh: Option<RefreshedRange>,
-    /// The time at which the upstream takes the response over.
+    /// The time at which the rest of the response is requested from the upstream, because the
+    /// signature of the client's request is about to expire (see `Takeover`).
     deadline: Option<Instant>,
 }
 
@@ -172,13 +179,15 @@ impl RangeReader {
         if let Some(checksum) = &mut self.checksum {
             checksum.update(&chunk);
         }
-        // The client's next request must not find the wrong pieces, so the members are told to
-        // discard them before the last chunk leaves.
+        // The comparison may have found cached pieces that differ from the upstream's bytes. The
+        // client's next request must not find those pieces, so the members are told to discard them
+        // before the last chunk leaves.
         if self.rest().is_empty()
             && let Some(refresh) = &mut self.refresh
             && refresh.has_wrong_pieces()
         {
-            // The stream ends when the last piece is stored, and only then is its digest known.
+            // The message to the members names each wrong piece by its digest. The last piece's
+            // digest is known only once that piece is stored, which is when the stream ends.
             let _ = self.bytes.next().await;
             refresh.report_wrong_pieces().boxed().await;
         }

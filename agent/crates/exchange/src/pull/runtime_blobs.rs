@@ -90,8 +90,9 @@ impl RuntimeBlobSharer {
                 && !sharer.rejected.contains(&task)
                 && sharer.share(blob).await
             {
-                // The home may have stopped waiting, or be of a release that does not search the
-                // members for holders. So this node registers the blob with the home.
+                // A home's search for holders waits only a limited time for the import. The home
+                // may also be of a release that does not search at all. So this node registers the
+                // blob with the home.
                 let pulls = sharer.pulls.clone();
                 let announce = async move { pulls.announce_to_home(task).await };
                 sharer.pulls.running.spawn(announce);
@@ -150,8 +151,8 @@ impl RuntimeBlobSharer {
             Ok(added) => added,
             Err(StoreError::Gone | StoreError::Stopped) => false,
             Err(StoreError::Full { .. } | StoreError::Unwritable { .. }) => {
-                // The remaining blobs would fail too. The next scan waits until the cache is
-                // writable.
+                // The remaining blobs would fail too. Later scans list no blobs while the cache is
+                // unwritable.
                 self.pending.clear();
                 false
             }

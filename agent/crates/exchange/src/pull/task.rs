@@ -13,7 +13,8 @@
 //! | `waiting` | samples what the pull is waiting for |
 //! | `state` | holds the readers, the open responses and the progress |
 //!
-//! The pull's jobs and reports run in the tracing span `pull`.
+//! A *job* is a tokio task that the pull has spawned. The jobs and the module `report` run in the
+//! tracing span `pull`.
 
 mod events;
 mod neighbours;
@@ -97,8 +98,9 @@ pub(crate) struct PullIo {
     clients: PullClients,
     readers: PullReaders,
     status: PullStatus,
-    /// The job that tests whether the upstream serves ranges. Only if it does may the clients
-    /// continue in parts when the disk is too slow (see `slow_disk`).
+    /// The job that tests whether the upstream serves ranges. Only if it does may the clients read
+    /// the rest of the blob as separate tasks, its *parts*, when the disk is too slow (see
+    /// `slow_disk`).
     parts_probe: Option<AbortHandle>,
 }
 

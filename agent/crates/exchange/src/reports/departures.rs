@@ -14,7 +14,7 @@ use crate::gossip::{Member, Roster};
 /// seconds.
 pub const HOT_RESTART_MAX: Duration = Duration::from_secs(8);
 
-/// The time that a successor needs after joining to announce its content.
+/// The time that a successor needs after joining to announce in gossip which tasks it has.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(2);
 
 /// The departures to remember. The oldest is forgotten.

@@ -109,8 +109,8 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
     })
 }
 
-/// Returns the image's gap, unless it follows from a setting such as the policy `deny`. An operator
-/// who has chosen that keeps images only for speed.
+/// Returns the image's gap, unless it follows from a setting such as `when_registry_down: deny`,
+/// which forbids serving in an outage. An operator who has chosen that keeps images only for speed.
 fn unwanted_gap(
     forecaster: &Forecaster<'_>,
     facts: &FactStore,

@@ -105,7 +105,8 @@ impl OutageIdentity {
         }
     }
 
-    /// Returns the hash of its password or other secret, which could be guessed.
+    /// Returns the hash of this identity's password or other lasting secret. Such a secret could be
+    /// guessed, so the caller must hash it again, slowly, before it names a stored grant.
     pub(crate) fn password(self) -> Option<CredentialHash> {
         match self {
             Self::Credentials(hash) | Self::ShortLived(hash) => Some(hash),
@@ -113,7 +114,8 @@ impl OutageIdentity {
         }
     }
 
-    /// Returns whether it gets a lasting grant for each image that it pulls.
+    /// Returns whether this identity gets a grant of its own for each image that it pulls. By
+    /// default, such a grant outlasts the one for the whole repository (see `facts::access`).
     pub(crate) fn has_image_grants(self) -> bool {
         self == Self::Node || self.password().is_some()
     }
@@ -133,7 +135,8 @@ impl OutageIdentity {
 }
 
 impl Principal {
-    /// Identifies a client by its headers alone. `Authorizer::principal` also knows issued tokens.
+    /// Identifies a client by its headers alone. `Authorizer::principal` also recognises the tokens
+    /// that clients have fetched through the agent.
     pub(crate) fn of(request: &UpstreamRequest) -> Self {
         let headers = &request.headers;
         let credential = request.credential_hash();

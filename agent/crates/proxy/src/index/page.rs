@@ -124,7 +124,8 @@ impl IndexPage {
     }
 
     /// Returns whether a client that resolves `link` against the agent's URL reaches `url`. Any
-    /// other relative link would take the index's credentials to whatever else the agent mirrors.
+    /// other relative link may lead to another path of the agent, which mirrors another upstream.
+    /// The client would send the index's credentials there too.
     fn resolves_through_agent(&self, link: &str, url: &Url) -> bool {
         let Some(resolved) = self
             .client_base

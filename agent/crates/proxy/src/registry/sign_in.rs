@@ -111,8 +111,8 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
         return None;
     }
     // In an outage, the agent would not recognise a token that the client has fetched directly. So
-    // a challenge that the agent replays in an outage names the agent's realm without a probe, if
-    // any agent has reached the registry's realm.
+    // a challenge that the agent itself sends in an outage names the agent's realm without a probe,
+    // if any agent has reached the registry's realm.
     let is_used = challenge.contains_key(STALE_RESPONSE)
         && was_reached(request, &Server::from_url(&realm).ok()?).await
         || uses_realm(request, token::url_without_scope(challenge)?).await?;
@@ -175,8 +175,9 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
             if challenges.token_service(&client_request.contacted).as_ref() == Some(&probe_target) {
                 monitor.record_probe(&probe_target, &response);
             }
-            // The probe for the root's baseline (see `outage::probe`) is sent now. Later, it would
-            // occupy the connection that the client's pull needs.
+            // To recognise an outage, the agent needs a *baseline*: the response of the registry's
+            // root while the registry works (see `outage::probe`). The probe for it is sent now.
+            // Later, that probe would occupy the connection that the client's pull needs.
             if let Some(route_info) = request.route_info() {
                 let limit = started_at.elapsed() + ROOT_PROBE_MARGIN;
                 let _ = timeout(limit, monitor.refresh_baseline(&route_info.upstream)).await;
@@ -256,7 +257,8 @@ pub(super) async fn respond_in_outage(
 }
 
 /// Returns whether images can come from a pull-through cache or a `shared` repository, whatever the
-/// policy.
+/// policy `when_registry_down` says. The nodes serve the images of a `shared` repository even if
+/// the registry lacks them.
 fn has_other_image_source(request: &RegistryRequest<'_>) -> bool {
     let client_request = request.client_request;
     let shares_any = |images: &Arc<Images>| {
@@ -267,8 +269,8 @@ fn has_other_image_source(request: &RegistryRequest<'_>) -> bool {
         || client_request.is_trusted && request.state.images.as_ref().is_some_and(shares_any)
 }
 
-/// Returns the challenges for the root, if the cluster knows the registry. An empty list means a
-/// 200.
+/// Returns the challenges for the root (`/v2/`), if this node has seen the registry's, or the facts
+/// say how clients have signed in there. An empty list means a 200.
 async fn challenges_for_root(
     request: &RegistryRequest<'_>,
     policy: WhenRegistryDown,

@@ -1,5 +1,9 @@
 //! One version of an object as its S3 store has described it, and the tasks for its bytes. A
 //! *signer* is the access key in a request's signature.
+//!
+//! If a signature covers `Range`, the agent sends the store the client's request with the object's
+//! ETag in `If-None-Match`. A 304 then shows, without any content, that the client may read that
+//! version.
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
@@ -182,8 +186,8 @@ impl KnownObjects {
 }
 
 /// Returns an ID for all versions of an object, as one signer requests it. It names the
-/// descriptions that members share and the records of aborted responses, but never a task that is
-/// pulled.
+/// descriptions that members share and the records of aborted responses, which keep a client from
+/// resuming in another version (see `VersionGuard`), but never a task that is pulled.
 pub(super) fn versionless_id(request: &UpstreamRequest, signer: &str) -> TaskId {
     TaskId::file(*key(request, signer).as_bytes())
 }

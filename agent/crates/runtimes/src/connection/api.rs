@@ -1,5 +1,6 @@
 //! Tells a runtime to pull an image: docker through its Engine API, containerd and CRI-O through
-//! the CRI as a kubelet does, and podman by running it.
+//! the CRI as a kubelet does, and podman by running it. The pull is *the test* with which `darter
+//! node configure` finds out whether the runtime uses the agent.
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -115,7 +116,8 @@ impl RuntimeApi {
         checked.with_context(|| format!("{runtime} accepts no pull"))
     }
 
-    /// Pulls an image by its digest. The pull is expected to fail, so its result is dropped.
+    /// Pulls an image by its digest. The test's image does not exist, so the pull is expected to
+    /// fail, and its result is dropped.
     pub(super) async fn pull(self, repository: String, digest: &str) {
         let Some(path) = &self.path else { return };
         let image = format!("{repository}@{digest}");

@@ -1,8 +1,8 @@
 //! The two directions of a stream on a connection. Once both are dropped, the connection returns to
 //! its *owner*, which is the pool's tokio task that supervises it (`tasks::supervise`).
 //!
-//! Each half locks the connection for one poll, never across an await. A half registers its task's
-//! waker only for its own direction, so reading and writing have one waker each.
+//! Each half locks the connection for one poll, never across an await. A half registers its tokio
+//! task's waker only for its own direction, so reading and writing have one waker each.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

@@ -63,7 +63,8 @@ pub(in crate::pull) struct WrongCopy {
 }
 
 impl WrongCopy {
-    /// Lists all pieces of a copy, since a digest does not tell which is wrong. Blocking.
+    /// Lists all pieces of a copy, since a mismatch of the whole blob's digest does not tell which
+    /// piece is wrong. Blocking.
     pub(in crate::pull) fn of_blob(copy: &Blob) -> Self {
         let statements = copy.statements().into_iter();
         Self {
@@ -86,7 +87,8 @@ impl WrongCopy {
 /// Returns the greatest offset that a client can reach in an unverified blob, and so resume at.
 pub(in crate::pull) fn resume_offset_max(geometry: &Geometry, sizes: &Sizes) -> u64 {
     // Until the digest has matched, a resumed download has its last bytes withheld, and a whole
-    // download its last piece. The client gets further with the shorter of the two.
+    // download its last piece. The client gets further in the case in which fewer bytes are
+    // withheld.
     let resumed = geometry.length().saturating_sub(sizes.withheld_bytes);
     resumed.max(geometry.offset(geometry.last()))
 }
@@ -110,7 +112,8 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
             task,
             reach: resume_offset_max,
         };
-        // A member that discards its copy can no longer find the mismatch itself, so all are told.
+        // Usually only the homes record the damage. But a member that is told to discard its copy
+        // can no longer find the mismatch itself, so all members then get the record.
         let count = if copies.is_empty() {
             rendezvous::HOMES
         } else {
@@ -126,7 +129,7 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
     // A client whose own upstream sends erratic bytes must not flood the members with notices.
     let _one_at_a_time = pulls.integrity.broadcast_lock.lock().await;
     let holders = join_all(copies.iter().map(|copy| holders_of(pulls, copy))).await;
-    // This node may have fetched the pieces again in the meantime.
+    // This node may have fetched the wrong pieces from a peer again in the meantime.
     discard(pulls, own).await;
     let notices = copies.iter().zip(&holders).map(|(copy, holders)| {
         notify_others(pulls, &copy.task, usize::MAX, |member| {
@@ -171,7 +174,7 @@ pub async fn check_resumption(
 }
 
 /// Handles a notice on this node and on the `count` other members that rank highest for `task`.
-/// Returns whether any of them replied with `true`.
+/// Returns whether `handle_notice` has returned `true` on any of them.
 pub(in crate::pull) async fn notify(
     pulls: &Pulls,
     task: &TaskId,

@@ -2,8 +2,9 @@
 //!
 //! A blob with a single reader becomes transient: each piece is freed once it has been read. If the
 //! blob has several readers, or neighbours that may depend on this node, it is *truncated* instead:
-//! the cache stores no further pieces, and its readers continue in parts. A part that has been read
-//! makes room for the next, and the cluster still fetches each part only once.
+//! the cache stores no further pieces, and its readers continue in *parts*, which are large slices
+//! of the blob with tasks of their own. A part that has been read makes room in memory for the
+//! next, and the cluster still fetches each part only once.
 
 use darter_common::clock::{self, WallTime};
 use darter_common::lock::lock;
@@ -50,9 +51,9 @@ impl PullIo {
             self.span
                 .in_scope(|| record_stream_only(pulls, task, &name));
         } else if let Some(upstream_request) = upstream_request {
-            // Other members have the blob whole and not in parts, so the parts can only come from
-            // the upstream. The blob is therefore truncated only if the upstream is up and serves
-            // ranges.
+            // The parts are other tasks than the blob, so members that have the whole blob do not
+            // serve them. Some member must fetch each part from the upstream. The blob is therefore
+            // truncated only if the upstream is up and serves ranges.
             self.parts_probe = Some(self.spawn(move |pulls, pull_handle| async move {
                 let probe = pulls
                     .context

@@ -66,8 +66,10 @@ impl Driver<'_> {
         let mut own_failure = None;
         let mut event = Event::Started;
         loop {
-            // Subscribing before the machine reads the status loses no change in between. The
-            // subscription must outlast a `Resume`, after which the machine updates no verdict.
+            // The subscription comes before the state machine reads the upstreams' status, so that
+            // no change in between is lost. It must not be renewed after an `Action::Resume`. The
+            // machine does not update its verdicts on `Event::Resumed`, so a change since its last
+            // update must still wake it.
             let status_changed = upstreams.changed.notified();
             let mut deadline = None;
             let mut actions = VecDeque::from(failover.handle(event, upstreams, clock::now()));
