@@ -101,8 +101,8 @@ pub enum MembershipEvent {
     Up(Member),
     /// A member has left or died. Its leases, and the pieces that it has offered, no longer count.
     Down(NodeId),
-    /// Another member's event. It is verified and newer than that member's previous event on the
-    /// subject.
+    /// Another member's event. It is verified, and newer than that member's previous event about
+    /// the same thing, such as how much it has of one task.
     Event(SignedEvent),
     /// Another member responded, so this member is part of a cluster.
     Joined,
@@ -423,10 +423,11 @@ impl Membership {
             Some(paths::retain_members(plaintext, reachable).ok()?)
         };
         let plaintext = filtered.as_deref().unwrap_or(plaintext);
-        // Send the epoch before foca tells the sender that it is dead. Otherwise the sender would
-        // rejoin without knowing which epoch it must exceed.
+        // If the sender's address is known with a higher epoch, the sender must learn that epoch
+        // before foca tells it that it is dead. Otherwise it would rejoin without knowing which
+        // epoch it must exceed.
         self.send_epoch(from, &header.src);
-        // An announcement carries no members, so only a message without a body is redirected.
+        // `redirect` rewrites only announcements, and those have nothing after their header.
         let redirected = if rest.is_empty() {
             self.redirect(header)
         } else {
@@ -685,8 +686,8 @@ impl Membership {
         }
     }
 
-    /// Replaces a restarted member's old identity. A member that only changed its epoch stays or
-    /// returns.
+    /// Replaces a restarted member's old identity. A member that has only changed its epoch keeps
+    /// its id. It stays in `members`, or is added again if it had been reported dead.
     fn rename(&mut self, old: &Member, new: Member, now: Instant) {
         let known = self
             .members
@@ -700,7 +701,7 @@ impl Membership {
             self.member_down(old, now);
         }
         self.member_up(new);
-        // The new epoch may be reported dead before the member could announce it.
+        // The first news of the new epoch may be another member's report that it is dead.
         let dead = |member: &foca::Member<SwimIdentity>| {
             member.state() == State::Down && member.id().node == new.id
         };

@@ -153,7 +153,8 @@ impl UpstreamHealth {
 
     /// Records that the probe from `sent_at` has failed.
     pub fn on_failure(&mut self, sent_at: Instant, now: Instant) {
-        // A probe from before the streak was overtaken by a response, and does not count.
+        // If the probe was sent before the streak began, the upstream has responded since, so its
+        // failure does not count.
         if let Some(streak) = self
             .streak
             .as_mut()
@@ -167,8 +168,8 @@ impl UpstreamHealth {
         }
     }
 
-    /// Records that the upstream has responded to a probe itself, unlike a gateway whose back end
-    /// is down, or has served a client.
+    /// Records that the upstream has served a client, or has itself responded to a probe. The
+    /// response of a gateway whose back end is down does not count.
     pub fn on_response(&mut self, now: Instant) {
         *self = Self {
             responded_at: Some(now),

@@ -2,8 +2,8 @@
 //! and removes it when it does not.
 //!
 //! An *entry* is an image, a model or a file that the configuration's section `hold` lists, and a
-//! *revision* is one version of its content. An entry is stored either in the cache or as a
-//! *folder* of plain files.
+//! *revision* is one version of its content. A record's `commit` identifies the revision, and for
+//! an image is its digest. An entry is stored either in the cache or as a *folder* of plain files.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -195,8 +195,8 @@ impl HeldEntry {
         let has_upstream_moved = match &record.commit {
             Some(_) => record.commit != self.record.commit,
             // Without a commit, a download that has begun is taken as the sign of a new revision.
-            // That does not hold for a file without a task, which is never served from the cache,
-            // and so is downloaded even if it is unchanged.
+            // That does not hold for a file without a task. The swarm does not share such a file,
+            // so it never comes from the cache, and is downloaded even if it is unchanged.
             None => {
                 progress.total.load(Ordering::Relaxed) > 0
                     && self.record.files.iter().all(|file| file.task.is_some())
@@ -392,7 +392,7 @@ impl HeldEntry {
     }
 
     /// Marks the entry on the disk as one that this node holds. Otherwise the deletion of old
-    /// revisions (`upkeep::sweep`) could take it for a removed one.
+    /// revisions (`upkeep::sweep`) could take it for an entry that has been removed.
     async fn activate(&self) -> Result<(), DiskError> {
         let entry = self.entry.clone();
         self.context
@@ -409,7 +409,8 @@ impl HeldEntry {
             self.context
                 .on_disk(move |disk| {
                     if !is_folder {
-                        // The entry may have been a folder before.
+                        // The entry may have been a folder before. So the link through which pods
+                        // get the folder is removed, as are the hub's documents beside it.
                         disk.unpublish(&name)?;
                         disk.store_documents(&name, &[] as &[&[u8]])?;
                     }

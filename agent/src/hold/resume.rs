@@ -1,5 +1,6 @@
 //! Completes a revision, which is one version of the content of an entry of `hold`, file by file,
-//! and requests only the files that the node lacks.
+//! and requests only the files that the node lacks. `hold` is the configuration's list of the
+//! content that a node must always have.
 //!
 //! A file is skipped if an earlier attempt has completed it, or if the entry has it from the same
 //! commit. A repository that needs more requests than one window of the hub's rate limit allows
@@ -63,8 +64,8 @@ impl<'a> Resumption<'a> {
         let staged = context.on_disk(move |disk| Ok(disk.resume(&name, &revision)?));
         let is_same = previous.subject == next.subject && previous.commit == next.commit;
         let held = previous.files.iter().filter(|_| is_same).cloned();
-        // A file without a task is requested again, because peers could not get it from this node.
-        // The new response may have a task.
+        // A file's task is the ID under which the swarm shares it. Peers cannot get a file without
+        // a task from this node, so it is requested again. The new download may give it a task.
         let files = held
             .filter(|file| file.task.is_some() || file.length == 0)
             .chain(staged.await?);

@@ -1,4 +1,6 @@
-//! Fetches a revision of a model through the proxy, for a preheat or an entry of `hold`.
+//! Fetches a revision of a model through the proxy, for a preheat or an entry of `hold`. A
+//! *preheat* downloads content once, before any client asks for it. `hold` is the configuration's
+//! list of the content that a node must always have.
 //!
 //! Besides its files, a revision needs the model hub's *documents*: the listing of its files, and
 //! the API's descriptions of it. Without them, no client can load the model while the hub is down.
@@ -71,7 +73,8 @@ impl<'a> HubModel<'a> {
         }
     }
 
-    /// Returns the naming of the tasks for the repository's documents, if the cluster saves them.
+    /// Returns the means to compute the task of each of the repository's documents, if the cluster
+    /// saves those documents.
     pub(crate) fn document_names(&self) -> Option<&HubDocuments> {
         self.document_names.as_ref()
     }

@@ -3,7 +3,7 @@
 //!
 //! Only the member that fetches from the registry sees the response, and no member with the same
 //! [`RegistryTag`] should contact the registry until the pause ends. Such a tag identifies a URL
-//! and a user, so other members continue.
+//! and a user, so members with another URL or user continue.
 //!
 //! A member can lie, and a false pause stalls the pull. One member's report therefore counts for
 //! [`times::STALE`] and two members' reports for [`times::FORGET_AFTER`]. That time begins at a

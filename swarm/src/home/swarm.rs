@@ -47,7 +47,7 @@ pub const ADVERTISERS: usize = 3;
 const SOURCES_MAX: usize = 32;
 
 /// Memory per piece, excluding the members' bitmaps: its holder count, its fetch time and the time
-/// another home claimed it.
+/// at which another home said that it is held or leased there (`bridge`).
 const PIECE_BYTES: usize = 36;
 
 /// Memory per member, excluding its bitmap. Most of it is neighbour ids.
@@ -100,7 +100,8 @@ struct MemberState {
     registered_at: Option<Instant>,
     /// When the member was last sent its full neighbour list.
     neighbours_sent_at: Option<Instant>,
-    /// Whether the member has registered since any stall. `node::search` finds ones that have not.
+    /// Whether the member has registered since this process last stalled (`handle_stall`). A holder
+    /// that `learn_holder` adds is a member without having registered.
     registered: bool,
     /// The member's last observed sign of life.
     last_seen: Option<Instant>,
@@ -152,14 +153,14 @@ impl Swarm {
     /// moved to another home, and may return with runs in progress.
     pub(super) fn handle_stall(&mut self, now: Instant) {
         self.leases = Leases::new(self.tuning);
-        // Members that left during the stall need this long to return and list their runs.
+        // Members that moved to another home need this long to register again with their runs.
         self.deferred_until = Some(now + times::GONE);
         self.members
             .values_mut()
             .for_each(|member| member.registered = false);
     }
 
-    /// The members whose liveness matters.
+    /// The members whose silence matters: recent fetchers, and the subjects of fresh complaints.
     pub(super) fn watched(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
         let blamed = move |node: &NodeId| {
             let member = self.members.get(node);
@@ -582,8 +583,7 @@ impl Swarm {
         }
     }
 
-    /// Adopts the caller's piece layout if none is known. If only the piece sizes differ, the
-    /// home's wins.
+    /// Adopts the caller's piece layout if the home has none. The home's piece size always wins.
     fn adopt_geometry(&mut self, offered: Option<Geometry>) -> Result<(), TrackerError> {
         match (self.geometry, offered) {
             (Some(known), Some(offered)) if known.length() != offered.length() => {
@@ -767,9 +767,9 @@ impl Swarm {
         self.fetched_at.get(piece.0 as usize).copied().flatten()
     }
 
-    /// The time after which a piece counts as withheld, if a reader is waiting for it and only its
-    /// fetcher holds it. Such a piece spreads sooner than others, because the fetcher names it in
-    /// every turn (offer to upload) that it gives a peer.
+    /// The time after which a piece counts as withheld, if a reader waits for it and only its
+    /// fetcher holds it. `PIECES_BEFORE` is halved, because such a piece spreads sooner than
+    /// others: the fetcher names it in every turn (offer to upload) that it gives a peer.
     pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withheld

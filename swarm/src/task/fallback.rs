@@ -31,8 +31,8 @@ pub enum ReaderNeed {
 impl Downloader {
     /// Handles pieces that `senders` have delivered to this node's other pulls. If this pull waits
     /// for one of these senders, or for a download slot, it is only queued and no peer is at fault.
-    /// The timers of its readers' waits restart, or the layers of one image would make the node
-    /// blame healthy peers.
+    /// So the timers of its readers' waits restart. Otherwise the node would blame healthy peers
+    /// whenever the layers of one image wait for each other.
     pub(crate) fn handle_other_deliveries(
         &mut self,
         mut senders: impl Iterator<Item = NodeId>,
@@ -150,8 +150,8 @@ impl Downloader {
         }
     }
 
-    /// Complains about offered pieces that a reader has waited too long for. Each timer restarts,
-    /// so that the next holder gets the full timeout.
+    /// Complains to the home about the peers that offer a piece for which a reader has waited too
+    /// long. The timer of that piece restarts, so that the next holder gets the full timeout.
     fn report_stalled(&mut self, now: Instant) {
         if !self.may_judge_peers(now) {
             return;

@@ -24,7 +24,8 @@ const TRIAL_DIVISOR: u32 = 64;
 /// The factor by which a run grows after each trial that the upstream wins.
 const GROWTH: u32 = 4;
 
-/// The flag that precedes the trial's run in a PullPiece. It is an empty run, like a
+/// A PullPiece call to the home lists the runs that its caller lacks. This flag in that list
+/// precedes the run that is requested as a trial. It is an empty run, like a
 /// [`darter_tracker::Mark`]. A home of an earlier release ignores it, and lists the peers again.
 const MARK: PieceRange = PieceRange {
     first: PieceIndex(4),
@@ -63,7 +64,7 @@ impl Downloader {
             .filter(|piece| has_exporters || self.is_offered(*piece))
             .count() as u32;
         let usual = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
-        // A shorter trial would measure the latency.
+        // A shorter trial would measure the upstream's latency, and not its rate.
         let measurable_min = times::SIGN_OF_LIFE.div_duration_f64(piece_time).ceil() as u32;
         // Peers above `RATE_USUAL_MIN` count as slow only because the node has measured a far
         // higher rate before. The trial grows until it is long enough to measure, up to half of the
@@ -106,7 +107,7 @@ impl Downloader {
         let is_idle = self.upstream.is_idle() && self.link.pull_calls.sent_at.is_none();
         self.trial = match self.trial {
             TrialState::Wanted(_) if self.wanted().is_empty() => TrialState::Idle,
-            // The home has refused, or ended the lease.
+            // The home has refused the trial, or has ended its lease.
             TrialState::Requested(_) | TrialState::Running(..) if is_idle => {
                 TrialState::BackingOff(now + times::GONE)
             }

@@ -182,7 +182,8 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
             .iter()
             .all(|host| seen.contains(&host.image_name_host()));
         // Only containerd's pulls are cancelled early. The other runtimes send further requests,
-        // which must arrive before `Observer::finish`.
+        // which a token service may refuse. Those must arrive before `Observer::finish`, which
+        // makes the agent forget such refusals.
         let may_cancel = has_all && setup.args.runtime == RuntimeKind::Containerd;
         if may_cancel || pulls.is_empty() || Instant::now() > deadline {
             break seen;

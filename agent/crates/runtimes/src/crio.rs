@@ -353,7 +353,7 @@ fn first_mirror_in(
 }
 
 /// Returns the configuration that the agent needs if another host is tried `first` for a registry's
-/// images.
+/// images. The setting `via` makes the agent fetch from that host instead of the registry.
 fn via_advice(setup: &RuntimeSetup<'_>, mirror: &CrioMirror, first: Option<&String>) -> String {
     let registry = registry_name(&mirror.registry);
     let via =

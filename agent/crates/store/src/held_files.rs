@@ -79,7 +79,7 @@ impl Store {
             Some(location),
         )?;
         {
-            // Readers finish with the old files.
+            // Reads in progress finish with the cache's files, which they have open.
             let mut open = lock(&blob.files);
             blob.with_state(|state| {
                 state.area = CacheArea::External;

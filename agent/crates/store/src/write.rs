@@ -1,5 +1,9 @@
 //! Adds pieces to a blob. This module also checks stored pieces before they are uploaded, and drops
 //! those that are corrupt.
+//!
+//! A piece's *midstates* are the internal states of SHA-256 at each eighth of it. A piece is
+//! *unconfirmed* while it has been checked only against midstates that a member has vouched for,
+//! and not against the digest in its proof (see `guarantees`).
 
 use std::io;
 use std::sync::Arc;
@@ -31,7 +35,8 @@ impl Blob {
         pieces: impl IntoIterator<Item = (PieceIndex, PieceProof, HashedBytes)> + Send + 'static,
         origin: PieceOrigin,
     ) -> Result<bool, StoreError> {
-        // While the blob is about to be truncated (see `stream_only`), pieces from the upstream
+        // If the disk is too slow, the blob may be *truncated*: its readers end early, and read the
+        // rest from other tasks (see `stream_only`). Just before that, pieces from the upstream
         // wait, so that peers can supply the missing pieces between the stored ones.
         while matches!(origin, PieceOrigin::Registry) && self.with_state(|state| state.fills_gaps) {
             tokio::time::sleep(writeback::POLL_INTERVAL).await;
@@ -52,7 +57,8 @@ impl Blob {
                 Ok(())
             });
             drop(operation);
-            // Reply before hashing the whole blob further. The caller may be gone.
+            // Reply before the new pieces are added to the digest of the whole blob. The caller may
+            // be gone.
             let _ = done.send(result.map(|()| files.is_some()));
             if let Some(files) = files {
                 crate::digest::hash_prefix(&blob, &files);
@@ -85,7 +91,8 @@ impl Blob {
         let guarantee = bytes.guarantee;
         let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.covers_digest);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
-        // The blob gets a new version if a dropped piece comes back with bytes that may differ.
+        // `dropped` has the pieces that were stored once and then removed. If one comes back with
+        // bytes that may differ, the blob gets a new `BlobVersion`.
         if let Some(former_digest) = dropped.get(&piece)
             && (is_unconfirmed || *former_digest != Some(proof.digest))
         {
@@ -106,9 +113,8 @@ impl Blob {
             // Any earlier midstates of this piece may belong to damaged bytes.
             None => lock(&files.midstates).remove(piece),
         }
-        // An unconfirmed piece (see `guarantees`) may later fail to match its proof. Only its
-        // midstates can then show whether the sender forged it or the disk damaged it, so they go
-        // to disk with it.
+        // An unconfirmed piece may later fail to match its proof. Only its midstates can then show
+        // whether the sender forged it or the disk damaged it, so they go to disk with it.
         if is_unconfirmed && files.buffered(piece).is_none() {
             files.save_midstates_of(piece).map_err(failed)?;
         }
@@ -128,8 +134,9 @@ impl Blob {
     }
 
     /// Puts a piece into the write buffer, or on the disk if the buffer is full. While the disk is
-    /// behind (see `disk_latency`), unused blobs are dropped from the buffer to make room, unless a
-    /// caller needs this blob in the cache, so that it has to be written anyway.
+    /// *behind*, which means that writes wait for it most of the time, unused blobs are dropped
+    /// from the buffer to make room, unless a caller needs this blob in the cache, so that it has
+    /// to be written anyway.
     fn buffer_or_write(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let disk_latency = &self.context.disk_latency;
         let store = self.context.store.upgrade();
@@ -169,8 +176,7 @@ impl Blob {
     }
 
     /// Checks the `bytes` of a stored piece against the digest in its `proof`, if the piece is
-    /// unconfirmed: it has so far been checked only against midstates that a member has vouched for
-    /// (see `guarantees`).
+    /// unconfirmed.
     ///
     /// # Errors
     /// [`StoreError::NotHeld`] if they differ. The piece is then dropped.

@@ -28,7 +28,8 @@ impl Upstream {
         let mut headers = request.headers.clone();
         if verbatim == Verbatim::ExceptRange {
             if *bytes == (0..length) {
-                // S3 sends the checksum only with the whole object.
+                // S3 sends an object's checksum in its response headers only if the request has no
+                // range.
                 headers.remove(RANGE);
             } else {
                 set_range(&mut headers, std::slice::from_ref(bytes));

@@ -1,4 +1,5 @@
-//! `darter status --cluster`: the problems and the savings of all nodes, and a row for each.
+//! `darter status --cluster`: the problems and the savings of all nodes, and a row for each. The
+//! *savings* are the bytes that came from peers instead of upstreams.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,4 +1,5 @@
-//! `darter status`: whether this node works, what it has saved, and its recent pulls.
+//! `darter status`: whether this node works, how much traffic to upstreams it has saved, and its
+//! recent pulls.
 
 use std::cmp::Reverse;
 use std::fmt::Write as _;
@@ -131,6 +132,8 @@ impl NodeState {
     }
 
     fn traffic_lines(&self) -> Vec<String> {
+        // `spare_bytes` are the bytes from peers that this node has downloaded only to serve other
+        // nodes, and not for its own clients.
         let for_other_nodes: u64 = parse_or_default(&self.traffic["spare_bytes"]);
         let traffic: TrafficTotals = parse_or_default(&self.traffic);
         let from_peers: u64 = traffic.peers.values().sum();

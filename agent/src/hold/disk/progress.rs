@@ -1,6 +1,6 @@
 //! Records which files of an unfinished revision are complete, so that the next attempt requests
 //! only the others, also after a restart. A *revision* is one version of the files of an entry of
-//! `hold`.
+//! `hold`, the configuration's list of the content that a node must always have.
 //!
 //! The first line of the file `progress` identifies the revision. Each further line is a `HeldFile`
 //! in JSON. The file is not synced, because a lost line only causes a further request.

@@ -13,7 +13,7 @@ use crate::upload::UnsharedPieces;
 use crate::{run_length, scatter, times};
 
 impl Downloader {
-    /// Starts the run of a new lease and returns when to request the next.
+    /// Starts the run of a new lease and returns when to ask the home for the next lease.
     pub(in crate::task) fn start_lease(
         &mut self,
         home: NodeId,
@@ -83,8 +83,8 @@ impl Downloader {
         upstream.sample.run_bytes = Some(run_bytes);
     }
 
-    /// Lets each run read further pieces (its credit, see `origin`), and drops dead and finished
-    /// ones.
+    /// Gives each run further *credit*, which is the number of pieces that may be read from its
+    /// response. Also drops the runs that have timed out or finished.
     pub(in crate::task) fn drive_runs(&mut self, now: Instant) {
         self.drop_dead_runs(now);
         self.drop_lost_trial(now);
@@ -101,15 +101,16 @@ impl Downloader {
                 && run.next + run.credit < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
-                // A run without a lease continues only while no home responds. Until then it
-                // continues even if no reader waits, since its pieces are not requested from any
-                // peer.
+                // A run without a lease continues only while no home responds. While none does, the
+                // run continues even if no reader waits, since its pieces are not requested from
+                // any peer.
                 if run.lease.is_none() && !run.is_redundant() && !home_silent {
                     run.last_active = now;
                     break;
                 }
-                // A batch ends at a multiple of `size`, as the batches between peers do (`batch`).
-                // A peer can then take it with one request.
+                // The pieces of one `ReadBatch` are stored together. They end at a multiple of
+                // `size`, as the batches that peers send each other do (`batch`). A peer can then
+                // take them with one request.
                 let first = run.next + run.credit;
                 let count = (size - first % size).min(run.pieces.end() - first);
                 run.credit += count;
@@ -119,7 +120,8 @@ impl Downloader {
         }
         let home = self.link.home();
         let actions = &mut self.actions;
-        // A finished run is kept until its last pieces have been reported under its lease.
+        // A finished run is kept until its last pieces have been reported to the home that granted
+        // its lease.
         self.upstream.runs.retain(|id, run| {
             let finished = run.next >= run.pieces.end();
             // A former home gets no reports.
@@ -133,7 +135,8 @@ impl Downloader {
     }
 
     /// Returns up to [`UnsharedPieces::PIECES_MAX`] pieces that only this node is known to have,
-    /// whether fetched or held earlier. They are suggested to peers along with their turns.
+    /// whether fetched or held earlier. When this node offers a peer a turn, it suggests one of
+    /// them.
     pub fn unshared(&self) -> impl Iterator<Item = PieceIndex> + Clone + '_ {
         self.upstream
             .unshared
@@ -142,8 +145,8 @@ impl Downloader {
             .take(UnsharedPieces::PIECES_MAX)
     }
 
-    /// Stops a trial run (`upstream_trial`) that is slower than the peers, since a reader may soon
-    /// need its pieces.
+    /// Stops a *trial*, a run that compares the upstream's rate with that of the peers
+    /// (`upstream_trial`), if it is slower than they are. A reader may soon need its pieces.
     fn drop_lost_trial(&mut self, now: Instant) {
         let Some(last) = self.take_lost_trial(now) else {
             return;
@@ -181,7 +184,9 @@ impl Downloader {
         }
     }
 
-    /// Stops waiting for the upload of pieces that are too old, or that no neighbour lacks.
+    /// `awaiting_upload` has the fetched pieces that no neighbour has taken yet. This removes those
+    /// that were fetched long ago, or that no neighbour lacks, so that they do not keep this node
+    /// from fetching more.
     fn prune_awaiting_upload(&mut self, now: Instant) {
         let neighbours = &self.neighbours;
         self.upstream.awaiting_upload.retain(|piece, since| {

@@ -22,7 +22,7 @@ use super::run::{READ_BYTES, Run, RunError};
 /// The number of ranges that fit a header line of 8 KiB, which is a common limit.
 const SHORT_HEADER_RANGES: usize = 256;
 
-/// The limit on concurrent requests for single ranges of one run.
+/// The limit on concurrent requests for the single ranges of one scattered run.
 const REQUESTS_MAX: usize = 16;
 
 /// The bytes that are stored at a time, unless a piece is larger.
@@ -34,14 +34,15 @@ impl Run {
     pub(super) async fn fetch_scattered(&self, mut rest: &[PieceRange]) -> Result<(), RunError> {
         let limits = self.pulls.running.range_limits();
         let geometry = self.handle.blob.geometry();
-        // A signed request allows no other headers than its own.
+        // A request with signed headers, as for S3, is only ever sent with one range.
         let mut limit = if self.upstream_request.verbatim.is_some() {
             1
         } else {
             limits.get(&self.upstream_request)
         };
-        // A lower limit is remembered only if the server has declined the ranges as such. Any other
-        // failure must not limit the server's other clients to fewer ranges.
+        // `limits` remembers a lower limit for the server only if the server has declined because
+        // the request had several ranges. Any other failure must not limit the server's other
+        // clients to fewer ranges.
         let mut is_server_limit = true;
         while rest.len() > 1 && limit > 1 {
             let (runs, later) = rest.split_at(limit.min(rest.len()));

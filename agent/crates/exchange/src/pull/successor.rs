@@ -1,8 +1,9 @@
 //! The connection to the successor, which finishes this agent's reads after a hot restart.
 //!
-//! The successor supplies the rest of one task. Everything above that, such as the digest of a file
-//! in parts, stays with this agent, to which the client is still connected. `serve` is the
-//! successor's side, and `wire` has the messages.
+//! The successor supplies the rest of one task. The client is still connected to this agent, which
+//! keeps all work that spans several tasks. For example, a large file is shared as several tasks
+//! (parts), and this agent checks the digest of the whole file. `serve` is the successor's side,
+//! and `wire` has the messages.
 
 mod serve;
 mod wire;
@@ -55,7 +56,9 @@ impl Successor {
     }
 
     /// Has the successor handle a notice about wrong bytes, and send it to `member_count` other
-    /// members (`wrong_bytes::notify`). Returns whether any of them has replied with `true`.
+    /// members (`wrong_bytes::notify`). Returns whether the successor or any of those members has
+    /// acted on the notice: it has recorded the damage, refuses a client's resumption, or has
+    /// discarded its copy.
     pub(super) async fn notify(
         &self,
         task: TaskId,

@@ -55,7 +55,8 @@ pub struct TraceExporter {
 }
 
 impl TraceExporter {
-    /// Creates a sink and an exporter for the collector at `url`.
+    /// Creates the handle on which spans are queued, and the exporter that sends them to the
+    /// collector at `url`.
     #[must_use]
     pub fn new(upstream: Arc<Upstream>, url: Uri, resource: TraceResource) -> (Traces, Self) {
         let (sender, spans) = mpsc::channel(SPAN_QUEUE_MAX);

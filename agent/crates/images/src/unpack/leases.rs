@@ -1,9 +1,11 @@
-//! Tells from containerd's leases whether it is pulling, and which of the agent's own have ended.
+//! Tells from containerd's leases whether it is pulling, and which of the agent's own leases are no
+//! longer needed. These leases protect snapshots and layers from containerd's garbage collection,
+//! and have nothing to do with a home's leases.
 //!
 //! An *image lease* holds a whole image's snapshots and layers until containerd pulls that image,
-//! for `unpack.ttl` at most. *Work leases* hold those of the running job, and the unfinished writes
-//! of each attempt. The agent keeps no state beyond the leases and their names, so a restart of the
-//! agent loses nothing.
+//! for `unpack.ttl` at most. *Work leases* hold those of the running *job*, which is the unpacking
+//! of one image, and the unfinished writes of each of its attempts. The agent keeps no state beyond
+//! the leases and their names, so a restart of the agent loses nothing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

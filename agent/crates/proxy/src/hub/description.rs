@@ -2,9 +2,10 @@
 //! hub's response to `/api/KIND/NAME/revision/COMMIT`, and the *listing* that to
 //! `/api/KIND/NAME/tree/COMMIT`.
 //!
-//! The hub's own description has counters of downloads and likes, so each call replaces the saved
-//! description with a new body, which the cache may evict. A commit's listing never changes, so a
-//! node that must always have the model (the setting `hold`) can pin the listing against eviction.
+//! The hub's own description has counters of downloads and likes, so its body keeps changing. Each
+//! new body replaces the saved one, and the cache may evict it. A commit's listing never changes,
+//! so a node that must always have the model (the setting `hold`) can pin the listing against
+//! eviction.
 
 use serde_json::{Value, json};
 

@@ -1,5 +1,6 @@
-//! Caches the hub's description of a file at a commit, per client. A GET after a HEAD thus needs no
-//! second check.
+//! Caches the hub's description of a file at a commit, per client. The description is what the
+//! hub's response to a HEAD says about the file. It is also the client's grant, so a GET after a
+//! HEAD needs no second check with the hub.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,8 +21,9 @@ use crate::authorize::GRANT_TTL;
 use crate::authorize::grant_cache::{CachedGrant, GrantCache};
 use crate::background::BackgroundTasks;
 
-/// The number of commits that are prepared for an outage (see `prepare`) at once. A further commit
-/// is prepared only when one of its files is downloaded again.
+/// The number of commits that are *prepared* at once. To prepare a commit is to save the listing of
+/// its files and the hub's description of it, for an outage (see `prepare`). A further commit is
+/// prepared only when one of its files is downloaded again.
 const PREPARATIONS_MAX: usize = 8;
 
 /// How often a commit is prepared while a client keeps downloading from it.

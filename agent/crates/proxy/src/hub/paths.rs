@@ -86,8 +86,8 @@ pub(super) fn api_url(hub: &Endpoint, repository: &str, call: &str, query: &str)
 }
 
 /// Returns whether the client sends the public hub Basic credentials whose password is not one of
-/// its tokens. Clients take such credentials from `.netrc` by the agent's host name, where they are
-/// meant for the package index.
+/// its tokens. Clients take such credentials from `.netrc` by the agent's host name. They are meant
+/// for the Python package index, which the agent serves under the same host name.
 fn has_foreign_credentials(hub: &Endpoint, headers: &HeaderMap) -> bool {
     is_public(hub)
         && user_and_password(headers)

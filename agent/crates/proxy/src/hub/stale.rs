@@ -5,6 +5,10 @@
 //! A branch is resolved to its newest known commit, and the response comes from that commit. It is
 //! the hub's own saved response if there is one, and is otherwise derived from the commit's
 //! listing.
+//!
+//! A commit's *listing* is the API's list of its files, in pages. Its *description* is the API's
+//! summary of the repository at that commit. A file's description is the hub's headers for it, such
+//! as its length and its digest.
 
 use bytes::Bytes;
 use darter_common::clock::WallTime;
@@ -46,7 +50,7 @@ pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
     /// A file's description, and where its bytes are. The second field is `None` if the request
-    /// needs no bytes, or if the file's digest names its task.
+    /// needs no bytes, or if the file is large and has a digest, from which its task follows.
     File(Box<HubFile>, Option<FileBody>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
@@ -375,7 +379,9 @@ impl StaleSearch<'_> {
                 Some(FactValue::Text(commit)) if *commit == listed || allows(&fact) => {
                     refs.set(&name, Some(commit));
                 }
-                // Without `main`, llama.cpp would load another branch.
+                // A branch or tag that the hub has withdrawn is left out of the list. If that is
+                // `main`, there is no stale response, because llama.cpp would load another branch
+                // from such a list.
                 None if name != MAIN => refs.set(&name, None),
                 _ => return None,
             }

@@ -150,7 +150,8 @@ impl Rules {
         }
     }
 
-    /// Returns the redirect targets of the rules. They count as trusted registries.
+    /// Returns the redirect targets of the rules. They count as trusted registries, like those that
+    /// the configuration lists.
     pub(crate) fn redirect_hosts(&self) -> impl Iterator<Item = HostPattern> {
         let hosts = self.rules.iter().filter_map(|rule| rule.redirect.clone());
         hosts.map(HostPattern::from)

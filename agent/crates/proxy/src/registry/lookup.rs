@@ -54,7 +54,8 @@ pub(super) async fn find(request: &RegistryRequest<'_>) -> Result<ServedManifest
     let is_metered = || request.state.quotas.is_metered(&request.repository);
     let needs_get = request.client_request.is_get() && !is_metered();
     match find_in_order(request, needs_get).await {
-        // The 429 was the first response that reports a quota, so a HEAD will now do.
+        // The 429 has just revealed that the registry meters GETs. So the lookup is repeated, and a
+        // grant from a HEAD now suffices.
         Err(failure) if needs_get && failure.is_rate_limit() && is_metered() => {}
         result => return result,
     }
@@ -85,6 +86,8 @@ async fn find_in_order(
         }
         authorizer.manifest_granted_at(repository, client, digest)
     };
+    // Whether this node has cached the registry's decision on this client and manifest. If so, it
+    // needs no other node's grant.
     let has_own_verdict = match digest.filter(|_| client_request.is_get()) {
         Some(digest) if needs_get => granted_at(digest).is_some(),
         Some(digest) => authorizer.has_manifest_verdict(repository, client, digest),
@@ -98,6 +101,8 @@ async fn find_in_order(
     let Some(sharing) = sharing.filter(|_| is_shareable && !has_own_verdict) else {
         return find_with_own_grant(request, &query, needs_get).await;
     };
+    // `entry` names the shared grant for this lookup and these credentials. Like a blob, it has a
+    // home, which stores it.
     let entry = sharing.entry(&query, client, needs_get);
     let tags = &request.state.tags;
     let Some((resolved_tag, granted_at)) = tags.query_home(&entry).await else {
@@ -108,12 +113,14 @@ async fn find_in_order(
         let grant = result.as_ref().ok().and_then(|served| {
             let resolved_tag = served.resolved_tag?;
             let granted_at = granted_at(resolved_tag.digest)?;
-            // The tag may come from a lookup that another client has begun earlier. A push since
-            // then must void this grant too, so the grant gets the earliest of these times.
+            // The tag may come from a lookup that another client has begun earlier. A push of the
+            // tag voids only the entries that date from before it. It must void this grant too if
+            // it came after that lookup began, so the grant gets the earliest of these times.
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
             Some((resolved_tag, granted_at.min(looked_up_at).min(requested_at)))
         });
-        // A grant that is too old to share counts as a failure.
+        // A grant that is too old to share is reported as a failure, so that the waiting members
+        // ask the registry themselves.
         let grant = grant.filter(|(_, at)| at.elapsed() < entry.age_max);
         entry.report(&*tags.homes, grant).await;
         return result;
@@ -122,7 +129,8 @@ async fn find_in_order(
     if digest.is_none_or(|digest| digest == resolved_tag.digest) {
         authorizer.record_shared_grant(repository, client, resolved_tag, granted_at, needs_get);
         if let Some(served) = serve_resolved(request, resolved_tag, needs_get).await? {
-            // The member may have resolved the tag up to `age_max` before its grant.
+            // The member may have resolved the tag up to `age_max` before its grant, so the tag is
+            // recorded with that earlier time.
             let resolved_at = granted_at.checked_sub(query.age_max);
             request.record_tag((resolved_tag, resolved_at.unwrap_or(granted_at)));
             if digest.is_none() {
@@ -206,7 +214,8 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
             Err(failure) if failure.is_rate_limit() && method != client_method => {
                 JoinOutcome::Private(None)
             }
-            // A challenge needs no body, and a failing registry is not asked twice.
+            // The failure of the HEAD also answers the client's request. A challenge (401) needs no
+            // body, and a failing registry is not asked twice.
             Err(failure) if is_final(&failure) => {
                 JoinOutcome::Private(Some(failure_of_head(failure, client_method)))
             }
@@ -303,7 +312,8 @@ async fn authorize(
         let item = RepositoryItem::manifest(digest);
         match authorizer.check(upstream_request, repository, item).await {
             AccessResult::Granted { length, headers } => Some((length, headers)),
-            // A challenge needs no body.
+            // The check was a HEAD, whose response has no body. A challenge needs none, so it is
+            // passed on to the client.
             AccessResult::Refused(response) if response.status() == StatusCode::UNAUTHORIZED => {
                 return Err(Failure::refused_by_upstream(response));
             }

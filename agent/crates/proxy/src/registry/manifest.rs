@@ -34,14 +34,15 @@ use crate::open::open_ranges;
 use crate::outcome::{Failure, Refusal, Reply, ServedFrom};
 
 /// How long [`is_in_cluster`] waits. A member that has the manifest delivers it in milliseconds. If
-/// no member has it, a home that has heard of a rate limit lets the pull wait until the limit ends.
+/// no member has it, and the registry has asked a member to back off, the manifest's home would
+/// keep the pull waiting until that backoff ends.
 const PEERS_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// A reply to a request for a manifest.
 pub(super) struct ServedManifest {
     pub(super) reply: Reply,
     /// The manifest's digest, length and type. It is `None` if the reply is not a manifest that the
-    /// cluster can record.
+    /// cluster can record, for example because it is too long or of an unknown type.
     pub(super) resolved_tag: Option<ResolvedTag>,
     /// When the lookup of its tag began, if concurrent clients may have shared that lookup.
     pub(super) looked_up_at: Option<Instant>,
@@ -251,8 +252,9 @@ pub(super) async fn from_swarm(
 ) -> Result<Option<ServedManifest>, Refusal> {
     let ResolvedTag { digest, length, .. } = resolved_tag;
     let services = request.services;
-    // The quota is used up, and no node has the manifest. The swarm's request to the registry would
-    // only get a 429, and the client's own request would then be sent as well.
+    // The registry's quota of GETs for manifests is used up, and no node has the manifest. The
+    // swarm's request to the registry would only get a 429, and the client's own request would then
+    // be sent as well.
     if request.state.quotas.is_exhausted(&request.repository)
         && !is_in_cluster(request, resolved_tag).await
     {
@@ -262,8 +264,8 @@ pub(super) async fn from_swarm(
     let Some((task, reservation)) = request.task(digest).zip(reservation) else {
         return Ok(None);
     };
-    // The blob request names no client, because that field tracks the order of a client's layer
-    // requests.
+    // `BlobRequest::client` stays `None`. That field serves to prefetch a client's layers from the
+    // order of its requests for them, and a manifest is no layer.
     let blob = BlobRequest::whole(task, length, upstream_request.clone());
     let read = async { open_ranges(services, blob).await?.collect().await };
     let bytes = match read.await {

@@ -1,9 +1,10 @@
-//! Finds the operator's rule that applies to a registry without its own entry. Such a rule has a
-//! wildcard prefix like `*.example.org`, or names the registry's host without the port.
+//! Finds the operator's rule that applies to a registry without its own `[[registry]]` entry in
+//! `registries.conf` or its drop-ins. Such a rule has a wildcard prefix like `*.example.org`, or
+//! names the registry's host without the port.
 //!
 //! Only the matching entry with the longest prefix applies (containers-registries.conf(5)). An
-//! entry from this command would have the longest prefix and override the rule, so none is written
-//! if such a rule exists.
+//! entry from `darter node configure` would have the longest prefix and override the rule, so none
+//! is written if such a rule exists.
 
 use std::path::{Path, PathBuf};
 
@@ -65,7 +66,8 @@ impl RegistryRule<'_> {
     }
 
     /// Explains why the registry is skipped and how to route it through the agent. `mirror` is the
-    /// agent's entry, and `via_advice` describes any further changes.
+    /// `[[registry.mirror]]` entry for the agent, and `via_advice` describes any change that the
+    /// agent's own configuration needs.
     pub(super) fn instructions(&self, mirror: &str, via_advice: &str) -> String {
         let Self {
             prefix,

@@ -1,4 +1,5 @@
-//! The arguments of `darter get` and `dfget`.
+//! The arguments of `darter get`, and of `dfget`, which imitates Dragonfly v1's command of that
+//! name.
 
 use std::fmt;
 use std::fs;

@@ -29,7 +29,8 @@ impl PullIo {
             status,
             lost_pieces,
         } = *self.progress.borrow();
-        // Pieces that were corrupt before this pull started are simply missing.
+        // `lost_pieces` counts the pieces that the store has dropped as corrupt. Those from before
+        // this pull are simply missing, and do not fail it.
         let lost_pieces = lost_pieces - *self.status.lost_before.get_or_insert(lost_pieces);
         match status {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
@@ -42,8 +43,8 @@ impl PullIo {
         if lost_pieces > 0 {
             return Some(Err(PullError::store("a piece is corrupt on disk")));
         }
-        // A busy loop may not have been told of a new reader yet, so the readers in the
-        // `PullHandle` are checked too.
+        // A reader is a response that streams the blob to a client. `self.readers` may lack a new
+        // one while the node's loop is busy, so the readers in the `PullHandle` are checked too.
         let is_idle = self.readers.idle_deadline().is_some_and(|end| now >= end);
         if (is_idle || self.pull_handle().blob.is_stream_only())
             && self.pull_handle().read_positions().is_empty()

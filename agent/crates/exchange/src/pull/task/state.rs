@@ -1,4 +1,5 @@
-//! A pull's state: its readers, its open requests to the upstream, and its progress.
+//! A pull's state: its readers, its open requests to the upstream, and its progress. A *reader* is
+//! a response that streams the blob to a client.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -72,7 +73,8 @@ impl PullReaders {
 
 /// A request to the upstream that has not ended.
 pub(super) struct OpenRun {
-    /// Each *credit* allows the job to read that many further pieces, which it stores together.
+    /// Each number sent here, a *credit*, allows `job` to read that many further pieces, which it
+    /// stores together. `job` is the tokio task that reads the response.
     pub(super) credits: mpsc::Sender<u32>,
     pub(super) job: AbortHandle,
     /// The client whose URL and headers the request has.
