@@ -16,8 +16,8 @@ use darter_swarm::wire::{
 use darter_tracker::{
     Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseId, LeaseState,
     Mark, NodeId, Pause, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, PieceSource,
-    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, RegistryTag,
-    ReportPieceRequest, ReportPieceResponse, ServiceDownRequest, Signer, TaskId,
+    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
+    ReportPieceResponse, ServiceDownRequest, Signer, TaskId, UpstreamKey,
 };
 use darter_transport::FRAME_BYTES_MAX;
 use serde::Serialize;
@@ -210,7 +210,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut marked = vec![run];
     Mark::Only.put(&mut marked);
     let pause = Added(Some(Pause {
-        registry: RegistryTag(9),
+        registry: UpstreamKey(9),
         left: Duration::from_secs(3),
     }));
     let lease = Lease {
@@ -240,7 +240,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         lacking: marked,
         urgent: Some(PieceIndex(9)),
         can_fetch: true,
-        registry: Added(Some(RegistryTag(9))),
+        registry: Added(Some(UpstreamKey(9))),
     };
     let report = ReportPieceRequest {
         task,

@@ -134,7 +134,7 @@ impl Concurrency {
     /// that the upstream has not refused, but at least one.
     fn back_off(&mut self, pause: Duration, open: usize, now: Instant) {
         // Many runs may be refused at once, which counts once.
-        let is_new = self.halved_at.is_none_or(|at| now >= at + times::PAUSE);
+        let is_new = self.halved_at.is_none_or(|at| now >= at + times::BACKOFF);
         let mut runs = self.runs(now);
         if is_new {
             self.halved_at = Some(now);
@@ -142,7 +142,7 @@ impl Concurrency {
         }
         self.reduced = Some((runs.min(open.max(1)), now + times::STALE));
         let time = pause.saturating_mul(PAUSES_PER_TRY);
-        let until = now + time.clamp(times::STALE, times::PAUSE_MAX);
+        let until = now + time.clamp(times::STALE, times::BACKOFF_MAX);
         self.limited_until = self.limited_until.max(Some(until));
     }
 }

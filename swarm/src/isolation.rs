@@ -50,7 +50,7 @@ impl Isolation {
         if self.failed.len() < threshold {
             return false;
         }
-        self.until = Some(now + backoff(times::STALE, self.periods, times::PAUSE_MAX));
+        self.until = Some(now + backoff(times::STALE, self.periods, times::BACKOFF_MAX));
         self.periods = self.periods.saturating_add(1);
         self.failed.clear();
         true

@@ -43,7 +43,7 @@ mod view;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
-use darter_tracker::{NodeId, RegistryTag, TaskId};
+use darter_tracker::{NodeId, TaskId, UpstreamKey};
 
 use self::home_role::HomeRole;
 pub use self::message::{NodeMessage, NodeOutput, PeerRefusal, RequestNumber, SessionAnswer};
@@ -72,12 +72,12 @@ pub struct Node {
     pulls: Vec<ActivePull>,
     /// The controllers of the number of runs. Each upstream has one, and so have credentials that
     /// an upstream has rate-limited (`upstreams`).
-    controllers: BTreeMap<RegistryTag, Concurrency>,
+    controllers: BTreeMap<UpstreamKey, Concurrency>,
     download_slots: DownloadSlots<TaskId>,
     download_rate: DownloadRate,
     /// Whether each upstream was far faster than the peers when a run last measured that
     /// (`task::upstream_trial`), and when that result expires.
-    trial_results: BTreeMap<RegistryTag, (bool, Instant)>,
+    trial_results: BTreeMap<UpstreamKey, (bool, Instant)>,
     /// The senders and tasks of the pieces that have arrived since the last pulse.
     deliveries: BTreeSet<(NodeId, TaskId)>,
     uploads: Uploads,
@@ -114,7 +114,7 @@ impl Node {
             last_request: RequestNumber(0),
             reachability: Reachability::default(),
             wake_monitor: WakeMonitor::default(),
-            next_pulse: now + times::PAUSE,
+            next_pulse: now + times::BACKOFF,
             was_active: false,
             outputs: VecDeque::new(),
         }
@@ -166,7 +166,7 @@ impl Node {
         }
         for at in 0..self.pulls.len() {
             if self.pulls[at].wake_at <= now {
-                self.with_pull(at, now, |pull| pull.task.handle_timeout(now));
+                self.with_pull(at, now, |pull| pull.downloader.handle_timeout(now));
             }
         }
     }
@@ -177,7 +177,7 @@ impl Node {
         self.home.searches.handle_members(now);
         let has_zones = self.home().has_several_zones();
         for active in &mut self.pulls {
-            active.pull.task.set_has_zones(has_zones);
+            active.pull.downloader.set_has_zones(has_zones);
             active.homes_stale_since.get_or_insert(now);
         }
         self.refresh_homes(view, now);
@@ -199,7 +199,12 @@ impl Node {
             && self.requests.is_empty();
         // An idle node pulses less often. Most agents are idle most of the time, and each timer
         // costs two wake-ups.
-        let next = now + if is_idle { times::PAUSE } else { times::PULSE };
+        let next = now
+            + if is_idle {
+                times::BACKOFF
+            } else {
+                times::PULSE
+            };
         self.next_pulse = next;
         self.home().expect_pulse_at(next);
         self.wake_monitor.wake(now);

@@ -23,7 +23,7 @@ const SESSIONS_PER_PEER: usize = 2;
 #[derive(Debug)]
 pub struct Pull {
     /// The task's downloader.
-    pub task: Downloader,
+    pub downloader: Downloader,
     /// Whether the pull takes no part in the cluster's swarm.
     alone: bool,
     /// The number of sessions with each peer.
@@ -40,7 +40,7 @@ impl Pull {
     #[must_use]
     pub(crate) fn new(task: Downloader, alone: bool) -> Self {
         Self {
-            task,
+            downloader: task,
             alone,
             sessions: BTreeMap::new(),
             advertises: false,
@@ -60,13 +60,13 @@ impl Pull {
     pub(crate) fn withdraw(&mut self, home: NodeId, window: u32, now: Instant) {
         self.alone = true;
         self.advertised = Some(QUARTERS_ALL);
-        self.task.handle_window(home, window, now);
+        self.downloader.handle_window(home, window, now);
     }
 
     /// Whether pieces can be exchanged with a member that uses this layout, or has none yet.
     #[must_use]
     pub fn is_compatible(&self, layout: Option<Geometry>) -> bool {
-        layout.is_none_or(|theirs| theirs == self.task.geometry())
+        layout.is_none_or(|theirs| theirs == self.downloader.geometry())
     }
 
     // === homes ===
@@ -85,23 +85,23 @@ impl Pull {
         match reply {
             Reply::Registered(response) if !self.is_compatible(response.geometry) => {
                 tracing::warn!(
-                    task = %self.task.id(),
+                    task = %self.downloader.id(),
                     %home,
                     "peers use a different piece layout, continuing without them"
                 );
                 self.alone = true;
-                self.task.handle_homes(Vec::new(), now);
+                self.downloader.handle_homes(Vec::new(), now);
             }
             Reply::Registered(response) => {
                 self.advertises |= response.advertise;
-                self.task.handle_registered(home, &response, now);
+                self.downloader.handle_registered(home, &response, now);
             }
-            Reply::Pulled(response) => self.task.handle_pulled(home, response, now),
+            Reply::Pulled(response) => self.downloader.handle_pulled(home, response, now),
             Reply::Reported(response) => {
                 self.advertises |= response.advertise;
-                self.task.handle_reported(home, lease, response, now);
+                self.downloader.handle_reported(home, lease, response, now);
             }
-            Reply::Failed(error) => self.task.handle_home_failed(home, &error, now),
+            Reply::Failed(error) => self.downloader.handle_home_failed(home, &error, now),
             Reply::Done | Reply::Compared(_) | Reply::Tag(_) => {}
         }
     }
@@ -114,8 +114,9 @@ impl Pull {
         now: Instant,
     ) {
         if !self.alone {
-            let current_is_member = self.task.registered_home().is_some_and(is_member);
-            self.task.handle_members(homes, current_is_member, now);
+            let current_is_member = self.downloader.registered_home().is_some_and(is_member);
+            self.downloader
+                .handle_members(homes, current_is_member, now);
         }
     }
 
@@ -125,8 +126,8 @@ impl Pull {
     where
         I: IntoIterator<Item = NodeId>,
     {
-        for peer in alive(self.task.awaited_members()) {
-            self.task.handle_alive(peer, now);
+        for peer in alive(self.downloader.awaited_members()) {
+            self.downloader.handle_alive(peer, now);
         }
     }
 
@@ -136,7 +137,7 @@ impl Pull {
         let quarters = if whole {
             QUARTERS_ALL
         } else {
-            quarters(self.task.have()).min(QUARTERS_ALL - 1)
+            quarters(self.downloader.have()).min(QUARTERS_ALL - 1)
         };
         if !self.advertises || self.advertised.is_some_and(|before| quarters <= before) {
             return None;
@@ -150,9 +151,9 @@ impl Pull {
     /// Returns this node's first message of a session.
     pub(crate) fn offer(&self) -> Offer {
         Offer {
-            task: self.task.id(),
-            geometry: Some(self.task.geometry()),
-            have: Some(self.task.have().clone()).filter(|have| !have.is_empty()),
+            task: self.downloader.id(),
+            geometry: Some(self.downloader.geometry()),
+            have: Some(self.downloader.have().clone()).filter(|have| !have.is_empty()),
             home: None,
         }
     }
@@ -170,7 +171,7 @@ impl Pull {
 
     /// The neighbours that are not downloading, with the pieces that they offer.
     pub(crate) fn finished_neighbours(&self) -> impl Iterator<Item = (NodeId, &Bitmap)> {
-        self.task
+        self.downloader
             .neighbours()
             .filter(|(peer, _)| !self.sessions.contains_key(peer))
     }
@@ -179,7 +180,7 @@ impl Pull {
     #[must_use]
     pub fn holders(&self) -> usize {
         let has_rest = |(_, offered): &(NodeId, &Bitmap)| {
-            let mut together = self.task.have().clone();
+            let mut together = self.downloader.have().clone();
             together.add_all(offered);
             together.is_full()
         };
@@ -193,22 +194,22 @@ impl Pull {
             known >= SESSIONS_PER_PEER || self.sessions.values().sum::<usize>() >= NEIGHBOURS_MAX;
         if self.alone || !self.is_compatible(offer.geometry) || full {
             if known == 0 {
-                self.task.handle_neighbour_gone(peer, false, now);
+                self.downloader.handle_neighbour_gone(peer, false, now);
             }
             return false;
         }
         self.sessions.insert(peer, known + 1);
         let have = offer
             .have
-            .unwrap_or_else(|| Bitmap::new(self.task.geometry().pieces()));
-        self.task.handle_neighbour_up(peer, have, now);
+            .unwrap_or_else(|| Bitmap::new(self.downloader.geometry().pieces()));
+        self.downloader.handle_neighbour_up(peer, have, now);
         true
     }
 
     /// Handles a peer's response to our offer and returns whether the session is established.
     pub(crate) fn handle_offered(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
         if offer.geometry.is_none() {
-            self.task.handle_unknown_task(peer, now);
+            self.downloader.handle_unknown_task(peer, now);
             return false;
         }
         self.handle_offer(peer, offer, now)
@@ -218,7 +219,7 @@ impl Pull {
     /// continues.
     pub(crate) fn handle_declined(&mut self, peer: NodeId, now: Instant) {
         if !self.sessions.contains_key(&peer) {
-            self.task.handle_neighbour_gone(peer, true, now);
+            self.downloader.handle_neighbour_gone(peer, true, now);
         }
     }
 
@@ -229,7 +230,7 @@ impl Pull {
             Some(sessions) if *sessions > 1 => *sessions -= 1,
             _ => {
                 self.sessions.remove(&peer);
-                self.task.handle_neighbour_gone(peer, serving, now);
+                self.downloader.handle_neighbour_gone(peer, serving, now);
             }
         }
     }
@@ -237,7 +238,7 @@ impl Pull {
     /// Handles the loss of the connection to `peer`, which ends all its sessions.
     pub(crate) fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
         if self.sessions.remove(&peer).is_some() {
-            self.task.handle_neighbour_gone(peer, false, now);
+            self.downloader.handle_neighbour_gone(peer, false, now);
         }
     }
 }
@@ -267,8 +268,8 @@ mod tests {
 
     fn offer(pull: &Pull) -> Offer {
         Offer {
-            task: pull.task.id(),
-            geometry: Some(pull.task.geometry()),
+            task: pull.downloader.id(),
+            geometry: Some(pull.downloader.geometry()),
             have: None,
             home: None,
         }
@@ -281,7 +282,7 @@ mod tests {
         let offer = offer(&pull);
         let used = [0; 3].map(|_| pull.handle_offer(node(1), offer.clone(), now));
         assert_eq!(used, [true, true, false]);
-        pull.task.handle_have(
+        pull.downloader.handle_have(
             node(1),
             &[darter_tracker::PieceRange {
                 first: PieceIndex(3),
@@ -290,9 +291,9 @@ mod tests {
             now,
         );
         pull.handle_session_ended(node(1), false, now);
-        assert!(pull.task.is_offered(PieceIndex(3)));
+        assert!(pull.downloader.is_offered(PieceIndex(3)));
         pull.handle_session_ended(node(1), false, now);
-        assert!(!pull.task.is_offered(PieceIndex(3)));
+        assert!(!pull.downloader.is_offered(PieceIndex(3)));
         let other = Geometry::new(8 << 20, PieceSize::new(1 << 19).unwrap());
         assert!(
             !pull.handle_offer(
@@ -319,7 +320,7 @@ mod tests {
         pull.handle_reply(node(9), None, Reply::Reported(reported), now);
         assert_eq!(pull.poll_progress(false), Some(0));
         for piece in 0..8 {
-            pull.task
+            pull.downloader
                 .handle_pieces(node(1), crate::batch::single(PieceIndex(piece)), now);
         }
         assert_eq!(pull.poll_progress(false), Some(3));

@@ -106,7 +106,7 @@ pub struct PullConditions {
 
 /// The state that decides whether a pull gives up.
 pub(crate) struct PullState<'a> {
-    pub(crate) facts: PullConditions,
+    pub(crate) conditions: PullConditions,
     /// The number of pieces held.
     pub(crate) held: u32,
     /// Whether the pull has a reason of its own not to fetch: no piece is wanted at present, it has
@@ -205,7 +205,7 @@ impl RetryPolicy {
     /// After that, the client could no longer be given the upstream's own status.
     pub(crate) fn on_pause(&mut self, pause: Duration, now: Instant) {
         let status_at = self.started_at + FIRST_BYTES_TIMEOUT;
-        if now < status_at && now + pause + times::PAUSE >= status_at {
+        if now < status_at && now + pause + times::BACKOFF >= status_at {
             self.failure_count = self.failure_count.max(FAILURES_MAX);
         }
     }
@@ -268,13 +268,13 @@ impl RetryPolicy {
     ) -> Option<GiveUpReason> {
         self.update_progress(pull, now);
         let stalled = now.saturating_duration_since(self.progress_at);
-        let is_unstarted = pull.held == self.held_at_start && !pull.facts.has_served;
+        let is_unstarted = pull.held == self.held_at_start && !pull.conditions.has_served;
         // Some clients cannot resume a download, so a pull that has run for longer also waits for
         // longer. Peers may still deliver, and new clients may bring other credentials.
         let productive_time = self.progress_at.saturating_duration_since(self.started_at);
         // After a home's death, the next one needs time to name the holders.
         let awaits_home = pull.is_home_awaited && now < self.started_at + HOME_TIMEOUT;
-        let has_no_alternative = is_unstarted && !pull.facts.has_neighbours && !awaits_home;
+        let has_no_alternative = is_unstarted && !pull.conditions.has_neighbours && !awaits_home;
         if self.is_refused
             && (has_no_alternative
                 || stalled >= productive_time.clamp(times::TIMEOUT, STALL_TIMEOUT))
@@ -297,7 +297,7 @@ impl RetryPolicy {
         // A client without any bytes faces a long pause, and can still be given the upstream's
         // status. Pieces that have arrived from peers do not help it unless it gets its first one.
         let is_blocked = pull.is_awaited
-            && !pull.facts.has_served
+            && !pull.conditions.has_served
             && now < self.started_at + FIRST_BYTES_TIMEOUT
             && self.retry_at.is_some_and(|at| at > now + PAUSE_WAITED_MAX)
             && !may_be_offered();
@@ -335,7 +335,7 @@ mod tests {
         let start = Instant::now();
         let mut policy = RetryPolicy::new(0, start);
         let pull = PullState {
-            facts: PullConditions {
+            conditions: PullConditions {
                 has_served: held > 0,
                 has_neighbours: is_offered,
             },
@@ -405,7 +405,7 @@ mod tests {
         (0..FAILURES_MAX).for_each(|_| policy.record_failure(error_class, false, start));
         let mut ends = |is_home_awaited, after| {
             let pull = PullState {
-                facts: PullConditions {
+                conditions: PullConditions {
                     has_served: false,
                     has_neighbours: false,
                 },
@@ -436,7 +436,7 @@ mod tests {
                     policy.record_failure(ErrorClass::Down, false, now);
                 }
                 let pull = PullState {
-                    facts: PullConditions {
+                    conditions: PullConditions {
                         has_served: true,
                         has_neighbours: false,
                     },

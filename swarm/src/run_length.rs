@@ -28,7 +28,7 @@ const MARK_BASE: u32 = 1 << 31;
 pub(crate) fn estimate(before: u64, wait: Duration, bytes: u64, elapsed: Duration) -> u64 {
     // The time is capped, because an upstream that takes much longer to respond is busy rather than
     // distant.
-    let time = (wait * WAITS_PER_RUN).min(times::PAUSE);
+    let time = (wait * WAITS_PER_RUN).min(times::BACKOFF);
     let run_bytes =
         (bytes as f64 * time.div_duration_f64(elapsed.max(times::REPEAT_DELAY_MIN))) as u64;
     // A very short measurement gives only a lower bound on the rate, so it must not lower the

@@ -29,7 +29,7 @@ pub const SILENCE: Duration = Duration::from_millis(500);
 /// The initial backoff after a member fails. It doubles with each consecutive failure. It is
 /// unrelated to the pauses that upstreams ask for. Other rules use it wherever they need about a
 /// second.
-pub const PAUSE: Duration = Duration::from_secs(1);
+pub const BACKOFF: Duration = Duration::from_secs(1);
 
 /// A member that is silent for this long has stalled or died. All work in progress with it is
 /// abandoned.
@@ -47,8 +47,8 @@ pub const STALE: Duration = Duration::from_secs(10);
 pub const FORGET_AFTER: Duration = Duration::from_secs(30);
 
 /// The upper limit on any backoff, whatever its cause. It also applies to backoffs that do not
-/// begin at `PAUSE`, such as a pause that an upstream asks for.
-pub const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// begin at `BACKOFF`, such as a pause that an upstream asks for.
+pub const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// How long a registry may take to start a response. Registries that first fetch a large layer from
 /// elsewhere take minutes.
@@ -66,12 +66,12 @@ mod tests {
             PULSE,
             SIGN_OF_LIFE,
             SILENCE,
-            PAUSE,
+            BACKOFF,
             GONE,
             TIMEOUT,
             STALE,
             FORGET_AFTER,
-            PAUSE_MAX,
+            BACKOFF_MAX,
             LONGEST_WAIT,
         ];
         assert!(

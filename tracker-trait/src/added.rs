@@ -39,7 +39,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::pause::{Pause, RegistryTag};
+    use crate::pause::{Pause, UpstreamKey};
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Old {
@@ -64,7 +64,7 @@ mod tests {
         let set = New {
             one: 7,
             two: Added(Some(Pause {
-                registry: RegistryTag(9),
+                registry: UpstreamKey(9),
                 left: Duration::from_secs(3),
             })),
         };

@@ -36,7 +36,7 @@ pub use error::TrackerError;
 #[allow(deprecated)]
 pub use event::Event;
 pub use event::{EventBody, GossipEvent};
-pub use pause::{Pause, RegistryTag};
+pub use pause::{Pause, RegistryTag, UpstreamKey};
 pub use peer::{NodeId, Role};
 pub use piece::{Bitmap, PieceDigest, PieceIndex, PieceProof, PieceRange, PieceSize, Signer};
 pub use request::{

@@ -7,16 +7,19 @@ use serde::{Deserialize, Serialize};
 /// Deprecated: the earlier path of [`crate::Added`].
 pub use crate::added::Added;
 
-/// An opaque registry identifier. Members only need to know whether they use the same registry. A
-/// tag may also stand for something narrower. The agent sends homes the tag of a URL together with
+/// An opaque identifier of an upstream. Members only need to know whether they use the same one. A
+/// key may also stand for something narrower. The agent sends homes the key of a URL together with
 /// its user, since a rate limit may apply to that user alone.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct RegistryTag(pub u64);
+pub struct UpstreamKey(pub u64);
 
-impl RegistryTag {
-    /// Returns the tag for `origin`, such as `scheme://host:port`. The text must be canonical,
+/// The released name of [`UpstreamKey`].
+pub use UpstreamKey as RegistryTag;
+
+impl UpstreamKey {
+    /// Returns the key for `origin`, such as `scheme://host:port`. The text must be canonical,
     /// since different spellings give different tags.
     #[must_use]
     pub fn of(origin: &str) -> Self {
@@ -32,7 +35,7 @@ impl RegistryTag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
     /// The registry.
-    pub registry: RegistryTag,
+    pub registry: UpstreamKey,
     /// The remaining time.
     pub left: Duration,
 }
@@ -44,12 +47,12 @@ mod tests {
     #[test]
     fn registries_are_told_apart() {
         assert_eq!(
-            RegistryTag::of("https://a:443"),
-            RegistryTag::of("https://a:443")
+            UpstreamKey::of("https://a:443"),
+            UpstreamKey::of("https://a:443")
         );
         assert_ne!(
-            RegistryTag::of("https://a:443"),
-            RegistryTag::of("http://a:443")
+            UpstreamKey::of("https://a:443"),
+            UpstreamKey::of("http://a:443")
         );
     }
 }

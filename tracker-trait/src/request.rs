@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::added::Added;
-use crate::pause::{Pause, RegistryTag};
+use crate::pause::{Pause, UpstreamKey};
 use crate::peer::NodeId;
 use crate::piece::{Bitmap, PieceIndex, PieceRange};
 use crate::task::{Geometry, TaskId};
@@ -124,7 +124,7 @@ pub struct PullPieceRequest {
     pub can_fetch: bool,
     /// The caller's registry. The home does not make the caller wait for a different registry that
     /// has asked for a backoff or is slow to respond.
-    pub registry: Added<RegistryTag>,
+    pub registry: Added<UpstreamKey>,
 }
 
 impl PullPieceRequest {

@@ -150,7 +150,7 @@ impl SimWorld {
             let ahead = &mut self.nodes[node as usize].ahead;
             let place = |task: &TaskId| layers.iter().position(|layer| layer.id == *task);
             let lacks = |task: &TaskId| {
-                let task = &core.pull(task)?.task;
+                let task = &core.pull(task)?.downloader;
                 let pieces = task.have().pieces() - task.have().count();
                 (pieces > 0)
                     .then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))

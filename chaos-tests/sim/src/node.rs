@@ -79,8 +79,8 @@ impl SimWorld {
                 continue;
             };
             let stakes = PullConditions {
-                has_served: pull.task.have().contains(PieceIndex(0)),
-                has_neighbours: pull.task.neighbours().next().is_some(),
+                has_served: pull.downloader.have().contains(PieceIndex(0)),
+                has_neighbours: pull.downloader.neighbours().next().is_some(),
             };
             if core.poll_give_up(&layer.id, stakes, now).is_some() {
                 self.peer_traffic.given_up.insert((node, layer.id));
@@ -194,7 +194,7 @@ impl SimWorld {
                 let layer = self.layer_of(&task);
                 self.gossip[layer as usize].push((self.now + GOSSIP, node, quarters));
             }
-            NodeOutput::Registry(task, action) => {
+            NodeOutput::Upstream(task, action) => {
                 let layer = self.layer_of(&task);
                 match action {
                     Action::Fetch { run, pieces } => {
@@ -236,7 +236,7 @@ impl SimWorld {
         let live = self.nodes.iter().zip(&self.cores);
         let holders = live.filter(|(node, _)| node.shows_life() && node.id != caller);
         let holders = holders.filter_map(|(node, core)| {
-            let pulled = core.pull(&task).map(|pull| pull.task.have());
+            let pulled = core.pull(&task).map(|pull| pull.downloader.have());
             let have = pulled.or(node.stored.get(&layer))?;
             (!have.is_empty()).then(|| {
                 SearchProgress::Holder(Holder {
@@ -343,11 +343,11 @@ impl SimWorld {
         let task = self.layers[layer as usize].id;
         let now = self.instant();
         let pull = self.cores[node as usize].pull(&task);
-        let Some(pull) = pull.filter(|pull| pull.task.is_complete()) else {
+        let Some(pull) = pull.filter(|pull| pull.downloader.is_complete()) else {
             return;
         };
         let stored = &mut self.nodes[node as usize].stored;
-        stored.insert(layer, pull.task.have().clone());
+        stored.insert(layer, pull.downloader.have().clone());
         self.with(node, |core, view| {
             core.end_pull(&task, PullEnding::Whole, view, now)
         });

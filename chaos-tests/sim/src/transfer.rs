@@ -231,12 +231,12 @@ impl SimWorld {
                 }
             }
             self.tell(node, layer, |task| {
-                task.handle_origin_pieces(run, pieces, now)
+                task.handle_upstream_pieces(run, pieces, now)
             });
             self.came(node, layer);
         }
         if !whole {
-            self.tell(node, layer, |task| task.handle_origin_progress(run, now));
+            self.tell(node, layer, |task| task.handle_upstream_progress(run, now));
         }
     }
 
@@ -244,7 +244,9 @@ impl SimWorld {
     fn run_fails(&mut self, node: NodeNumber, layer: LayerNumber, run: RunId, why: ErrorClass) {
         let now = self.instant();
         self.stop_run(node, layer, run);
-        self.tell(node, layer, |task| task.handle_origin_failed(run, why, now));
+        self.tell(node, layer, |task| {
+            task.handle_upstream_failed(run, why, now)
+        });
         self.judge(node);
     }
 

@@ -78,7 +78,7 @@ impl Probe {
             // Several layers often start together, and may fill the link already.
             speedup: Speedup::over(rate * open as f64),
             runs: PROBE_RUNS_MAX.min(open * PROBE_FACTOR),
-            ends_at: now + duration.clamp(times::PAUSE, times::FORGET_AFTER),
+            ends_at: now + duration.clamp(times::BACKOFF, times::FORGET_AFTER),
         }
     }
 }

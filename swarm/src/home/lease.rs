@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use darter_tracker::{
-    Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange, RegistryTag,
+    Bitmap, Geometry, Lease, LeaseId, NodeId, PieceIndex, PieceRange, UpstreamKey,
 };
 
 use crate::silence::SilenceEstimator;
@@ -70,7 +70,7 @@ struct ActiveLease {
     /// ranges.
     whole: bool,
     /// The fetcher's registry, while the fetcher waits for it to begin its response.
-    awaits: Option<RegistryTag>,
+    awaits: Option<UpstreamKey>,
 }
 
 impl Leases {
@@ -135,7 +135,7 @@ impl Leases {
     }
 
     /// Records whether the fetcher of a lease is waiting for a registry to respond.
-    pub fn set_awaited(&mut self, id: LeaseId, registry: Option<RegistryTag>) {
+    pub fn set_awaited(&mut self, id: LeaseId, registry: Option<UpstreamKey>) {
         if let Some(lease) = self.active.get_mut(&id) {
             lease.awaits = registry;
         }
@@ -146,7 +146,7 @@ impl Leases {
     /// work.
     pub fn stuck_elsewhere(
         &self,
-        registry: Option<RegistryTag>,
+        registry: Option<UpstreamKey>,
         now: Instant,
     ) -> impl Iterator<Item = NodeId> + '_ {
         let is_stuck = move |lease: &&ActiveLease| {
@@ -220,7 +220,7 @@ impl Leases {
     /// Runs show early whether more of them are faster, so a rise becomes less likely as time
     /// passes. The delay therefore grows with the age of the first lease.
     #[must_use]
-    pub fn limit_changes_within(&self, now: Instant) -> Option<Duration> {
+    pub fn retry_delay_max(&self, now: Instant) -> Option<Duration> {
         if self.has_backed_off || !(1..self.tuning.fetchers_max).contains(&self.active.len()) {
             return None;
         }

@@ -2,19 +2,19 @@
 //! has asked for (429 or 503 with `Retry-After`).
 //!
 //! Only the member that fetches from the registry sees the response, and no member with the same
-//! [`RegistryTag`] should contact the registry until the pause ends. Such a tag identifies a URL
+//! [`UpstreamKey`] should contact the registry until the pause ends. Such a key identifies a URL
 //! and a user, so members with another URL or user continue.
 //!
 //! A member can lie, and a false pause stalls the pull. One member's report therefore counts for
 //! [`times::STALE`] and two members' reports for [`times::FORGET_AFTER`]. That time begins at a
 //! member's first report, and begins anew at most once per [`times::LONGEST_WAIT`]. Reports from
-//! three members count in full, up to [`times::PAUSE_MAX`]. If a pause ends too early, other
+//! three members count in full, up to [`times::BACKOFF_MAX`]. If a pause ends too early, other
 //! members get the same response and add their reports.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use darter_tracker::{NodeId, Pause, RegistryTag};
+use darter_tracker::{NodeId, Pause, UpstreamKey};
 
 use crate::times;
 
@@ -26,7 +26,7 @@ const REPORTS_MAX: usize = 64;
 /// The pauses reported for one task.
 #[derive(Debug, Default)]
 pub struct Pauses {
-    registries: BTreeMap<RegistryTag, BTreeMap<NodeId, PauseReport>>,
+    registries: BTreeMap<UpstreamKey, BTreeMap<NodeId, PauseReport>>,
     /// The members whose registry has not started to respond.
     preparing: BTreeMap<NodeId, PendingResponse>,
 }
@@ -34,7 +34,7 @@ pub struct Pauses {
 /// A registry that has accepted a member's request for the blob but has not started to respond.
 #[derive(Clone, Copy, Debug)]
 struct PendingResponse {
-    registry: RegistryTag,
+    registry: UpstreamKey,
     /// When the member first reported that it waits for the response.
     since: Instant,
     until: Instant,
@@ -90,7 +90,7 @@ impl Pauses {
         if !reports.contains_key(&from) && reports.len() >= REPORTS_MAX {
             return;
         }
-        let until = now + pause.left.min(times::PAUSE_MAX);
+        let until = now + pause.left.min(times::BACKOFF_MAX);
         let report = reports.entry(from).or_insert(PauseReport {
             first_at: now,
             until,
@@ -133,7 +133,7 @@ impl Pauses {
 
     /// Returns the remaining pause of `registry`, or of any registry if it is `None`.
     #[must_use]
-    pub fn remaining(&self, registry: Option<RegistryTag>, now: Instant) -> Option<Pause> {
+    pub fn remaining(&self, registry: Option<UpstreamKey>, now: Instant) -> Option<Pause> {
         let matching = self
             .registries
             .iter()
@@ -174,14 +174,14 @@ mod tests {
 
     fn pause(seconds: u32) -> Pause {
         Pause {
-            registry: RegistryTag(1),
+            registry: UpstreamKey(1),
             left: SECOND * seconds,
         }
     }
 
     fn left(pauses: &Pauses, now: Instant) -> Duration {
         pauses
-            .remaining(Some(RegistryTag(1)), now)
+            .remaining(Some(UpstreamKey(1)), now)
             .map_or(Duration::ZERO, |pause| pause.left)
     }
 
@@ -197,7 +197,7 @@ mod tests {
             "the pause also applies to an unknown registry"
         );
         assert_eq!(
-            pauses.remaining(Some(RegistryTag(2)), now),
+            pauses.remaining(Some(UpstreamKey(2)), now),
             None,
             "another registry is unaffected"
         );
@@ -230,7 +230,7 @@ mod tests {
         pauses.record_pause(node(3), pause(80), now);
         assert_eq!(left(&pauses, now), SECOND * 60);
         (1..=3).for_each(|byte| pauses.record_pause(node(byte), pause(100_000), now));
-        assert_eq!(left(&pauses, now), times::PAUSE_MAX);
+        assert_eq!(left(&pauses, now), times::BACKOFF_MAX);
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
             pauses.record_pause(
                 node(n),
                 Pause {
-                    registry: RegistryTag(n.into()),
+                    registry: UpstreamKey(n.into()),
                     left: SECOND,
                 },
                 now,
@@ -258,7 +258,7 @@ mod tests {
         pauses.record_pause(
             node(1),
             Pause {
-                registry: RegistryTag(999),
+                registry: UpstreamKey(999),
                 left: SECOND,
             },
             now + times::LONGEST_WAIT,

@@ -11,7 +11,7 @@ use super::*;
 use crate::home::lease::RUNS_ALONE_MAX;
 use darter_tracker::{
     Added, Bitmap, Digest, ErrorKind, Geometry, Lease, LeaseState, Mark, Pause, PieceIndex,
-    PieceRange, PieceSize, RegistryTag,
+    PieceRange, PieceSize, UpstreamKey,
 };
 
 fn node(byte: u8) -> NodeId {

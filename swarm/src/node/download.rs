@@ -59,11 +59,11 @@ impl Node {
         let pull = &mut self.pulls[at].pull;
         let is_open = pull.handle_offered(peer, theirs, now);
         // Pieces that arrived after the offer was sent were announced only to older sessions.
-        if is_open && !pull.task.have().is_empty() {
+        if is_open && !pull.downloader.have().is_empty() {
             self.outputs.push_back(NodeOutput::Have {
                 peers: vec![peer],
                 task,
-                pieces: PieceRange::gather(pull.task.have().iter()),
+                pieces: PieceRange::gather(pull.downloader.have().iter()),
             });
         }
         self.run_actions([at], now);
@@ -115,7 +115,7 @@ impl Node {
         let active = &mut self.pulls[at];
         let piece_bytes = active.piece_bytes();
         let has_slot = self.download_slots.take(piece_bytes);
-        let downloader = &mut active.pull.task;
+        let downloader = &mut active.pull.downloader;
         let response = if let Some(first) = downloader.handle_turn(from, suggested, has_slot, now) {
             // The batch may grow by as many pieces as fit within the limit on bytes in flight.
             let further = (self.download_slots.free_bytes() / u64::from(piece_bytes)) as u32;
@@ -178,11 +178,13 @@ impl Node {
     ) {
         self.member_responded(from);
         let Some(at) = self.find(task) else { return };
-        let length = batch::length(&self.pulls[at].pull.task.geometry(), pieces);
+        let length = batch::length(&self.pulls[at].pull.downloader.geometry(), pieces);
         self.download_slots.record_arrival(length, now);
         self.download_rate.from_peers += u64::from(length);
         self.deliveries.insert((from, *task));
-        self.with_pull(at, now, |pull| pull.task.handle_pieces(from, pieces, now));
+        self.with_pull(at, now, |pull| {
+            pull.downloader.handle_pieces(from, pieces, now)
+        });
     }
 
     /// Releases the download slot of the stored batch that starts at `piece`.
@@ -215,7 +217,8 @@ impl Node {
         let Some(at) = self.find(task) else { return };
         self.release_slot(at, from, piece);
         self.with_pull(at, now, |pull| {
-            pull.task.handle_piece_failed(from, piece, refusal, now);
+            pull.downloader
+                .handle_piece_failed(from, piece, refusal, now);
         });
     }
 

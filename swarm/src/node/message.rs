@@ -83,7 +83,7 @@ pub enum NodeOutput {
     Completed(TaskId, Geometry),
     /// An action that concerns the upstream. Pass its result to the task's downloader with
     /// `Node::with_downloader`.
-    Registry(TaskId, Action),
+    Upstream(TaskId, Action),
     /// Send pieces, then call `Node::handle_uploaded` or `Node::handle_upload_failed`.
     Serve {
         /// Identifies the upload.

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Instant;
 
 use darter_tracker::{
-    Added, Bitmap, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest, RegistryTag,
-    ReportPieceRequest, ServiceDownRequest, TaskId,
+    Added, Bitmap, Geometry, NodeId, PieceIndex, PieceRange, RegisterRequest, ReportPieceRequest,
+    ServiceDownRequest, TaskId, UpstreamKey,
 };
 
 use super::Node;
@@ -45,9 +45,9 @@ pub struct PullStart {
     /// a task of its own.
     pub file_length: Option<u64>,
     /// The pull's upstream. The pulls of one upstream share a limit on their runs.
-    pub upstream: RegistryTag,
+    pub upstream: UpstreamKey,
     /// Identifies the upstream together with the client's credentials there.
-    pub credentials: RegistryTag,
+    pub credentials: UpstreamKey,
     /// The random seed with which the downloader breaks ties.
     pub seed: u64,
 }
@@ -64,8 +64,8 @@ impl PullStart {
             alone: false,
             is_scattered: false,
             file_length: None,
-            upstream: RegistryTag::default(),
-            credentials: RegistryTag(1),
+            upstream: UpstreamKey::default(),
+            credentials: UpstreamKey(1),
             seed,
         }
     }
@@ -94,8 +94,8 @@ pub(super) struct ActivePull {
     pub(super) homes_stale_since: Option<Instant>,
     /// Packet counts of the members that owe a response.
     packets: PacketCounts,
-    pub(super) upstream: RegistryTag,
-    pub(super) credentials: RegistryTag,
+    pub(super) upstream: UpstreamKey,
+    pub(super) credentials: UpstreamKey,
     /// The number of this pull's runs that the other pulls were last told about. Pulls of one
     /// upstream share a limit on their runs.
     pub(super) runs: usize,
@@ -110,7 +110,7 @@ pub(super) struct ActivePull {
 impl ActivePull {
     /// The size of the pull's largest piece.
     pub(super) fn piece_bytes(&self) -> u32 {
-        self.pull.task.geometry().piece_size().bytes()
+        self.pull.downloader.geometry().piece_size().bytes()
     }
 }
 
@@ -123,7 +123,7 @@ impl Node {
 
     /// The downloaders of all pulls, in start order.
     pub fn tasks(&self) -> impl Iterator<Item = &Downloader> {
-        self.pulls.iter().map(|active| &active.pull.task)
+        self.pulls.iter().map(|active| &active.pull.downloader)
     }
 
     /// Starts a pull, unless the task has one.
@@ -182,7 +182,7 @@ impl Node {
         now: Instant,
         f: impl FnOnce(&mut Downloader),
     ) {
-        self.with_pull_of(task, now, |pull| f(&mut pull.task));
+        self.with_pull_of(task, now, |pull| f(&mut pull.downloader));
     }
 
     /// Decides whether the pull of `task` gives up without its blob. Call this regularly.
@@ -193,7 +193,7 @@ impl Node {
         now: Instant,
     ) -> Option<GiveUpReason> {
         let at = self.find(task)?;
-        self.pulls[at].pull.task.poll_give_up(facts, now)
+        self.pulls[at].pull.downloader.poll_give_up(facts, now)
     }
 
     /// Ends a pull, and informs its neighbours and its home. Peers are then served from the cache.
@@ -214,7 +214,7 @@ impl Node {
         }
         // The pull may have been offered a slot that it will not use.
         self.download_slots.offer_to_next();
-        match (ending, ended.pull.task.home()) {
+        match (ending, ended.pull.downloader.home()) {
             // A pull that keeps no pieces (`node::transient`) has already left its home.
             _ if ended.private_home.is_some() => {}
             (PullEnding::Whole, _) => self.report_whole(&mut ended.pull, view, now),
@@ -233,8 +233,8 @@ impl Node {
 
     /// Tells neighbours, the home and the cluster that this node holds the whole blob.
     fn report_whole(&mut self, pull: &mut Pull, view: &dyn NodeView, now: Instant) {
-        let task = pull.task.id();
-        let geometry = pull.task.geometry();
+        let task = pull.downloader.id();
+        let geometry = pull.downloader.geometry();
         // The digest may match before the downloader has heard of the last pieces.
         let pieces = vec![PieceRange {
             first: PieceIndex(0),
@@ -247,7 +247,7 @@ impl Node {
             task,
             pieces: pieces.clone(),
         });
-        let (home, call) = if let Some(home) = pull.task.home() {
+        let (home, call) = if let Some(home) = pull.downloader.home() {
             let request = ReportPieceRequest {
                 task,
                 lease: None,
@@ -289,25 +289,25 @@ impl Node {
                 others.into_iter().chain(own)
             };
             active.pull.handle_pulse(alive, now);
-            let id = active.pull.task.id();
+            let id = active.pull.downloader.id();
             let others = deliveries.iter().filter(|(_, task)| *task != id);
             let senders = others.map(|(sender, _)| *sender);
-            active.pull.task.handle_other_deliveries(senders, now);
+            active.pull.downloader.handle_other_deliveries(senders, now);
             if active.isolated != isolated && !active.pull.is_alone() {
                 active.isolated = isolated;
                 if isolated {
-                    let task = active.pull.task.id();
+                    let task = active.pull.downloader.id();
                     self.count_isolation(task);
                 }
                 self.update_homes(at, view, now);
             }
-            self.with_pull(at, now, |pull| pull.task.handle_timeout(now));
+            self.with_pull(at, now, |pull| pull.downloader.handle_timeout(now));
         }
     }
 
     fn count_isolation(&mut self, task: TaskId) {
         let action = Action::CountFallback(Fallback::Isolated);
-        self.outputs.push_back(NodeOutput::Registry(task, action));
+        self.outputs.push_back(NodeOutput::Upstream(task, action));
     }
 
     /// Recomputes the lists of homes that have been out of date for longest.
@@ -323,7 +323,7 @@ impl Node {
 
     fn update_homes(&mut self, at: usize, view: &dyn NodeView, now: Instant) {
         self.pulls[at].homes_stale_since = None;
-        let task = self.pulls[at].pull.task.id();
+        let task = self.pulls[at].pull.downloader.id();
         let isolated = self.pulls[at].isolated;
         let homes = if isolated {
             Vec::new()
@@ -339,7 +339,7 @@ impl Node {
     pub(super) fn find(&self, task: &TaskId) -> Option<usize> {
         self.pulls
             .iter()
-            .position(|active| active.pull.task.id() == *task)
+            .position(|active| active.pull.downloader.id() == *task)
     }
 
     /// Applies `f` to the pull of `task`, if there is one, and executes the resulting actions.
@@ -366,19 +366,19 @@ impl Node {
             .or_else(|| resumed.pop_front())
             .or_else(|| self.offer_free_slot(now))
         {
-            while let Some(action) = self.pulls[at].pull.task.poll_action() {
+            while let Some(action) = self.pulls[at].pull.downloader.poll_action() {
                 self.execute(at, action, now);
             }
             let active = &mut self.pulls[at];
-            let task = active.pull.task.id();
-            let geometry = active.pull.task.geometry();
-            active.wake_at = active.pull.task.poll_timeout(now);
-            if active.pull.task.is_waiting_for_slot() {
+            let task = active.pull.downloader.id();
+            let geometry = active.pull.downloader.geometry();
+            active.wake_at = active.pull.downloader.poll_timeout(now);
+            if active.pull.downloader.is_waiting_for_slot() {
                 self.download_slots.wait(task, active.piece_bytes());
             } else {
                 self.download_slots.leave(&task);
             }
-            let runs = active.pull.task.active_runs();
+            let runs = active.pull.downloader.active_runs();
             let runs_changed = active.runs != runs;
             active.runs = runs;
             let progress = active.pull.poll_progress(false);
@@ -393,7 +393,7 @@ impl Node {
     fn offer_free_slot(&mut self, now: Instant) -> Option<usize> {
         let task = self.download_slots.poll_capacity()?;
         let at = self.find(&task)?;
-        if !self.pulls[at].pull.task.handle_capacity(now) {
+        if !self.pulls[at].pull.downloader.handle_capacity(now) {
             self.download_slots.offer_to_next();
         }
         Some(at)
@@ -417,7 +417,7 @@ impl Node {
             let reply = private.answer(self.id, call, now);
             return active.pull.handle_reply(home, lease, reply, now);
         }
-        let task = active.pull.task.id();
+        let task = active.pull.downloader.id();
         let kind = match call {
             Call::ReportError(_) => RequestKind::Notice,
             _ => RequestKind::Pull(task, lease),
@@ -428,7 +428,7 @@ impl Node {
     /// Turns an action of the pull at index `at` into outputs.
     fn execute(&mut self, at: usize, action: Action, now: Instant) {
         let active = &mut self.pulls[at];
-        let task = active.pull.task.id();
+        let task = active.pull.downloader.id();
         match action {
             Action::Register { home, request } => {
                 self.call_for(at, home, Call::Register(request), now)
@@ -454,7 +454,7 @@ impl Node {
             Action::RequestTurn { peer } => {
                 // An uploader first serves the peer that holds least. A node that imports a piece
                 // asks on behalf of a whole zone that lacks it, so the node claims to hold nothing.
-                let downloader = &active.pull.task;
+                let downloader = &active.pull.downloader;
                 let is_import = downloader.imports_from(peer);
                 let holds = if is_import {
                     0
@@ -477,7 +477,7 @@ impl Node {
             | Action::ReadBatch { .. }
             | Action::Stop { .. }
             | Action::CountFallback(_) => {
-                self.outputs.push_back(NodeOutput::Registry(task, action));
+                self.outputs.push_back(NodeOutput::Upstream(task, action));
             }
         }
     }

@@ -93,7 +93,9 @@ impl Node {
                 });
             }
             (RequestKind::Session(task), _) => {
-                self.with_pull_of(&task, now, |pull| pull.task.handle_unreachable(from, now));
+                self.with_pull_of(&task, now, |pull| {
+                    pull.downloader.handle_unreachable(from, now)
+                });
             }
             (RequestKind::HomeUpdate, Reply::Compared(Some(update))) => {
                 self.home().handle_update(from, update, now);

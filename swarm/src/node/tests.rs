@@ -240,7 +240,7 @@ fn a_node_that_reaches_no_home_isolates_its_pulls_until_a_member_appears() {
     let is_isolation = |output: &&NodeOutput| {
         matches!(
             output,
-            NodeOutput::Registry(_, Action::CountFallback(Fallback::Isolated))
+            NodeOutput::Upstream(_, Action::CountFallback(Fallback::Isolated))
         )
     };
     assert_eq!(outputs.iter().filter(is_isolation).count(), 1);
@@ -342,7 +342,7 @@ fn an_idle_node_wakes_once_a_second() {
     assert_eq!(bench.node.next_deadline(), bench.now + times::PULSE);
     bench.node.handle_pass(ticket, &bench.view, bench.now);
     bench.wait(times::PULSE * 2, true);
-    assert_eq!(bench.node.next_deadline(), bench.now + times::PAUSE);
+    assert_eq!(bench.node.next_deadline(), bench.now + times::BACKOFF);
 }
 
 #[test]
@@ -418,7 +418,7 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
                     .node
                     .handle_pieces(member(1), &task(1), pieces, bench.now);
             }
-            let waiting = &bench.node.pull(&task(2)).unwrap().task;
+            let waiting = &bench.node.pull(&task(2)).unwrap().downloader;
             is_dropped |= !waiting.is_offered(PieceIndex(0));
             has_ended |= bench
                 .node
@@ -439,7 +439,7 @@ fn one_refused_login_holds_back_no_other_but_two_do() {
     for (number, login) in [(1, 7), (2, 7), (3, 8), (4, 9)] {
         let start = PullStart {
             alone: true,
-            credentials: RegistryTag(login),
+            credentials: UpstreamKey(login),
             ..PullStart::whole(task(number), geometry(), Bitmap::new(PIECES), 1)
         };
         node.start_pull(start, &view, now);
@@ -451,12 +451,12 @@ fn one_refused_login_holds_back_no_other_but_two_do() {
     for (refused, are_all_limited) in [(task(1), false), (task(3), true)] {
         outputs.extend(std::iter::from_fn(|| node.poll_output(&view)));
         let run = outputs.iter().find_map(|it| match it {
-            NodeOutput::Registry(of, Action::Fetch { run, .. }) if *of == refused => Some(*run),
+            NodeOutput::Upstream(of, Action::Fetch { run, .. }) if *of == refused => Some(*run),
             _ => None,
         });
         let refusal = ErrorClass::Limited(times::FORGET_AFTER);
         node.with_downloader(&refused, now, |it| {
-            it.handle_origin_failed(run.unwrap(), refusal, now)
+            it.handle_upstream_failed(run.unwrap(), refusal, now)
         });
         let controllers = node
             .pulls

@@ -33,7 +33,7 @@ impl Node {
         let pull = &self.pulls[at].pull;
         // A private home cannot send the pull to holders in other zones, and would have those
         // pieces fetched from the upstream.
-        let needs_imports = pull.task.has_exporters() && pull.holders() == 0;
+        let needs_imports = pull.downloader.has_exporters() && pull.holders() == 0;
         if pull.is_alone() || needs_imports || pull.pulling_neighbours() > pull.holders() {
             return false;
         }
@@ -41,7 +41,7 @@ impl Node {
             return false;
         };
         self.detach_requests(&task);
-        if let Some(home) = self.pulls[at].pull.task.home() {
+        if let Some(home) = self.pulls[at].pull.downloader.home() {
             let call = Call::ServiceDown(ServiceDownRequest { task });
             self.call(home, task, RequestKind::Notice, call, now);
         }
@@ -51,7 +51,7 @@ impl Node {
         for (member, have) in active.pull.finished_neighbours() {
             let holder = Holder {
                 member,
-                geometry: active.pull.task.geometry(),
+                geometry: active.pull.downloader.geometry(),
                 have: have.clone(),
             };
             home.learn_holder(task, &holder, now);

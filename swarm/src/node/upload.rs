@@ -85,7 +85,7 @@ impl Node {
         now: Instant,
     ) -> Result<TurnTicket, PeerRefusal> {
         let geometry = match self.pull(&task) {
-            Some(pull) => pull.task.geometry(),
+            Some(pull) => pull.downloader.geometry(),
             None => match view.stored(&task) {
                 Some(blob) => blob.geometry,
                 None => return Err(Some(ErrorKind::NotFound)),
@@ -153,7 +153,7 @@ impl Node {
         let is_held = |piece| {
             active
                 .as_ref()
-                .is_some_and(|active| active.pull.task.have().contains(piece))
+                .is_some_and(|active| active.pull.downloader.have().contains(piece))
                 || stored
                     .as_ref()
                     .is_some_and(|blob| blob.have.contains(piece))
@@ -331,7 +331,7 @@ impl Node {
             return self.uploads.suggest(ticket, &view.stored(task)?.have);
         };
         let active = &mut self.pulls[at];
-        active.unshared.set(active.pull.task.unshared());
+        active.unshared.set(active.pull.downloader.unshared());
         active.unshared.suggest()
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use darter_tracker::RegistryTag;
+use darter_tracker::UpstreamKey;
 
 use super::Node;
 use super::pulls::ActivePull;
@@ -21,9 +21,9 @@ use crate::times;
 /// Returns the key of a pull's controller: its credentials if they have their own, and otherwise
 /// its upstream.
 pub(super) fn controller(
-    controllers: &BTreeMap<RegistryTag, Concurrency>,
+    controllers: &BTreeMap<UpstreamKey, Concurrency>,
     pull: &ActivePull,
-) -> RegistryTag {
+) -> UpstreamKey {
     if controllers.contains_key(&pull.credentials) {
         pull.credentials
     } else {
@@ -37,7 +37,7 @@ impl Node {
         let active = &mut self.pulls[at];
         let key = controller(&self.controllers, active);
         let credentials = active.credentials;
-        let sample = active.pull.task.take_upstream_sample();
+        let sample = active.pull.downloader.take_upstream_sample();
         if sample == UpstreamSample::default() {
             return false;
         }
@@ -46,7 +46,7 @@ impl Node {
             .pulls
             .iter()
             .filter(|active| controller(&self.controllers, active) == key);
-        let rates = Vec::from_iter(pulls.flat_map(|active| active.pull.task.run_rates()));
+        let rates = Vec::from_iter(pulls.flat_map(|active| active.pull.downloader.run_rates()));
         let concurrency = self
             .controllers
             .entry(key)
@@ -67,7 +67,7 @@ impl Node {
     /// the pulls that were waiting for a free run and now resume. If the limit allows one more run,
     /// the oldest waiting pull gets it.
     pub(super) fn share_run_counts(&mut self, now: Instant) -> Vec<usize> {
-        let mut totals: BTreeMap<RegistryTag, usize> = BTreeMap::new();
+        let mut totals: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
         for active in &self.pulls {
             *totals
                 .entry(controller(&self.controllers, active))
@@ -81,9 +81,9 @@ impl Node {
             let advice = concurrency
                 .map(|controller| controller.advice(now))
                 .unwrap_or_default();
-            active.pull.task.set_upstream_advice(advice);
+            active.pull.downloader.set_upstream_advice(advice);
             let total = totals.entry(key).or_default();
-            let downloader = &mut active.pull.task;
+            let downloader = &mut active.pull.downloader;
             let others = *total - active.runs;
             if downloader.handle_fetching_elsewhere(others, runs_max, now) {
                 // Count the resumed pull's run now, or every later pull would take the same free
@@ -106,12 +106,12 @@ impl Node {
 
     /// Records the results of the trials that have ended. Returns the upstreams that still have a
     /// trial.
-    fn collect_trial_results(&mut self, now: Instant) -> BTreeSet<RegistryTag> {
+    fn collect_trial_results(&mut self, now: Instant) -> BTreeSet<UpstreamKey> {
         self.trial_results.retain(|_, (_, until)| now < *until);
         let mut on_trial = BTreeSet::new();
         for active in &mut self.pulls {
             let has_won = matches!(self.trial_results.get(&active.upstream), Some((true, _)));
-            match active.pull.task.poll_trial(now) {
+            match active.pull.downloader.poll_trial(now) {
                 Some(true) => {
                     self.trial_results
                         .insert(active.upstream, (true, now + times::STALE));
@@ -120,11 +120,11 @@ impl Node {
                 // and share the link. A slow trial then says nothing about the upstream.
                 Some(false) if !has_won => {
                     self.trial_results
-                        .insert(active.upstream, (false, now + times::PAUSE_MAX));
+                        .insert(active.upstream, (false, now + times::BACKOFF_MAX));
                 }
                 _ => {}
             }
-            if active.pull.task.has_trial() {
+            if active.pull.downloader.has_trial() {
                 on_trial.insert(active.upstream);
             }
         }
@@ -133,11 +133,11 @@ impl Node {
 
     /// Lets pulls try their upstreams while the peers are slow. An upstream without a result gets
     /// one trial at a time, because concurrent trials would slow each other down.
-    fn start_trials(&mut self, mut on_trial: BTreeSet<RegistryTag>, now: Instant) {
+    fn start_trials(&mut self, mut on_trial: BTreeSet<UpstreamKey>, now: Instant) {
         let is_waiting = self
             .pulls
             .iter()
-            .any(|active| active.pull.task.waits_for_peers(now));
+            .any(|active| active.pull.downloader.waits_for_peers(now));
         let in_flight = is_waiting.then_some(self.download_slots.bytes());
         let Some(rate) = self.download_rate.poll(in_flight, now) else {
             return;
@@ -149,8 +149,8 @@ impl Node {
                 None if on_trial.contains(&active.upstream) => continue,
                 None => false,
             };
-            active.pull.task.handle_slow_peers(rate, has_won);
-            if active.pull.task.has_trial() {
+            active.pull.downloader.handle_slow_peers(rate, has_won);
+            if active.pull.downloader.has_trial() {
                 on_trial.insert(active.upstream);
             }
         }

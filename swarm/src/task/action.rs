@@ -75,7 +75,7 @@ pub enum Action {
         pieces: Vec<PieceRange>,
     },
     /// Send a ranged request, but read nothing before [`Action::ReadBatch`]. Call
-    /// `handle_origin_pieces` for the stored pieces, or `handle_origin_failed`.
+    /// `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
     Fetch {
         /// Identifies the response.
         run: RunId,

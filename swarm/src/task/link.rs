@@ -75,7 +75,7 @@ impl RegisterState {
     }
 
     fn back_off(&mut self, now: Instant) {
-        let delay = backoff(times::PAUSE, self.failures, times::STALE);
+        let delay = backoff(times::BACKOFF, self.failures, times::STALE);
         self.failures += 1;
         self.retry_at = Some(now + delay);
     }

@@ -407,7 +407,7 @@ impl Neighbour {
     /// The backoff after the latest failure.
     fn failure_backoff(&self) -> Duration {
         backoff(
-            times::PAUSE,
+            times::BACKOFF,
             self.failures.saturating_sub(1),
             times::FORGET_AFTER,
         )

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::{
     Bitmap, Lease, LeaseId, LeaseState, NodeId, Pause, PieceIndex, PieceRange, RegisterRequest,
-    RegistryTag,
+    UpstreamKey,
 };
 
 use self::run::{Purpose, ResponseExtent, ResponseState, Run};
@@ -40,7 +40,7 @@ use crate::times;
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limit on the batches of a run that the caller may read but has not yet passed to
-/// `handle_origin_pieces`. Each has at least one piece.
+/// `handle_upstream_pieces`. Each has at least one piece.
 pub const CREDITS_MAX: u32 = READ_AHEAD_PIECES;
 
 /// Limit on concurrent runs for partial reads, in which clients want only ranges of the blob. It is
@@ -360,7 +360,7 @@ impl UpstreamRuns {
         };
         self.queue_release(
             state.lease,
-            pause.map(|pause| now + pause.min(times::PAUSE_MAX)),
+            pause.map(|pause| now + pause.min(times::BACKOFF_MAX)),
         );
         match pause {
             // Many runs may be refused at once, which counts as one failure.
@@ -489,10 +489,13 @@ impl UpstreamRuns {
             .all(|since| now.saturating_duration_since(*since) < within)
     }
 
-    /// The number of runs with pieces that are not in flight yet (see `Run::is_open`). Scattered
-    /// runs do not count.
+    /// The number of runs with pieces that are not in flight yet (see `Run::counts_towards_limit`).
+    /// Scattered runs do not count.
     pub(super) fn open_count(&self) -> usize {
-        self.runs.values().filter(|run| run.is_open()).count()
+        self.runs
+            .values()
+            .filter(|run| run.counts_towards_limit())
+            .count()
     }
 
     /// The rates of the runs that have pieces left, in pieces per second.
@@ -503,7 +506,7 @@ impl UpstreamRuns {
 
     /// The number of open runs whose response the upstream is still preparing.
     pub(super) fn preparing_count(&self) -> usize {
-        let open = self.runs.values().filter(|run| run.is_open());
+        let open = self.runs.values().filter(|run| run.counts_towards_limit());
         open.filter(|run| run.is_preparing()).count()
     }
 
@@ -608,10 +611,10 @@ impl UpstreamRuns {
             let left = paused_until
                 .map(|until| until.saturating_duration_since(now))
                 .filter(|left| !left.is_zero());
-            // The code that sends the call fills in the `RegistryTag`, the hash that identifies the
+            // The code that sends the call fills in the `UpstreamKey`, the hash that identifies the
             // registry, which this crate does not know.
             let pause = left.map(|left| Pause {
-                registry: RegistryTag::default(),
+                registry: UpstreamKey::default(),
                 left,
             });
             return Some(RunReport {
@@ -637,8 +640,8 @@ impl UpstreamRuns {
         run.reported_at = now;
         // Other members send the registry no request for this long, unless the report is repeated.
         let pause = run.is_preparing().then(|| Pause {
-            registry: RegistryTag::default(),
-            left: times::PAUSE,
+            registry: UpstreamKey::default(),
+            left: times::BACKOFF,
         });
         Some(RunReport {
             lease: renewed.map(|(_, lease)| lease),
@@ -711,10 +714,10 @@ mod tests {
         }
         let later = now + times::PULSE;
         for run in 5..=16 {
-            let refusal = ErrorClass::Overloaded(times::PAUSE);
+            let refusal = ErrorClass::Overloaded(times::BACKOFF);
             upstream.record_failure(RunId(run), refusal, false, later);
         }
-        assert_eq!(upstream.policy.retry_at(), Some(later + times::PAUSE));
+        assert_eq!(upstream.policy.retry_at(), Some(later + times::BACKOFF));
         assert!(!upstream.policy.is_failing());
     }
 
@@ -731,7 +734,7 @@ mod tests {
 
     #[test]
     fn a_registry_that_was_slow_may_be_slow_again() {
-        for (delay, preparing) in [(times::PAUSE, 0), (FIRST_BYTE_TIMEOUT * 2, 1)] {
+        for (delay, preparing) in [(times::BACKOFF, 0), (FIRST_BYTE_TIMEOUT * 2, 1)] {
             let now = Instant::now();
             let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
             for run in [RunId(1), RunId(2)] {

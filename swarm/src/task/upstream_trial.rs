@@ -88,7 +88,7 @@ impl Downloader {
         let is_storing = self
             .stalled
             .storing_at
-            .is_some_and(|at| now < at + times::PAUSE);
+            .is_some_and(|at| now < at + times::BACKOFF);
         !is_storing
             && self
                 .neighbours
@@ -157,7 +157,7 @@ impl Downloader {
             return None;
         }
         self.has_won_trial = Some(false);
-        self.trial = TrialState::BackingOff(now + times::PAUSE);
+        self.trial = TrialState::BackingOff(now + times::BACKOFF);
         Some(PieceIndex(run.end() - 1))
     }
 
@@ -187,7 +187,7 @@ impl Downloader {
             let pieces = (trial.pieces * GROWTH).min(pieces_max).max(trial.pieces);
             TrialState::Wanted(Trial { pieces, ..trial })
         } else {
-            TrialState::BackingOff(now + times::PAUSE)
+            TrialState::BackingOff(now + times::BACKOFF)
         };
     }
 }

@@ -104,7 +104,7 @@ pub async fn respond_with_keepalive<T: Serialize + Sync>(
 ) -> Result<(), NetError> {
     let mut work = pin!(work);
     loop {
-        match timeout(times::PAUSE, &mut work).await {
+        match timeout(times::BACKOFF, &mut work).await {
             Ok(reply) => return stream.send_last(&reply).await,
             Err(_) => stream.send(&working).await?,
         }

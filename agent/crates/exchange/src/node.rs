@@ -367,7 +367,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     // whose home it is. So having no receiver is not an error.
                     let _ = self.tracker.completed.send((task, geometry));
                 }
-                NodeOutput::Registry(task, action) => {
+                NodeOutput::Upstream(task, action) => {
                     if let Some((pull, step)) = self.pull(&task) {
                         pull.execute_upstream_action(action, step);
                     }

@@ -259,7 +259,7 @@ pub(crate) async fn send_progress(
             tokio::select! {
                 _ = states.changed() => {}
                 _ = end.changed() => {}
-                () = sleep(times::PAUSE) => {}
+                () = sleep(times::BACKOFF) => {}
             }
         }
     };

@@ -2,13 +2,14 @@
 //! own credentials: those of the client that filled the cache prove nothing about the next.
 //!
 //! A *grant* is the upstream's confirmation that given credentials may read given content. It is
-//! cached briefly in `verdicts`, and `outage` stores it for use while the upstream is down. A
-//! *verdict* here is the result of an access check, and not the judgement of whether an upstream is
-//! down. An image's manifest also authorizes its recipient for the blobs that it lists, within the
+//! cached briefly in `access_cache`, and `outage` stores it for use while the upstream is down.
+//! An image's manifest also authorizes its recipient for the blobs that it lists, within the
 //! same repository. Some registries, however, serve manifests to credentials that may not read
 //! blobs, so some clients must first prove their access by getting one byte of a blob: see the
-//! module `readers`.
+//! module `blob_grants`.
 
+mod access_cache;
+mod blob_grants;
 mod check;
 pub(crate) mod destination;
 mod files;
@@ -19,10 +20,8 @@ mod issued;
 mod outage;
 mod principal;
 mod query;
-mod readers;
 #[cfg(test)]
 mod tests;
-mod verdicts;
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -42,6 +41,9 @@ use futures_util::future::join_all;
 use http::HeaderMap;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::access_cache::AccessCache;
+pub(crate) use self::access_cache::GRANT_TTL;
+use self::blob_grants::BlobGrants;
 pub(crate) use self::check::file as check_file;
 use self::files::FileChecks;
 pub(crate) use self::headers::DIGEST;
@@ -52,9 +54,6 @@ pub(crate) use self::outage::{OutageGrants, StaleAccess, StaleTerms};
 pub(crate) use self::principal::{IdentityProof, OutageIdentity, Principal};
 use self::query::AccessQuery;
 pub(crate) use self::query::{AccessResult, Repository, RepositoryItem};
-use self::readers::BlobGrants;
-use self::verdicts::AccessCache;
-pub(crate) use self::verdicts::GRANT_TTL;
 
 /// How long an access check may take, if the repository is known to have the content and
 /// `when_registry_down` is `deny`. The client's own request is forwarded after that. Some
@@ -145,25 +144,28 @@ impl Authorizer {
         let needs_blob_check =
             !item.is_manifest && !self.blob_grants.includes(repository, &principal);
         // A blob's cached grant may stem from a manifest. If the client has yet to prove that it
-        // may read blobs (see `readers`), only the grant's length is used, and the registry is
+        // may read blobs (see `blob_grants`), only the grant's length is used, and the registry is
         // asked.
-        let listed_length = match self.cache().verdict(&query, Instant::now()) {
+        let listed_length = match self.cache().access_result(&query, Instant::now()) {
             Some(AccessResult::Granted { length, .. }) if needs_blob_check => Some(length),
-            Some(verdict) => return verdict,
+            Some(access_result) => return access_result,
             None => None,
         };
         let check = async {
-            let verdict =
+            let access_result =
                 Box::pin(self.query_registry(request, &principal, &query, listed_length)).await;
-            // Such a verdict is about this one request, so waiting clients send their own.
-            if verdict.is_about_request() || refuses_anonymous_token(request, &verdict) {
-                JoinOutcome::Private(verdict)
+            // Such a result is about this one request, so waiting clients send their own.
+            if access_result.is_about_request() || refuses_anonymous_token(request, &access_result)
+            {
+                JoinOutcome::Private(access_result)
             } else {
-                JoinOutcome::Shared(verdict)
+                JoinOutcome::Shared(access_result)
             }
         };
         match self.in_flight.join(query.clone(), check).await {
-            JoinOutcome::Shared(verdict) | JoinOutcome::Private(verdict) => verdict,
+            JoinOutcome::Shared(access_result) | JoinOutcome::Private(access_result) => {
+                access_result
+            }
         }
     }
 
@@ -196,9 +198,9 @@ impl Authorizer {
         let by_get =
             !query.item.is_manifest && !self.blob_grants.is_public(repository, query.identity);
         let item = query.item;
-        let verdict = tokio::select! {
+        let access_result = tokio::select! {
             biased;
-            verdict = check::item(&self.upstream, request, item, by_get, listed_length) => verdict,
+            access_result = check::item(&self.upstream, request, item, by_get, listed_length) => access_result,
             // The registry authorizes the client's own request instead.
             () = sleep(KNOWN_CONTENT_TIMEOUT), if has_timeout => return AccessResult::PassThrough,
         };
@@ -210,7 +212,7 @@ impl Authorizer {
             }
             _ => principal,
         };
-        if let AccessResult::Granted { length, headers } = &verdict {
+        if let AccessResult::Granted { length, headers } = &access_result {
             if by_get {
                 // The client has proved that it may read blobs. Until now, the manifests that it
                 // was served gave it no grant for their images in an outage, and `blob_grants` only
@@ -229,15 +231,15 @@ impl Authorizer {
             let image = query.item.is_manifest.then_some(query.item.digest);
             self.record_served(repository, principal, image, requested_at);
         }
-        if !refuses_anonymous_token(request, &verdict) {
+        if !refuses_anonymous_token(request, &access_result) {
             self.cache().insert_response(
                 query.clone(),
-                verdict.clone(),
+                access_result.clone(),
                 requested_at,
                 Instant::now(),
             );
         }
-        verdict
+        access_result
     }
 
     /// Records that the repository has the item that a response describes.
@@ -294,8 +296,8 @@ impl Authorizer {
         // no lasting grant for the image itself, and its access in an outage rests on its grant for
         // the repository.
         let image = image.filter(|_| !matches!(client.proof, IdentityProof::ForeignToken { .. }));
-        // Until the client has proved that it may read blobs (see `readers`), its grant covers only
-        // manifests.
+        // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
+        // only manifests.
         let class = needs_blob_check.then(|| MANIFESTS.to_owned());
         let image = image.filter(|_| !needs_blob_check);
         outage_grants.grant(repository, client.identity, class, image, at);
@@ -384,8 +386,8 @@ impl Authorizer {
         self.record_served(repository, &principal, Some(digest), at);
         let query = AccessQuery::new(repository, &principal, item);
         let headers = check::forwarded_headers(response);
-        let verdict = AccessResult::Granted { length, headers };
-        self.cache().insert_response(query, verdict, at, at);
+        let access_result = AccessResult::Granted { length, headers };
+        self.cache().insert_response(query, access_result, at, at);
     }
 
     /// Like [`Self::record_manifest_head`], for a GET. A successful GET also ends any block of the
@@ -408,8 +410,8 @@ impl Authorizer {
         self.record_manifest_head(repository, client, resolved_tag, response, at);
         let query = self.query_for_get(repository, client, digest);
         let headers = check::forwarded_headers(response);
-        let verdict = AccessResult::Granted { length, headers };
-        self.cache().insert_response(query, verdict, at, at);
+        let access_result = AccessResult::Granted { length, headers };
+        self.cache().insert_response(query, access_result, at, at);
     }
 
     /// Returns the client's grant from a GET of a manifest within the last minute, if it has one.
@@ -421,7 +423,8 @@ impl Authorizer {
     ) -> Option<GetGrant> {
         let query = self.query_for_get(repository, client, digest);
         let mut cache = self.cache();
-        let AccessResult::Granted { length, headers } = cache.verdict(&query, Instant::now())?
+        let AccessResult::Granted { length, headers } =
+            cache.access_result(&query, Instant::now())?
         else {
             return None;
         };
@@ -483,14 +486,14 @@ impl Authorizer {
     }
 
     /// Returns whether a result for this client and manifest is cached.
-    pub(crate) fn has_manifest_verdict(
+    pub(crate) fn has_cached_access(
         &self,
         repository: &Repository,
         client: &UpstreamRequest,
         digest: Digest,
     ) -> bool {
         let query = self.manifest_query(repository, client, digest);
-        self.cache().verdict(&query, Instant::now()).is_some()
+        self.cache().access_result(&query, Instant::now()).is_some()
     }
 
     /// Returns the time of the registry's grant for a manifest, if the client still has it.
@@ -502,7 +505,7 @@ impl Authorizer {
     ) -> Option<Instant> {
         let query = self.manifest_query(repository, client, digest);
         let mut cache = self.cache();
-        cache.verdict(&query, Instant::now())?;
+        cache.access_result(&query, Instant::now())?;
         cache.granted_at(&query)
     }
 
@@ -638,7 +641,7 @@ impl Authorizer {
 /// Returns whether the registry may have refused the agent's anonymous token. Such a refusal is
 /// neither cached nor shared, because another client without credentials must get its own
 /// challenge.
-fn refuses_anonymous_token(request: &UpstreamRequest, verdict: &AccessResult) -> bool {
+fn refuses_anonymous_token(request: &UpstreamRequest, access_result: &AccessResult) -> bool {
     request.auth.credentials == Credentials::Anonymous
-        && matches!(verdict, AccessResult::Refused(_))
+        && matches!(access_result, AccessResult::Refused(_))
 }

@@ -142,7 +142,7 @@ impl Bridge {
             let last = sent
                 .at
                 .max(self.rivals.get(node).map(|rival| rival.last_seen));
-            let delay = backoff(times::REPEAT_DELAY_MIN, sent.unanswered, times::PAUSE);
+            let delay = backoff(times::REPEAT_DELAY_MIN, sent.unanswered, times::BACKOFF);
             if last.is_none_or(|last| now.saturating_duration_since(last) >= delay) {
                 sent.at = Some(now);
                 sent.unanswered += 1;
@@ -177,7 +177,7 @@ impl Swarm {
         if self
             .bridge
             .ranked_at
-            .is_none_or(|at| now.saturating_duration_since(at) >= times::PAUSE)
+            .is_none_or(|at| now.saturating_duration_since(at) >= times::BACKOFF)
         {
             self.bridge.ranked_at = Some(now);
             let before = std::mem::take(&mut self.bridge.ranked);

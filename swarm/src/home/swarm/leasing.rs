@@ -267,7 +267,7 @@ impl Swarm {
                 .members
                 .get(&node)
                 .is_some_and(|member| !member.is_complete());
-            node != from && is_pulling && now < at + times::PAUSE_MAX
+            node != from && is_pulling && now < at + times::BACKOFF_MAX
         });
         if is_taken || self.banned(now).contains(&from) {
             return None;
@@ -308,8 +308,8 @@ impl Swarm {
     }
 
     /// Whether `node` has most of the pieces that have left the upstream. If it has not, the links
-    /// between members are the bottleneck. More runs would then only add pieces that a single member
-    /// holds, and that are lost with it.
+    /// between members are the bottleneck. More runs would then only add pieces that a single
+    /// member holds, and that are lost with it.
     fn has_most_pieces(&self, node: NodeId) -> bool {
         let have = self
             .members
@@ -369,7 +369,7 @@ impl Swarm {
         } else {
             times::SILENCE
         };
-        let base = base.min(self.leases.limit_changes_within(now).unwrap_or(base));
+        let base = base.min(self.leases.retry_delay_max(now).unwrap_or(base));
         // Longer delays in a large swarm bound the rate of calls to this home.
         base.max(times::PER_MEMBER * self.members.len() as u32)
     }

@@ -164,8 +164,8 @@ fn a_preparing_registry_gets_one_fetcher_until_it_delivers() {
     (1..=3).for_each(|byte| drop(rig.register(byte)));
     let works = |rig: &mut HomeRig, byte, lease: Lease| {
         let pause = Added(Some(Pause {
-            registry: RegistryTag(1),
-            left: times::PAUSE,
+            registry: UpstreamKey(1),
+            left: times::BACKOFF,
         }));
         let request = ReportPieceRequest {
             task: task(),
@@ -180,7 +180,7 @@ fn a_preparing_registry_gets_one_fetcher_until_it_delivers() {
     };
     let first = rig.lease(1);
     works(&mut rig, 1, first);
-    rig.now += times::PAUSE / 2;
+    rig.now += times::BACKOFF / 2;
     rig.home.handle_alive(node(1), rig.now);
     assert!(matches!(
         rig.pull(2, None, true),
@@ -211,8 +211,8 @@ fn a_fetcher_that_waits_for_another_registry_holds_up_nobody() {
         pieces: Vec::new(),
         release: false,
         pause: Added(Some(Pause {
-            registry: RegistryTag(1),
-            left: times::PAUSE,
+            registry: UpstreamKey(1),
+            left: times::BACKOFF,
         })),
     };
     let until = rig.now + times::GONE;
@@ -227,7 +227,7 @@ fn a_fetcher_that_waits_for_another_registry_holds_up_nobody() {
             lacking: Vec::new(),
             urgent: None,
             can_fetch: true,
-            registry: Added(Some(RegistryTag(registry))),
+            registry: Added(Some(UpstreamKey(registry))),
         };
         rig.home.pull_piece(node(byte), &request, rig.now).unwrap()
     };

@@ -82,8 +82,8 @@ fn renew(rig: &mut HomeRig, lease: Lease, pause: Option<Pause>) -> bool {
 #[test]
 fn empty_renewals_delay_a_client_for_a_bounded_time() {
     let works = Some(Pause {
-        registry: RegistryTag(1),
-        left: times::PAUSE,
+        registry: UpstreamKey(1),
+        left: times::BACKOFF,
     });
     for (works, most) in [
         (None, times::FORGET_AFTER * 2),

@@ -145,7 +145,7 @@ fn late_answers_are_awaited_once_the_registry_has_failed() {
         release: true,
         pause: Added::default(),
     }));
-    bench.wait(times::PAUSE, true);
+    bench.wait(times::BACKOFF, true);
     assert!(!bench.gets_lease());
     bench.find(holder(2));
     assert!(matches!(bench.pull_piece(), PullPieceResponse::Pieces(_)));
@@ -189,7 +189,7 @@ fn searches_in_vain_become_rare_until_a_member_joins() {
     let mut searches = 0;
     for _ in 0..60 {
         bench.find(SearchProgress::Over);
-        bench.wait(times::PAUSE, true);
+        bench.wait(times::BACKOFF, true);
         bench.call(register(1));
         searches += u32::from(bench.has_searched());
     }

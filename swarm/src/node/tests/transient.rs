@@ -24,10 +24,11 @@ impl NodeBench {
         let now = self.now;
         while let Some(output) = outputs.pop() {
             match output {
-                NodeOutput::Registry(_, Action::Fetch { run, pieces, .. }) => {
+                NodeOutput::Upstream(_, Action::Fetch { run, pieces, .. }) => {
                     counts[0] += pieces.count;
-                    self.node
-                        .with_downloader(&id, now, |it| it.handle_origin_pieces(run, pieces, now));
+                    self.node.with_downloader(&id, now, |it| {
+                        it.handle_upstream_pieces(run, pieces, now)
+                    });
                 }
                 NodeOutput::Send { to, message, .. } => match message {
                     NodeMessage::Ask(_) if is_holder_up => {
@@ -47,7 +48,7 @@ impl NodeBench {
                     },
                     other => assert!(!matches!(other, NodeMessage::Offer(..))),
                 },
-                other => assert!(matches!(other, NodeOutput::Registry(..)), "{other:?}"),
+                other => assert!(matches!(other, NodeOutput::Upstream(..)), "{other:?}"),
             }
             outputs.extend(self.outputs());
         }
@@ -101,7 +102,7 @@ fn a_request_that_may_be_the_last_is_for_all_the_rest() {
         it.set_next_request_may_be_last(true, now)
     });
     let runs = bench.outputs().into_iter().filter_map(|it| match it {
-        NodeOutput::Registry(_, Action::Fetch { pieces, .. }) => Some(pieces.count),
+        NodeOutput::Upstream(_, Action::Fetch { pieces, .. }) => Some(pieces.count),
         _ => None,
     });
     assert_eq!(Vec::from_iter(runs), [PIECES - WINDOW]);

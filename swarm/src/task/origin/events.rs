@@ -13,12 +13,12 @@ use crate::times;
 
 impl Downloader {
     /// Handles a piece from the registry, after it has been stored.
-    pub fn handle_origin_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
-        self.handle_origin_pieces(run, crate::batch::single(piece), now);
+    pub fn handle_upstream_piece(&mut self, run: RunId, piece: PieceIndex, now: Instant) {
+        self.handle_upstream_pieces(run, crate::batch::single(piece), now);
     }
 
-    /// Like [`Self::handle_origin_piece`] for several.
-    pub fn handle_origin_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
+    /// Like [`Self::handle_upstream_piece`] for several.
+    pub fn handle_upstream_pieces(&mut self, run: RunId, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.upstream.record_piece(run, piece, now);
             self.record_fetched(run, piece, now);
@@ -30,20 +30,20 @@ impl Downloader {
     }
 
     /// Handles bytes of a run that do not complete a piece.
-    pub fn handle_origin_progress(&mut self, run: RunId, now: Instant) {
+    pub fn handle_upstream_progress(&mut self, run: RunId, now: Instant) {
         self.upstream.record_progress(run, now);
         self.advance(now);
     }
 
     /// Records that the registry has not started to respond to a run's request. Call this again
     /// within [`super::FIRST_BYTE_TIMEOUT`].
-    pub fn handle_origin_preparing(&mut self, run: RunId, now: Instant) {
+    pub fn handle_upstream_preparing(&mut self, run: RunId, now: Instant) {
         self.upstream.record_preparing(run, now);
         self.advance(now);
     }
 
     /// Handles a run that ended before its last piece.
-    pub fn handle_origin_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
+    pub fn handle_upstream_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
         if self.upstream.is_redundant(run) {
             self.upstream.record_failure(run, error_class, false, now);
             return self.advance(now);
@@ -52,7 +52,7 @@ impl Downloader {
         // (`upstream_trial`). Peers still supply its pieces, so its failure must not count towards
         // giving up.
         if self.is_optional_run(run) {
-            self.trial = TrialState::BackingOff(now + times::PAUSE_MAX);
+            self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
             self.has_won_trial = Some(false);
             self.upstream.sample.record_failure(error_class);
             self.upstream.abandon(run);
@@ -74,20 +74,20 @@ impl Downloader {
 
     /// Handles a pause (a backoff that the upstream has asked for) that another member has reported
     /// for the credentials of this node's client.
-    pub fn handle_origin_paused(&mut self, pause: std::time::Duration, now: Instant) {
+    pub fn handle_upstream_paused(&mut self, pause: std::time::Duration, now: Instant) {
         self.upstream.policy.on_pause(pause, now);
     }
 
     /// Decides whether the pull gives up without its blob. Call this regularly.
     pub(crate) fn poll_give_up(
         &mut self,
-        facts: PullConditions,
+        conditions: PullConditions,
         now: Instant,
     ) -> Option<GiveUpReason> {
         // The policy is copied, because `is_offered` below borrows all of `self`.
         let mut policy = self.upstream.policy;
         let pull = PullState {
-            facts,
+            conditions,
             held: self.have().count(),
             is_idle: self.has_all_wanted_pieces()
                 || self.is_prefetch_suspended()

@@ -95,7 +95,7 @@ impl Run {
 
     /// Whether the run counts towards the limit on runs. It does not once its last few pieces are
     /// being read from the response (`credit`), so that the next request overlaps with its end.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn counts_towards_limit(&self) -> bool {
         self.scattered.is_none()
             && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
     }

@@ -32,8 +32,9 @@ impl UpstreamRuns {
                 self.refuses_tails = true;
             }
             _ => {
-                let backoff = error_class.pause().unwrap_or(times::PAUSE);
-                self.policy.wait_until(now + backoff.min(times::PAUSE_MAX));
+                let backoff = error_class.pause().unwrap_or(times::BACKOFF);
+                self.policy
+                    .wait_until(now + backoff.min(times::BACKOFF_MAX));
             }
         }
     }
@@ -106,7 +107,8 @@ impl Downloader {
         Some(tail.pieces.first)
     }
 
-    /// Whether `run` is a leased range of a size that is worth tail runs, and has delivered a piece.
+    /// Whether `run` is a leased range of a size that is worth tail runs, and has delivered a
+    /// piece.
     fn is_long(&self, run: &Run) -> bool {
         let bytes = u64::from(run.pieces.count) * u64::from(self.geometry.piece_size().bytes());
         bytes >= LONG_RUN_BYTES_MIN

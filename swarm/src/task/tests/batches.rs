@@ -48,7 +48,7 @@ fn the_rest_of_a_short_batch_is_requested_again() {
 fn a_slow_batch_is_followed_by_a_single_piece() {
     let now = Instant::now();
     let mut task = at_full_speed(now);
-    let later = now + times::PAUSE;
+    let later = now + times::BACKOFF;
     task.handle_alive(PEER, later);
     task.handle_pieces(PEER, range(16, 16), later);
     assert_eq!(take(&mut task, later), range(32, 1));

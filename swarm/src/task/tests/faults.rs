@@ -45,7 +45,7 @@ impl DownloaderRig {
         rig.registered(HOME);
         rig.lease(HOME, 1, run_of(0, 4));
         rig.task
-            .handle_origin_piece(RunId(1), PieceIndex(0), rig.now);
+            .handle_upstream_piece(RunId(1), PieceIndex(0), rig.now);
         rig.unreachable(HOME);
         rig
     }
@@ -152,9 +152,9 @@ fn runs_of_a_former_home_do_not_block_new_ones() {
     rig.lease(HOME, 2, run_of(1, 1));
     rig.unreachable(HOME);
     rig.task
-        .handle_origin_piece(RunId(1), PieceIndex(0), rig.now);
+        .handle_upstream_piece(RunId(1), PieceIndex(0), rig.now);
     rig.task
-        .handle_origin_piece(RunId(2), PieceIndex(1), rig.now);
+        .handle_upstream_piece(RunId(2), PieceIndex(1), rig.now);
     rig.actions();
     rig.registered(SPARE);
     let can_fetch =
@@ -221,7 +221,7 @@ fn a_trial_ends_once_the_peers_would_have_been_faster() {
     rig.lease(HOME, 1, run_of(8, 15));
     for (piece, stops) in [(8, 0), (9, 0), (10, 1)] {
         rig.task
-            .handle_origin_piece(RunId(1), PieceIndex(piece), rig.now);
+            .handle_upstream_piece(RunId(1), PieceIndex(piece), rig.now);
         assert_eq!(rig.count(|it| matches!(it, Action::Stop { .. })), stops);
         rig.now += 2 * times::PULSE;
     }
@@ -263,7 +263,7 @@ fn the_end_of_a_former_lease_does_not_stop_the_run() {
 fn a_lease_for_an_ended_run_is_released() {
     let mut rig = DownloaderRig::fetching_while_home_is_left();
     rig.task
-        .handle_origin_failed(RunId(1), ErrorClass::Down, rig.now);
+        .handle_upstream_failed(RunId(1), ErrorClass::Down, rig.now);
     rig.adopted(HOME, 2, run_of(1, 3));
     let returned = |action: &Action| {
         matches!(
@@ -286,7 +286,7 @@ fn a_lease_is_renewed_whatever_else_happens() {
         let pulse = rig.now + Duration::from_millis(100);
         // Bytes of the first piece arrive for two seconds and then stop.
         if turn <= 20 {
-            rig.task.handle_origin_progress(RunId(1), rig.now);
+            rig.task.handle_upstream_progress(RunId(1), rig.now);
         }
         loop {
             let wake = rig.task.poll_timeout(rig.now);
@@ -395,14 +395,14 @@ fn fetching_without_a_lease_ends_when_a_home_responds() {
         }
         // While the homes are only late, pieces are fetched one at a time.
         for (run, pieces) in begun {
-            rig.task.handle_origin_piece(run, pieces.first, rig.now);
+            rig.task.handle_upstream_piece(run, pieces.first, rig.now);
             rig.read();
         }
     };
     for piece in pieces.first.0..pieces.first.0 + 4 {
         rig.now += Duration::from_millis(20);
         rig.task
-            .handle_origin_piece(run, PieceIndex(piece), rig.now);
+            .handle_upstream_piece(run, PieceIndex(piece), rig.now);
         rig.read();
     }
     let home = rig.task.home().unwrap();
@@ -415,7 +415,7 @@ fn fetching_without_a_lease_ends_when_a_home_responds() {
         fetched += 1;
         rig.now += Duration::from_millis(20);
         rig.task
-            .handle_origin_piece(run, PieceIndex(piece), rig.now);
+            .handle_upstream_piece(run, PieceIndex(piece), rig.now);
         rig.read();
     }
     assert!(
@@ -624,9 +624,9 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
             Some(_) if turn == 20 => {
                 rig.task.handle_reader(ReaderId(1), PieceIndex(0), rig.now);
                 rig.task
-                    .handle_origin_failed(run, ErrorClass::Down, rig.now);
+                    .handle_upstream_failed(run, ErrorClass::Down, rig.now);
             }
-            Some(next) => rig.task.handle_origin_piece(run, next.first, rig.now),
+            Some(next) => rig.task.handle_upstream_piece(run, next.first, rig.now),
             None => rig.task.handle_timeout(rig.now),
         }
     }
@@ -716,7 +716,7 @@ fn a_partial_read_fetches_only_its_parts() {
     let actions = rig.actions();
     assert_eq!(fetches(&actions), [(RunId(1), run_of(7, 1))]);
     rig.task
-        .handle_origin_piece(RunId(1), PieceIndex(7), rig.now);
+        .handle_upstream_piece(RunId(1), PieceIndex(7), rig.now);
     rig.reported(HOME, 1, LeaseState::Over);
     rig.pass(Duration::from_secs(3));
     assert!(rig.task.has_all_wanted_pieces() && fetches(&rig.actions()).is_empty());
@@ -729,7 +729,7 @@ fn a_partial_read_fetches_only_its_parts() {
     assert_eq!(rig.count(|action| matches!(action, Action::Stop { .. })), 0);
     for piece in [20, 21] {
         rig.task
-            .handle_origin_piece(RunId(2), PieceIndex(piece), rig.now);
+            .handle_upstream_piece(RunId(2), PieceIndex(piece), rig.now);
     }
     let actions = rig.actions();
     assert!(

@@ -35,7 +35,7 @@ fn a_home_that_returns_from_a_stall_delays_nobody() {
             net.push(Duration::from_millis(ms), home, NetEvent::Freeze(false));
         });
         assert!(
-            copies < 1.01 && stall < times::PAUSE,
+            copies < 1.01 && stall < times::BACKOFF,
             "{ms}: {copies} {stall:?}"
         );
     }

@@ -279,7 +279,7 @@ impl Net {
     /// The pieces that a node holds.
     pub(super) fn have(&self, node: usize) -> &Bitmap {
         let pull = self.cores[node].pull(&self.id);
-        pull.map_or(&self.nodes[node].stored, |pull| pull.task.have())
+        pull.map_or(&self.nodes[node].stored, |pull| pull.downloader.have())
     }
 
     fn is_apart(&self, one: usize, other: usize) -> bool {

@@ -68,7 +68,7 @@ fn a_registry_that_is_slow_throughout_costs_one_more_request() {
 fn a_slow_response_goes_on_if_the_registry_refuses_another() {
     let mut net = Net::new(1, 60, 1);
     net.origin_time = Duration::from_millis(800);
-    net.refuses_from = Some(net.now + times::PAUSE);
+    net.refuses_from = Some(net.now + times::BACKOFF);
     net.run();
     assert_eq!((net.requests, net.fetched()), (1, 60));
 }

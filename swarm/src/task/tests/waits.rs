@@ -66,7 +66,7 @@ fn a_live_holder_that_gives_no_turn_does_not_cost_a_wait_for_each_piece() {
                     let response = home.report_piece(me, &request, now).unwrap();
                     task.handle_reported(at, request.lease, response, now);
                 }
-                Action::Fetch { run, pieces, .. } => task.handle_origin_pieces(run, pieces, now),
+                Action::Fetch { run, pieces, .. } => task.handle_upstream_pieces(run, pieces, now),
                 _ => {}
             }
         }

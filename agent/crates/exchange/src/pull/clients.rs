@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use darter_common::registry::RegistryPath;
 use darter_common::url::redact;
 use darter_swarm::times;
-use darter_tracker::RegistryTag;
+use darter_tracker::UpstreamKey;
 use darter_upstream::claims;
 use darter_upstream::{CredentialHash, FileVersion, UpstreamRequest};
 
@@ -36,9 +36,9 @@ const SLOW_RESPONSE: Duration = Duration::from_secs(10);
 pub(crate) struct PullClient {
     /// The client's URL and headers.
     pub(super) request: UpstreamRequest,
-    /// An opaque hash of the URL and the user, which is sent to the home. It is no image tag. When
-    /// an upstream rate-limits one member, the home pauses all members with the same tag.
-    pub(super) tag: RegistryTag,
+    /// An opaque hash of the URL and the user, which is sent to the home. When
+    /// an upstream rate-limits one member, the home pauses all members with the same key.
+    pub(super) key: UpstreamKey,
     credential: CredentialHash,
 }
 
@@ -46,23 +46,23 @@ impl PullClient {
     pub(super) fn new(request: UpstreamRequest) -> Self {
         let credential = request.credential_hash();
         Self {
-            tag: tag(&request, credential),
+            key: key(&request, credential),
             credential,
             request,
         }
     }
 
     /// Returns a hash that identifies only the client's upstream.
-    pub(super) fn server_tag(&self) -> RegistryTag {
-        RegistryTag::of(authority(&self.request))
+    pub(super) fn server_key(&self) -> UpstreamKey {
+        UpstreamKey::of(authority(&self.request))
     }
 
     /// Returns a hash that identifies the client's upstream and user. Without a readable user name,
     /// the hash depends on the credentials, so it must not leave this node.
-    pub(super) fn account_tag(&self) -> RegistryTag {
+    pub(super) fn account_key(&self) -> UpstreamKey {
         let user = claims::user_name(&self.request.headers).ok_or(self.credential);
-        let RegistryTag(server) = self.server_tag();
-        RegistryTag(BuildHasherDefault::<DefaultHasher>::new().hash_one((server, user)))
+        let UpstreamKey(server) = self.server_key();
+        UpstreamKey(BuildHasherDefault::<DefaultHasher>::new().hash_one((server, user)))
     }
 
     /// Returns whether the upstream sees the same URL and credentials from both clients.
@@ -98,10 +98,10 @@ pub(super) fn file_name(request: &UpstreamRequest) -> String {
     redact(format_args!("{host}{}", request.url.path()))
 }
 
-/// Returns the [`PullClient::tag`] of a URL and its user. No secret goes into it, because a member
-/// could test guesses against the hash. A user without a readable name thus gets a random tag,
+/// Returns the [`PullClient::key`] of a URL and its user. No secret goes into it, because a member
+/// could test guesses against the hash. A user without a readable name thus gets a random key,
 /// which no other client shares.
-fn tag(request: &UpstreamRequest, credential: CredentialHash) -> RegistryTag {
+fn key(request: &UpstreamRequest, credential: CredentialHash) -> UpstreamKey {
     let url = &request.url;
     let user = if redact(url) != url.to_string() {
         // The URL has a secret in it.
@@ -112,8 +112,8 @@ fn tag(request: &UpstreamRequest, credential: CredentialHash) -> RegistryTag {
         claims::user_name(&request.headers).map(|name| format!("{name}@"))
     };
     match user.zip(url.authority()) {
-        Some((user, host)) => RegistryTag::of(&format!("{user}{host}{}", url.path())),
-        None => RegistryTag(rand::random()),
+        Some((user, host)) => UpstreamKey::of(&format!("{user}{host}{}", url.path())),
+        None => UpstreamKey(rand::random()),
     }
 }
 
@@ -139,9 +139,9 @@ pub(super) struct PullClients {
     has_refusal: bool,
     /// The number of consecutive responses, up to the last, that were slow to begin.
     slow_responses: u32,
-    /// The [`PullClient::tag`] of the client whose request last failed with no other client to
-    /// replace it. A pause that this node reports to the home names this tag.
-    pub(super) last_paused_tag: RegistryTag,
+    /// The [`PullClient::key`] of the client whose request last failed with no other client to
+    /// replace it. A pause that this node reports to the home names this key.
+    pub(super) last_paused_key: UpstreamKey,
 }
 
 impl PullClients {
@@ -177,7 +177,7 @@ impl PullClients {
         };
         let replaced = newest_first()
             .find(|(_, known)| known.has_failed)
-            .or_else(|| newest_first().find(|(_, known)| known.client.tag == new.tag))
+            .or_else(|| newest_first().find(|(_, known)| known.client.key == new.key))
             .or_else(|| {
                 newest_first().min_by_key(|(_, known)| Reverse(count_with_same_url(known)))
             });
@@ -232,12 +232,12 @@ impl PullClients {
         }
     }
 
-    /// Records a pause that the home has announced for the clients with this [`PullClient::tag`].
-    pub(super) fn pause(&mut self, tag: RegistryTag, until: Instant) {
+    /// Records a pause that the home has announced for the clients with this [`PullClient::key`].
+    pub(super) fn pause(&mut self, key: UpstreamKey, until: Instant) {
         for known in self
             .queue
             .iter_mut()
-            .filter(|known| known.client.tag == tag)
+            .filter(|known| known.client.key == key)
         {
             known.ready_at = known.ready_at.max(until);
         }
@@ -261,7 +261,7 @@ impl PullClients {
             let is_due = if known.client.is_same(silent) {
                 // The home pauses this client while its request gets no response, so `ready_at`
                 // does not count.
-                known.asked_again_at > Some(since + times::PAUSE)
+                known.asked_again_at > Some(since + times::BACKOFF)
             } else {
                 known.ready_at <= now
             };
@@ -396,7 +396,7 @@ mod tests {
         clients.record_failure(&pull_client("alice"), at(4));
         assert!(!clients.add(pull_client("bob"), at(5)));
         assert_eq!(best(&clients), "alice");
-        clients.pause(pull_client("alice").tag, at(20));
+        clients.pause(pull_client("alice").key, at(20));
         assert!(clients.add(pull_client("carol"), at(6)));
         clients.record_refusal(&pull_client("carol"));
         assert_eq!(best(&clients), "alice");
@@ -441,23 +441,23 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_names_the_url_and_the_user_but_no_secret() {
-        let tag = |host, authorization: &str| {
+    fn a_key_names_the_url_and_the_user_but_no_secret() {
+        let key = |host, authorization: &str| {
             let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())]);
             let upstream_request = UpstreamRequest {
                 headers,
                 ..upstream_request(host)
             };
-            PullClient::new(upstream_request).tag
+            PullClient::new(upstream_request).key
         };
         // a:1, a:2 and b:1
         let [one, other_password, other_user] = ["Basic YTox", "Basic YToy", "Basic Yjox"];
-        assert_eq!(tag("r", one), tag("r", other_password));
-        assert_ne!(tag("r", one), tag("r", other_user));
-        assert_ne!(tag("r", one), tag("s", one));
-        assert_ne!(tag("r", one), pull_client("r").tag);
-        assert_eq!(pull_client("r").tag, pull_client("r").tag);
-        assert_ne!(tag("r", "Bearer opaque"), tag("r", "Bearer opaque"));
+        assert_eq!(key("r", one), key("r", other_password));
+        assert_ne!(key("r", one), key("r", other_user));
+        assert_ne!(key("r", one), key("s", one));
+        assert_ne!(key("r", one), pull_client("r").key);
+        assert_eq!(pull_client("r").key, pull_client("r").key);
+        assert_ne!(key("r", "Bearer opaque"), key("r", "Bearer opaque"));
     }
 
     #[test]

@@ -349,13 +349,14 @@ impl RequestedBlob {
             return false;
         };
         let request = RegisterRequest::new(task, None, None);
-        let Ok(Ok(response)) = timeout(times::PAUSE, tracker.register(home, request)).await else {
+        let Ok(Ok(response)) = timeout(times::BACKOFF, tracker.register(home, request)).await
+        else {
             return false;
         };
         // The registration was only a question, so it is withdrawn unless a pull has started.
         if self.pulls.running.get(&task).is_none() {
             let withdrawn = tracker.service_down(home, ServiceDownRequest { task });
-            let _ = timeout(times::PAUSE, withdrawn).await;
+            let _ = timeout(times::BACKOFF, withdrawn).await;
         }
         let is_same_length = response
             .geometry

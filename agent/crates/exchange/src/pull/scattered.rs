@@ -128,7 +128,7 @@ impl Run {
             }
         }
         // A body that is read to its end leaves its connection to the next request.
-        let _ = tokio::time::timeout(times::PAUSE, body.try_next()).await;
+        let _ = tokio::time::timeout(times::BACKOFF, body.try_next()).await;
         Ok(())
     }
 }

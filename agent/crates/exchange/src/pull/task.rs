@@ -131,8 +131,8 @@ impl PullIo {
             file_length: client
                 .and_then(|client| client.request.part)
                 .map(|part| part.of),
-            upstream: client.map(PullClient::server_tag).unwrap_or_default(),
-            credentials: client.map(PullClient::account_tag).unwrap_or_default(),
+            upstream: client.map(PullClient::server_key).unwrap_or_default(),
+            credentials: client.map(PullClient::account_key).unwrap_or_default(),
             seed: rand::random(),
         };
         blob.mark_wanted(start.wanted_pieces.as_ref());
@@ -274,19 +274,19 @@ impl PullIo {
             PullEvent::RunPieces(run, pieces) => {
                 self.record_run_progress(run, now);
                 node.with_downloader(task, now, |downloader| {
-                    downloader.handle_origin_pieces(run, pieces, now)
+                    downloader.handle_upstream_pieces(run, pieces, now)
                 });
             }
             PullEvent::RunProgress(run) => {
                 self.record_run_progress(run, now);
                 node.with_downloader(task, now, |downloader| {
-                    downloader.handle_origin_progress(run, now)
+                    downloader.handle_upstream_progress(run, now)
                 });
             }
             PullEvent::RunAwaitsHeaders(run) => {
                 self.probe_others(run, node, now);
                 node.with_downloader(task, now, |downloader| {
-                    downloader.handle_origin_preparing(run, now)
+                    downloader.handle_upstream_preparing(run, now)
                 });
             }
             PullEvent::RunFailed(run, error) => self.handle_run_failure(run, *error, node, now),

@@ -3,8 +3,7 @@
 //! An upstream may answer a HEAD and refuse the content, for example to credentials that may only
 //! push. A check with `by_get` therefore asks for the first byte.
 //!
-//! A *verdict* in this file is the result of one check, an `AccessResult`. A *gateway* is a reverse
-//! proxy in front of the upstream.
+//! A *gateway* is a reverse proxy in front of the upstream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +68,7 @@ pub(super) async fn item(
     let final_status = begins_pull.then_some(StatusCode::UNAUTHORIZED);
     let followed = match send_check(upstream, request, by_get, final_status).await {
         Ok(followed) => followed,
-        Err(error) => return error_verdict(error),
+        Err(error) => return result_of_error(error),
     };
     let head = async || {
         let head = upstream.follow(&Method::HEAD, request, None).await;
@@ -78,16 +77,16 @@ pub(super) async fn item(
     };
     let status = followed.response.status();
     if !status.is_success() {
-        let verdict = refusal_verdict(followed).await;
+        let access_result = result_of_refusal(followed).await;
         // The registry may object only to the range. The client's own request is then forwarded,
         // and gets the real response.
         let may_be_about_range = !item.is_manifest
-            && (verdict.is_about_request()
+            && (access_result.is_about_request()
                 || status == StatusCode::FORBIDDEN && head().await.is_some());
         return if may_be_about_range {
             AccessResult::PassThrough
         } else {
-            verdict
+            access_result
         };
     }
     let mut headers = forwarded_headers(followed.response.headers());
@@ -110,7 +109,7 @@ pub(super) async fn item(
 }
 
 /// Checks access to a file with its upstream. If the upstream redirects to a path without a query
-/// on the same server, the verdict has that path in `Content-Location`. After any redirect, it also
+/// on the same server, the result has that path in `Content-Location`. After any redirect, it also
 /// has the header in which [`destination`] records where the redirects have led, unless they have
 /// changed only the scheme or a signature.
 pub(crate) async fn file(
@@ -123,10 +122,10 @@ pub(crate) async fn file(
     let final_status = has_credentials.then_some(StatusCode::UNAUTHORIZED);
     let followed = match send_check(upstream, request, by_get, final_status).await {
         Ok(followed) => followed,
-        Err(error) => return error_verdict(error),
+        Err(error) => return result_of_error(error),
     };
     if !followed.response.status().is_success() {
-        return refusal_verdict(followed).await;
+        return result_of_refusal(followed).await;
     }
     let length = followed.blob_length();
     let mut headers = followed.response.headers().clone();
@@ -235,8 +234,8 @@ async fn is_content(
     timeout(MESSAGE_TIMEOUT, hashed).await == Ok(Some(true))
 }
 
-/// Returns the verdict for a response that is no success.
-async fn refusal_verdict(followed: FollowedResponse) -> AccessResult {
+/// Returns the result for a response that is no success.
+async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
     // If the host behind a redirect refuses, the client gets the redirect, so that it can sign in
     // there itself. That host may be another registry, at which the agent signs in anonymously. Its
     // refusal then says nothing about the client's credentials.
@@ -260,13 +259,13 @@ async fn refusal_verdict(followed: FollowedResponse) -> AccessResult {
     match followed.into_error().await {
         UpstreamError::Refused { response, .. } => AccessResult::Refused(*response),
         // For example, an empty blob has no first byte.
-        error => error_verdict(error),
+        error => result_of_error(error),
     }
 }
 
-/// Maps an error to a verdict. Unless the registry is unavailable, the request passes through so
+/// Maps an error to a result. Unless the registry is unavailable, the request passes through so
 /// that the client sees the real error.
-fn error_verdict(error: UpstreamError) -> AccessResult {
+fn result_of_error(error: UpstreamError) -> AccessResult {
     // A rate-limiting or overloaded registry has neither granted nor refused access.
     if error.is_outage() {
         AccessResult::Unavailable(Arc::new(error))

@@ -18,9 +18,9 @@ use http::header::{CACHE_CONTROL, PRAGMA, RANGE};
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
+use super::access_cache::cacheable;
 use super::grant_cache::{CachedGrant, GrantCache};
 use super::query::AccessResult;
-use super::verdicts::cacheable;
 use crate::range;
 
 /// How long a check is valid, counted from its request. A change or a revocation shows within this
@@ -80,8 +80,8 @@ impl FileChecks {
         let first = async || reusable(own.insert(ask.as_mut().await));
         let grant = check.grant.get_or_init(first).await.clone();
         match (own, grant) {
-            (Some(verdict), _) => verdict,
-            (None, Some(verdict)) if Instant::now() < expires_at => verdict,
+            (Some(access_result), _) => access_result,
+            (None, Some(access_result)) if Instant::now() < expires_at => access_result,
             _ => ask.await,
         }
     }
@@ -119,9 +119,9 @@ impl FileChecks {
     }
 }
 
-/// Returns the verdict if it is a grant that may cover further requests.
-fn reusable(verdict: &AccessResult) -> Option<AccessResult> {
-    let AccessResult::Granted { headers, .. } = verdict else {
+/// Returns the result if it is a grant that may cover further requests.
+fn reusable(access_result: &AccessResult) -> Option<AccessResult> {
+    let AccessResult::Granted { headers, .. } = access_result else {
         return None;
     };
     // Without a version, a fetch would not notice a change.
@@ -131,7 +131,7 @@ fn reusable(verdict: &AccessResult) -> Option<AccessResult> {
     if !is_reusable {
         return None;
     }
-    cacheable(verdict.clone())
+    cacheable(access_result.clone())
 }
 
 /// Hashes the check's method, and the headers that all ranges of one client have in common.

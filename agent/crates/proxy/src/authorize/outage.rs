@@ -23,10 +23,10 @@ use darter_facts::fact::{
 use darter_tracker::Digest;
 use tokio::time::timeout;
 
+use super::access_cache::GRANT_TTL;
 use super::grantee_names::{GranteeName, PasswordHasher};
 use super::principal::{OutageIdentity, unix_time};
 use super::query::Repository;
-use super::verdicts::GRANT_TTL;
 use crate::background::BackgroundTasks;
 
 /// The number of grants that may wait for the slow hash of their credentials. A further one is not

@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use http::Response;
 use http::header::CONTENT_TYPE;
 
-use super::verdicts::REFUSAL_TTL;
+use super::access_cache::REFUSAL_TTL;
 use super::*;
 
 const BLOB: &[u8] = b"0123456789";
@@ -101,9 +101,9 @@ impl AuthorizerFixture {
         item: RepositoryItem,
     ) -> AccessResult {
         let repository = self.repository(name);
-        let verdict = self.authorizer.check(origin, &repository, item).await;
-        if !matches!(verdict, AccessResult::Unavailable(_)) {
-            return verdict;
+        let access_result = self.authorizer.check(origin, &repository, item).await;
+        if !matches!(access_result, AccessResult::Unavailable(_)) {
+            return access_result;
         }
         let identity = Principal::of(origin).identity;
         let outage_grants = &self.authorizer.outage_grants;
@@ -118,7 +118,7 @@ impl AuthorizerFixture {
             item.digest,
         );
         let StaleAccess::Granted(fact) = cover.await else {
-            return verdict;
+            return access_result;
         };
         let (length, headers) = match fact.value() {
             Some(FactValue::Manifest(it)) => (
@@ -217,15 +217,15 @@ async fn switchable_registry() -> (AuthorizerFixture, Arc<AtomicU16>) {
     (fixture.await, status)
 }
 
-fn granted(verdict: &AccessResult) -> u64 {
-    match verdict {
+fn granted(access_result: &AccessResult) -> u64 {
+    match access_result {
         AccessResult::Granted { length, .. } => *length,
         other => panic!("{other:?}"),
     }
 }
 
-fn refused(verdict: AccessResult) -> Response<Bytes> {
-    match verdict {
+fn refused(access_result: AccessResult) -> Response<Bytes> {
+    match access_result {
         AccessResult::Refused(answer) => answer,
         other => panic!("{other:?}"),
     }
@@ -243,9 +243,9 @@ async fn advance_clock(time: Duration) {
 async fn each_client_gets_what_the_registry_would_give_it() {
     let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, alice_only).await;
     for _ in 0..3 {
-        let verdict = fixture.ask(ALICE, "a", 'd').await;
-        assert_eq!(granted(&verdict), LENGTH);
-        let AccessResult::Granted { headers, .. } = verdict else {
+        let access_result = fixture.ask(ALICE, "a", 'd').await;
+        assert_eq!(granted(&access_result), LENGTH);
+        let AccessResult::Granted { headers, .. } = access_result else {
             unreachable!()
         };
         assert_eq!(
@@ -294,8 +294,12 @@ async fn one_byte_shows_that_a_repository_is_public() {
 #[tokio::test]
 async fn concurrent_checks_share_one_request() {
     let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, alice_only).await;
-    let verdicts = join_all((0..100).map(|_| fixture.ask(ALICE, "a", 'd'))).await;
-    assert!(verdicts.iter().all(|verdict| granted(verdict) == LENGTH));
+    let access_results = join_all((0..100).map(|_| fixture.ask(ALICE, "a", 'd'))).await;
+    assert!(
+        access_results
+            .iter()
+            .all(|access_result| granted(access_result) == LENGTH)
+    );
     assert_eq!(fixture.request_count(), 1);
     assert!(fixture.authorizer.in_flight.is_empty());
 
@@ -304,10 +308,10 @@ async fn concurrent_checks_share_one_request() {
         ScriptedReply::Say(reply(500, &[], b""))
     })
     .await;
-    for verdict in join_all((0..100).map(|_| fixture.ask(ALICE, "a", 'd'))).await {
+    for access_result in join_all((0..100).map(|_| fixture.ask(ALICE, "a", 'd'))).await {
         assert!(
-            matches!(verdict, AccessResult::Unavailable(_)),
-            "{verdict:?}"
+            matches!(access_result, AccessResult::Unavailable(_)),
+            "{access_result:?}"
         );
     }
     assert_eq!(fixture.request_count(), 1);
@@ -357,12 +361,15 @@ async fn a_slow_check_gives_way_to_the_request_under_deny() {
     // No more data will arrive, so the clock can jump to the next timer.
     tokio::time::pause();
     let began = Instant::now();
-    let verdict = pending.await;
+    let access_result = pending.await;
     assert!(
         began.elapsed() < 2 * KNOWN_CONTENT_TIMEOUT,
         "timers are rounded up"
     );
-    assert!(matches!(verdict, AccessResult::PassThrough), "{verdict:?}");
+    assert!(
+        matches!(access_result, AccessResult::PassThrough),
+        "{access_result:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -410,9 +417,9 @@ async fn after_a_refusal_a_password_needs_another_byte() {
 async fn a_manifest_grants_its_blobs_to_its_recipient() {
     let fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, alice_only).await;
     fixture.show_manifest(BOB, "a", 'd', 77);
-    let verdict = fixture.ask(BOB, "a", 'd').await;
-    assert_eq!((granted(&verdict), fixture.request_count()), (77, 0));
-    let AccessResult::Granted { headers, .. } = verdict else {
+    let access_result = fixture.ask(BOB, "a", 'd').await;
+    assert_eq!((granted(&access_result), fixture.request_count()), (77, 0));
+    let AccessResult::Granted { headers, .. } = access_result else {
         unreachable!()
     };
     for (name, value) in [
@@ -484,11 +491,11 @@ async fn when_the_registry_is_down_the_policy_decides() {
             }
         }
         advance_clock(CREDENTIALS_TTL).await;
-        let verdict = fixture.ask(ALICE, "a", 'd').await;
+        let access_result = fixture.ask(ALICE, "a", 'd').await;
         assert_eq!(
-            matches!(verdict, AccessResult::Granted { .. }),
+            matches!(access_result, AccessResult::Granted { .. }),
             policy == WhenRegistryDown::Allow,
-            "{verdict:?}"
+            "{access_result:?}"
         );
     }
 }
@@ -557,14 +564,17 @@ async fn a_filtered_address_is_not_an_outage() {
         body.as_bytes(),
         Instant::now(),
     );
-    let verdict = authorizer
+    let access_result = authorizer
         .check(
             &origin(&registry.url("/v2/a/blobs/d"), ALICE),
             &repository,
             RepositoryItem::blob(digest('d')),
         )
         .await;
-    assert!(matches!(&verdict, AccessResult::PassThrough), "{verdict:?}");
+    assert!(
+        matches!(&access_result, AccessResult::PassThrough),
+        "{access_result:?}"
+    );
     assert_eq!(registry.connections(), 0);
 }
 
@@ -577,8 +587,11 @@ async fn a_refused_range_leaves_the_client_to_the_registry() {
                 None => serve_blob(seen),
             })
             .await;
-        let verdict = fixture.ask(ALICE, "a", 'd').await;
-        assert!(matches!(verdict, AccessResult::PassThrough), "{status}");
+        let access_result = fixture.ask(ALICE, "a", 'd').await;
+        assert!(
+            matches!(access_result, AccessResult::PassThrough),
+            "{status}"
+        );
     }
 }
 
@@ -590,8 +603,11 @@ async fn a_head_does_not_overrule_a_get() {
         _ => ScriptedReply::Close(reply(200, &[("transfer-encoding", "chunked")], b"")),
     })
     .await;
-    let verdict = fixture.ask(ALICE, "a", 'd').await;
-    assert!(matches!(verdict, AccessResult::PassThrough), "{verdict:?}");
+    let access_result = fixture.ask(ALICE, "a", 'd').await;
+    assert!(
+        matches!(access_result, AccessResult::PassThrough),
+        "{access_result:?}"
+    );
 }
 
 #[tokio::test]
@@ -655,12 +671,12 @@ async fn unknown_length_or_other_content_passes_through() {
             ScriptedReply::Close(bytes.clone())
         })
         .await;
-        let verdict = fixture.ask(ALICE, "a", 'd').await;
+        let access_result = fixture.ask(ALICE, "a", 'd').await;
         // The HTTP client already rejects a non-numeric length.
-        let broken = headers[0].1 == "ten" && matches!(verdict, AccessResult::Unavailable(_));
+        let broken = headers[0].1 == "ten" && matches!(access_result, AccessResult::Unavailable(_));
         assert!(
-            broken || matches!(verdict, AccessResult::PassThrough),
-            "{headers:?} {verdict:?}"
+            broken || matches!(access_result, AccessResult::PassThrough),
+            "{headers:?} {access_result:?}"
         );
     }
 }

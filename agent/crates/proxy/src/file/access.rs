@@ -44,9 +44,9 @@ pub(super) async fn describe(
     let is_new_password =
         has_password && file.url.query().is_none() && accepted.get(&account).is_none();
     let may_be_refused = is_new_password || accepted.get(&file.key()) == Some(false);
-    let verdict = check_file(&services.upstream, file, by_get || may_be_refused).await;
+    let access_result = check_file(&services.upstream, file, by_get || may_be_refused).await;
     accepted.lock().pop(&file.key());
-    match &verdict {
+    match &access_result {
         AccessResult::Granted { headers, .. } | AccessResult::UnknownLength { headers } => {
             accepted.insert(account, true);
             let needs_get = by_get || name::is_shared_as_public(file, headers);
@@ -67,7 +67,7 @@ pub(super) async fn describe(
         }
         _ => {}
     }
-    verdict
+    access_result
 }
 
 /// Returns whether the client may read `file`, which the swarm began to open at `started_at`.

@@ -82,8 +82,8 @@ impl HubRequest<'_> {
     pub(super) async fn can_read_first_byte(&self, file: &HubFile) -> Result<bool, Failure> {
         let upstream_request =
             agent_request(&self.client_request.upstream_request, file.url.clone());
-        let verdict = check_file(&self.services.upstream, &upstream_request, true).await;
-        Ok(match verdict {
+        let access_result = check_file(&self.services.upstream, &upstream_request, true).await;
+        Ok(match access_result {
             AccessResult::Granted { length, .. } => length == file.length,
             AccessResult::UnknownLength { headers } => headers.get(ETAG) == file.headers.get(ETAG),
             AccessResult::Unavailable(error) => return Err(error.into()),

@@ -90,7 +90,7 @@ async fn find_in_order(
     // needs no other node's grant.
     let has_own_verdict = match digest.filter(|_| client_request.is_get()) {
         Some(digest) if needs_get => granted_at(digest).is_some(),
-        Some(digest) => authorizer.has_manifest_verdict(repository, client, digest),
+        Some(digest) => authorizer.has_cached_access(repository, client, digest),
         None => false,
     };
     // The host name of an untrusted registry may lead to another server on each node, so its grants

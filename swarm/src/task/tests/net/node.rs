@@ -45,20 +45,20 @@ impl Net {
             }
             NetEvent::OriginBusy(run, left) => {
                 self.tell(node, |task| {
-                    task.handle_origin_failed(run, ErrorClass::Limited(left), now)
+                    task.handle_upstream_failed(run, ErrorClass::Limited(left), now)
                 });
             }
             NetEvent::OriginWhole(run) => {
                 self.tell(node, |task| {
-                    task.handle_origin_failed(run, ErrorClass::WholeOnly, now)
+                    task.handle_upstream_failed(run, ErrorClass::WholeOnly, now)
                 });
             }
             NetEvent::OriginWorks(run) if self.preparing_until.is_some_and(|until| now < until) => {
-                self.tell(node, |task| task.handle_origin_preparing(run, now));
+                self.tell(node, |task| task.handle_upstream_preparing(run, now));
                 self.push(times::PULSE, node, NetEvent::OriginWorks(run));
             }
             NetEvent::OriginPiece(run, piece) => {
-                self.tell(node, |task| task.handle_origin_piece(run, piece, now))
+                self.tell(node, |task| task.handle_upstream_piece(run, piece, now))
             }
             NetEvent::Left(ticket) => {
                 self.with(node, |core, view| {
@@ -174,7 +174,7 @@ impl Net {
                     }
                 }
             }
-            NodeOutput::Registry(_, action) => self.ask_registry(node, action),
+            NodeOutput::Upstream(_, action) => self.ask_registry(node, action),
             NodeOutput::Serve {
                 ticket, to, pieces, ..
             } => {
@@ -246,7 +246,7 @@ impl Net {
                     || self.refuses_from.is_some_and(|end| now >= end) =>
             {
                 self.tell(node, |task| {
-                    task.handle_origin_failed(run, ErrorClass::Refused, now)
+                    task.handle_upstream_failed(run, ErrorClass::Refused, now)
                 });
             }
             Action::Fetch { run, .. } if self.is_pausing() => {

@@ -206,7 +206,7 @@ async fn notify_others(
             transport,
             member,
             Open::Damage(notice(member.id)),
-            times::PAUSE,
+            times::BACKOFF,
         )
     });
     let replies: Vec<_> = members::ask_many(notices).collect().await;

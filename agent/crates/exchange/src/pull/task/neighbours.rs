@@ -127,7 +127,7 @@ impl PendingTurns {
     /// later.
     pub(super) fn drop_idle_streams(&mut self) {
         self.streams
-            .retain(|_, (_, since)| clock::since(*since) < times::PAUSE);
+            .retain(|_, (_, since)| clock::since(*since) < times::BACKOFF);
     }
 
     /// Cancels the requests for turns and pieces, and releases unused turns.

@@ -52,7 +52,7 @@ impl PullIo {
             return Some(Err(PullError::Abandoned));
         }
         let pull = node.pull(&self.id().task);
-        let has_exporters = pull.is_some_and(|pull| pull.task.has_exporters());
+        let has_exporters = pull.is_some_and(|pull| pull.downloader.has_exporters());
         let facts = PullConditions {
             has_served: self.pull_handle().has_served.load(Ordering::Acquire),
             has_neighbours: !self.sessions.is_empty() || has_exporters,

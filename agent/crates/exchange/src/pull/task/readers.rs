@@ -22,9 +22,9 @@ impl PullIo {
         if let Some(pull) = node.pull(&self.id().task) {
             let awaited = self.readers.positions.values().copied();
             *lock(&self.pull_handle().unavailable_pieces) = awaited
-                .filter(|piece| pull.task.is_unobtainable(*piece))
+                .filter(|piece| pull.downloader.is_unobtainable(*piece))
                 .collect();
-            if pull.task.is_rate_limited_alone(clock::now()) {
+            if pull.downloader.is_rate_limited_alone(clock::now()) {
                 self.pull_handle().rate_limited.notify_waiters();
             }
         }

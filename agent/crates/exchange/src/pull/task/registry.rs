@@ -73,11 +73,11 @@ impl PullIo {
         let Some(client) = self.clients.best().cloned() else {
             // No client has supplied credentials, or all were rejected.
             return node.with_downloader(&self.id().task, now, |downloader| {
-                downloader.handle_origin_failed(run, ErrorClass::Refused, now);
+                downloader.handle_upstream_failed(run, ErrorClass::Refused, now);
             });
         };
         let pull = node.pull(&self.id().task);
-        let scattered = pull.and_then(|pull| pull.task.scattered_run(run));
+        let scattered = pull.and_then(|pull| pull.downloader.scattered_run(run));
         let upstream_request = client.request.clone();
         let is_awaited = self.pull_handle().is_awaited(pieces);
         let (credits, granted) = mpsc::channel(CREDITS_MAX as usize);
@@ -153,7 +153,7 @@ impl PullIo {
     /// more. The run stays open, because its upstream may only be slow.
     pub(super) fn probe_others(&mut self, run: RunId, node: &Node, now: Instant) {
         let pull = node.pull(&self.id().task);
-        let is_awaited = pull.is_some_and(|pull| pull.task.neighbours().next().is_some());
+        let is_awaited = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
         let Some(open) = self.runs.get_mut(&run).filter(|open| open.is_silent(now)) else {
             return;
         };
@@ -221,7 +221,7 @@ impl PullIo {
             open.job.abort();
             self.clients.record_failure(&open.client, now);
             node.with_downloader(&self.id().task, now, |downloader| {
-                downloader.handle_origin_failed(run, ErrorClass::Down, now);
+                downloader.handle_upstream_failed(run, ErrorClass::Down, now);
             });
         }
         self.reset_backoff(node, now);
@@ -244,7 +244,7 @@ impl PullIo {
         let error_class = error.error_class();
         let is_optional_run = node
             .pull(&task)
-            .is_some_and(|pull| pull.task.is_optional_run(run));
+            .is_some_and(|pull| pull.downloader.is_optional_run(run));
         let cause = error_chain(&error);
         let is_news = !is_optional_run && cause != self.status.last_error;
         self.span
@@ -259,7 +259,7 @@ impl PullIo {
             _ if matches!(error, UpstreamError::Mismatch) => return self.status.fail(error.into()),
             _ if is_optional_run || is_uncached => {
                 return node.with_downloader(&task, now, |downloader| {
-                    downloader.handle_origin_failed(run, error_class, now)
+                    downloader.handle_upstream_failed(run, error_class, now)
                 });
             }
             ErrorClass::WholeOnly | ErrorClass::Unsuited => {
@@ -275,9 +275,9 @@ impl PullIo {
             }
         }
         if !self.clients.has_replaced(&client) {
-            self.clients.last_paused_tag = client.tag;
+            self.clients.last_paused_key = client.key;
             return node.with_downloader(&task, now, |downloader| {
-                downloader.handle_origin_failed(run, error_class, now)
+                downloader.handle_upstream_failed(run, error_class, now)
             });
         }
         node.with_downloader(&task, now, |downloader| {
@@ -288,13 +288,13 @@ impl PullIo {
         }
     }
 
-    /// Adds what the node does not know to a call to the home: the tag ([`PullClient::tag`]) of the
+    /// Adds what the node does not know to a call to the home: the key ([`PullClient::key`]) of the
     /// client whose request is used, and whether the next request to the upstream may be the last
     /// that succeeds, for example because a token expires (`PullClients::may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
         match call {
             Call::PullPiece(request) => {
-                request.registry = Added(self.clients.best().map(|best| best.tag));
+                request.registry = Added(self.clients.best().map(|best| best.key));
                 if request.can_fetch && self.clients.may_be_last(WallTime::now().into()) {
                     Mark::Last.put(&mut request.lacking);
                 }
@@ -303,8 +303,8 @@ impl PullIo {
                 if let Added(Some(pause)) = &mut request.pause {
                     let waiting = self.runs.values().find(|open| open.received_at.is_none());
                     pause.registry = match waiting {
-                        Some(open) if !request.release => open.client.tag,
-                        _ => self.clients.last_paused_tag,
+                        Some(open) if !request.release => open.client.key,
+                        _ => self.clients.last_paused_key,
                     };
                 }
             }
@@ -324,7 +324,7 @@ impl PullIo {
                 self.account().record_reason(UpstreamReason::OtherPieceSize);
             }
             Reply::Pulled(PullPieceResponse::Lease(lease))
-                if pull.task.is_offered(lease.pieces.first) =>
+                if pull.downloader.is_offered(lease.pieces.first) =>
             {
                 self.account().record_reason(UpstreamReason::PeersSlow);
             }
@@ -334,12 +334,12 @@ impl PullIo {
                 ..
             }) => {
                 let Added(Some(pause)) = *paused else { return };
-                let left = pause.left.min(times::PAUSE_MAX);
+                let left = pause.left.min(times::BACKOFF_MAX);
                 let now = clock::now();
                 self.clients.pause(pause.registry, now + left);
                 let best = self.clients.best();
-                if best.is_some_and(|best| best.tag != pause.registry) {
-                    // Ask the home again as soon as possible. That call has the tag of the other
+                if best.is_some_and(|best| best.key != pause.registry) {
+                    // Ask the home again as soon as possible. That call has the key of the other
                     // client, which this pause does not cover.
                     *paused = Added::default();
                     *retry_after = Duration::ZERO;
@@ -347,7 +347,7 @@ impl PullIo {
                     // Only a long pause counts as the upstream's own. The home also announces short
                     // pauses while an upstream is preparing its response to another member.
                     node.with_downloader(&self.id().task, now, |downloader| {
-                        downloader.handle_origin_paused(left, now)
+                        downloader.handle_upstream_paused(left, now)
                     });
                 }
             }

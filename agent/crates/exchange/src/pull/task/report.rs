@@ -56,7 +56,7 @@ impl PullIo {
         let others = node
             .pull(blob.task())
             .into_iter()
-            .flat_map(|pull| pull.task.neighbours())
+            .flat_map(|pull| pull.downloader.neighbours())
             .map(|(node, offers)| piece_log.holder(node, offers));
         PullSnapshot {
             task: blob.task().to_string(),
@@ -132,7 +132,7 @@ impl PullIo {
                 calls.wait().await;
             };
             // Peers that miss these messages find out with their next request.
-            let _ = tokio::time::timeout(times::PAUSE, closing).await;
+            let _ = tokio::time::timeout(times::BACKOFF, closing).await;
             jobs.shutdown().await;
             drop(entry);
         });

@@ -61,8 +61,9 @@ impl PullReaders {
         if prefetching || !self.positions.is_empty() {
             self.idle_since = None;
         } else if is_prefetch_cancelled {
-            // The pull waits only `times::PAUSE`, in case the client is about to request the blob.
-            let backdated = now.checked_sub(times::TIMEOUT - times::PAUSE);
+            // The pull waits only `times::BACKOFF`, in case the client is about to request the
+            // blob.
+            let backdated = now.checked_sub(times::TIMEOUT - times::BACKOFF);
             self.idle_since.get_or_insert(backdated.unwrap_or(now));
         } else {
             self.idle_since.get_or_insert(now);

@@ -15,8 +15,8 @@ impl PullIo {
         let Some(pull) = node.pull(&self.id().task) else {
             return;
         };
-        if let Some(piece) = self.next_needed_piece(&pull.task) {
-            let wait = self.wait_for(piece, &pull.task, now);
+        if let Some(piece) = self.next_needed_piece(&pull.downloader) {
+            let wait = self.wait_for(piece, &pull.downloader, now);
             self.account()
                 .record_wait(wait, self.status.started_at, now);
         }

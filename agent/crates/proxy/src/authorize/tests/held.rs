@@ -154,11 +154,11 @@ async fn outage_policy_covers_manifests_and_their_blobs() {
                 ),
             }
             fixture.hold_manifest(client, 'd', 'e');
-            let verdict = fixture.ask(client, "a", 'e').await;
+            let access_result = fixture.ask(client, "a", 'e').await;
             assert_eq!(
-                matches!(verdict, AccessResult::Granted { length: 5, .. }),
+                matches!(access_result, AccessResult::Granted { length: 5, .. }),
                 allowed,
-                "{policy:?} {client:?} {verdict:?}"
+                "{policy:?} {client:?} {access_result:?}"
             );
             assert!(
                 matches!(
@@ -237,10 +237,13 @@ async fn a_token_counts_until_it_expires_and_displaces_no_password() {
     status.store(500, Ordering::SeqCst);
     granted(&fixture.ask(ALICE, "a", 'd').await);
     for (expires, is_served) in [(1, false), (u64::MAX, true)] {
-        let verdict = fixture
+        let access_result = fixture
             .ask(&[("authorization", &token(expires))], "b", 'd')
             .await;
-        assert_eq!(matches!(verdict, AccessResult::Granted { .. }), is_served);
+        assert_eq!(
+            matches!(access_result, AccessResult::Granted { .. }),
+            is_served
+        );
     }
 }
 
@@ -250,17 +253,20 @@ async fn a_sign_in_page_is_no_grant() {
         let page = move |seen: &SeenRequest| serve(seen, BLOB, &[("content-type", kind)]);
         let mut fixture = AuthorizerFixture::start(WhenRegistryDown::Seen, page).await;
         fixture.show_manifest(ALICE, "a", 'd', LENGTH);
-        for verdict in [
+        for access_result in [
             fixture.ask(BOB, "a", 'd').await,
             fixture.ask_manifest(BOB, 'e').await,
         ] {
-            assert!(matches!(verdict, AccessResult::PassThrough), "{verdict:?}");
+            assert!(
+                matches!(access_result, AccessResult::PassThrough),
+                "{access_result:?}"
+            );
         }
         fixture.registry.stop().await;
-        let verdict = fixture.ask(BOB, "a", 'd').await;
+        let access_result = fixture.ask(BOB, "a", 'd').await;
         assert!(
-            matches!(verdict, AccessResult::Unavailable(_)),
-            "{verdict:?}"
+            matches!(access_result, AccessResult::Unavailable(_)),
+            "{access_result:?}"
         );
     }
 }

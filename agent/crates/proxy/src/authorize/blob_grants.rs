@@ -11,9 +11,9 @@ use darter_common::table::LruTable;
 use darter_tracker::Digest;
 use tokio::time::Instant;
 
+use super::access_cache::GRANT_TTL;
 use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
-use super::verdicts::GRANT_TTL;
 
 /// The number of identities that are remembered. The least recently used is forgotten, and must
 /// prove its access to blobs again.

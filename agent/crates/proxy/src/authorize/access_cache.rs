@@ -1,5 +1,5 @@
-//! The cache of registries' grants and refusals ([`AccessResult`], which is unrelated to the
-//! verdict on an upstream's health). It reads no clock: callers pass in the time.
+//! The cache of registries' grants and refusals ([`AccessResult`]). It reads no clock:
+//! callers pass in the time.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 
 /// Cached results.
 pub(super) struct AccessCache {
-    verdicts: GrantCache<AccessQuery, AccessResult>,
+    access_results: GrantCache<AccessQuery, AccessResult>,
     /// When each client was last refused. No earlier grant counts.
     ///
     /// Removing the client's grants would not do: a check that is still in flight would add one
@@ -44,22 +44,26 @@ pub(super) struct AccessCache {
 impl AccessCache {
     pub(super) fn new(sizes: &Sizes) -> Self {
         Self {
-            verdicts: GrantCache::new(sizes.access_results_max),
+            access_results: GrantCache::new(sizes.access_results_max),
             refused: LruCache::new(REMEMBERED_MAX),
             lengths: LruCache::new(REMEMBERED_MAX),
         }
     }
 
     /// Returns the cached result, unless it has expired or was revoked.
-    pub(super) fn verdict(&mut self, query: &AccessQuery, now: Instant) -> Option<AccessResult> {
+    pub(super) fn access_result(
+        &mut self,
+        query: &AccessQuery,
+        now: Instant,
+    ) -> Option<AccessResult> {
         let refused_at = self.refused_at(query);
-        if let Some(entry) = self.verdicts.get(query, now) {
+        if let Some(entry) = self.access_results.get(query, now) {
             let is_revoked = entry.value.is_grant() && refused_at > Some(entry.decided_at);
             if !is_revoked {
                 return Some(entry.value.clone());
             }
         }
-        self.verdicts.remove(query);
+        self.access_results.remove(query);
         None
     }
 
@@ -67,15 +71,15 @@ impl AccessCache {
     pub(super) fn insert_response(
         &mut self,
         query: AccessQuery,
-        verdict: AccessResult,
+        access_result: AccessResult,
         requested_at: Instant,
         now: Instant,
     ) {
-        // A verdict that is not cached still replaces the previous one, and expires at once.
-        let verdict = cacheable(verdict).unwrap_or(AccessResult::PassThrough);
-        let expires_at = match &verdict {
+        // A result that is not cached still replaces the previous one, and expires at once.
+        let access_result = cacheable(access_result).unwrap_or(AccessResult::PassThrough);
+        let expires_at = match &access_result {
             AccessResult::Granted { .. } => requested_at + GRANT_TTL,
-            _ if verdict.is_about_request() => return,
+            _ if access_result.is_about_request() => return,
             // This includes a missing blob. If the blob is pushed right afterwards, the grant from
             // a manifest that lists it replaces this refusal.
             AccessResult::Refused(_) => now + REFUSAL_TTL,
@@ -84,13 +88,13 @@ impl AccessCache {
             | AccessResult::Unavailable(_) => now,
         };
         let entry = CachedGrant {
-            value: verdict,
+            value: access_result,
             decided_at: requested_at,
             expires_at,
         };
-        self.verdicts.insert(query, entry);
-        if self.verdicts.is_full() {
-            tracing::debug!(target: LOG_TARGET, "the table of verdicts is full");
+        self.access_results.insert(query, entry);
+        if self.access_results.is_full() {
+            tracing::debug!(target: LOG_TARGET, "the cache of access results is full");
         }
     }
 
@@ -107,22 +111,22 @@ impl AccessCache {
     /// Returns the time of the registry's last response to a query, or of its last refusal of the
     /// client.
     pub(super) fn last_response_at(&self, query: &AccessQuery) -> Option<Instant> {
-        let verdict = self.verdicts.peek(query);
-        verdict
+        let access_result = self.access_results.peek(query);
+        access_result
             .map(|entry| entry.decided_at)
             .max(self.refused_at(query))
     }
 
     /// Revokes all clients' grants for an item.
     pub(super) fn forget(&mut self, repository: &Repository, item: RepositoryItem) {
-        self.verdicts.revoke(|query, verdict| {
-            verdict.is_grant() && query.item == item && query.repository == *repository
+        self.access_results.revoke(|query, access_result| {
+            access_result.is_grant() && query.item == item && query.repository == *repository
         });
     }
 
     /// Returns when the registry was asked, if the cached result is a grant.
     pub(super) fn granted_at(&self, query: &AccessQuery) -> Option<Instant> {
-        let entry = self.verdicts.peek(query)?;
+        let entry = self.access_results.peek(query)?;
         entry.value.is_grant().then_some(entry.decided_at)
     }
 
@@ -147,14 +151,14 @@ impl AccessCache {
     }
 }
 
-/// Returns the verdict if it is a grant or a refusal, and small enough to cache.
-pub(super) fn cacheable(verdict: AccessResult) -> Option<AccessResult> {
-    let fits = match &verdict {
+/// Returns the result if it is a grant or a refusal, and small enough to cache.
+pub(super) fn cacheable(access_result: AccessResult) -> Option<AccessResult> {
+    let fits = match &access_result {
         AccessResult::Granted { headers, .. } => fit_in_cache_entry(headers, 0),
         AccessResult::Refused(response) => {
             fit_in_cache_entry(response.headers(), response.body().len())
         }
         _ => false,
     };
-    fits.then_some(verdict)
+    fits.then_some(access_result)
 }
