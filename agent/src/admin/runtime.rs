@@ -1,5 +1,6 @@
-//! The health checks `runtime` and `clients`: whether the container runtime pulls through this
-//! agent.
+//! Provides data for two health checks. The check `clients` says whether the container runtime
+//! pulls through this agent, and shows the text of [`describe`] when it passes. The check `runtime`
+//! lists the problems with the runtime's configuration, and appears only if there are any.
 //!
 //! The agent cannot reach the runtime or read its files. `darter node configure` and the Helm
 //! chart's init container test the runtime, and save the problems that remain in a file in the

@@ -19,7 +19,8 @@ use prost::Message;
 use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Maximum size of a response. It equals containerd's default limit and fits about 50,000 names.
+/// Maximum size of a response. It equals containerd's default limit, and fits a list of about
+/// 50,000 images.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A gRPC message begins with a flag for compression and its length.

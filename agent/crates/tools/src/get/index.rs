@@ -34,7 +34,7 @@ const LINKS_MAX: usize = 100_000;
 /// The deepest allowed nesting. An index that links to itself under another name would never end.
 const DEPTH_MAX: usize = 16;
 
-/// The size limit for one index. 100,000 names take 10 MiB.
+/// The size limit for one index. An index of 100,000 files takes 10 MiB.
 const INDEX_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The timeout for one index.
