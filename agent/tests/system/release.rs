@@ -103,7 +103,7 @@ fn installed_artifacts_have_the_program_version() {
             "deploy/image/Dockerfile",
             "org.opencontainers.image.revision=$DARTER_COMMIT".to_owned(),
         ),
-        ("deploy/image/README.md", format!("darter:{VERSION} ")),
+        ("deploy/image/README.md", format!("darter-agent:{VERSION} ")),
         ("deploy/kustomize/README.md", format!("newTag: {VERSION}}}")),
         ("docs/install.md", format!("darter_{VERSION}_amd64.deb")),
     ] {

@@ -20,6 +20,15 @@ use chaos_releases::record::{ReleaseRecord, facts_of_today};
 
 use crate::stage::{is_confined, program};
 
+/// Each released commit, and its name in the headings of docs/upgrading.md.
+const RELEASES: [(&str, &str); 5] = [
+    ("7d49ef7", "the first 0.1.0"),
+    ("2c327da", "0.1.0"),
+    ("13a7c7a", "0.2.0"),
+    ("afafc563", "0.3.0"),
+    ("8915ef9d", "0.4.0"),
+];
+
 /// The facts that no longer hold: a release, the fact, and the words for it in docs/upgrading.md.
 const CHANGED_DEFAULTS: [(&str, &str, &str); 24] = [
     (
@@ -128,8 +137,7 @@ fn assert_explained(exceptions: &[(&str, &str, &str)], found: &BTreeSet<(String,
     let page = include_str!("../../../docs/upgrading.md");
     let mut expected = BTreeSet::new();
     for (commit, broken, words) in exceptions {
-        let (table, _) = page.split_once(&format!(") | {commit} |")).unwrap();
-        let release = table.rsplit(['[', ']']).nth(1).unwrap();
+        let (_, release) = RELEASES.iter().find(|(known, _)| known == commit).unwrap();
         // The steps of a release include those of all later ones, which follow them.
         let (_, steps) = page.split_once(&format!("## From {release}")).unwrap();
         assert!(steps.contains(words), "{commit} has no step for {words}");
