@@ -19,10 +19,10 @@ pub(crate) const BUFFER_IS_FULL: &str = "the write buffer is full";
 pub(crate) const LARGE_CASES: [&str; 7] = [
     "reading in parts",
     "reading a long tail",
-    "the table of verdicts is full",
+    "the cache of access results is full",
     "the table of hub grants is full",
     "the table of facts is full",
-    "the table of rights is full",
+    "the limit on grants is reached",
     BUFFER_IS_FULL,
 ];
 
