@@ -121,7 +121,7 @@ seedStorage:                    # per seed; Kubernetes does not allow changing i
   className: ""                 # defaults to the cluster's default class
 
 # Creates a PodMonitor for the Prometheus operator, and opens the admin port on the address of each
-# node and seed. Metrics need no token; everything else needs the one in config.admin.token_file.
+# node and seed. Metrics need no token. Other hosts get the rest only with config.admin.token_file.
 podMonitor: false
 monitor:                        # settings of the PodMonitor
   labels: {}                    # labels that Prometheus selects: {release: kube-prometheus-stack}
