@@ -1,5 +1,5 @@
 //! The input and output of one pull: its streams, upstream responses and readers. The node's loop
-//! owns a [`PullIo`] for each pull. The loop passes the pull's events to the [`Node`], and has the
+//! owns a `PullIo` for each pull. The loop passes the pull's events to the [`Node`], and has the
 //! `PullIo` carry out the node's outputs.
 //!
 //! | module | purpose |
