@@ -3,7 +3,7 @@
 //! side begins it with an *offer*, which lists its pieces.
 //!
 //! [`crate::node::Node`] has one per task. Events that concern only the registry,
-//! clients, pieces or time go directly to [`Pull::task`].
+//! clients, pieces or time go directly to [`Pull::downloader`].
 
 use std::collections::BTreeMap;
 use std::time::Instant;
