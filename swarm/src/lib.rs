@@ -10,7 +10,7 @@
 //! this crate:
 //!
 //! - The *registry* of a task is its upstream, of whatever kind. The word *origin* means the same
-//!   in the names [`task::origin`] and `handle_origin_*`.
+//!   in the name [`task::origin`].
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
 //!   peer *offers* the pieces that it has named there.
 //! - A *sign of life* is any packet from a member. A member is *silent* if it owes a response and
