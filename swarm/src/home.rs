@@ -423,9 +423,9 @@ impl Home {
                 return;
             };
             tracing::debug!(
-            task = %oldest,
-            bytes = freed_bytes,
-            "evicted a task at the memory limit"
+                task = %oldest,
+                bytes = freed_bytes,
+                "evicted a task at the memory limit"
             );
             self.tasks.remove(&oldest);
             bytes -= freed_bytes;

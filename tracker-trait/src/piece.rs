@@ -449,45 +449,45 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn behaves_like_a_set(
-                pieces in 1..300u32,
-                ops in prop::collection::vec((any::<bool>(), 0..310u32), 0..200),
-            ) {
-                let mut bitmap = Bitmap::new(pieces);
-    let mut model = BTreeSet::new();
-                for (add, piece) in ops {
-                    let changed = if add {
-                        bitmap.insert(PieceIndex(piece))
-                    } else {
-                        bitmap.remove(PieceIndex(piece))
-                    };
-                    let expected =
-                        if add { piece < pieces && model.insert(piece) } else { model.remove(&piece) };
-                    prop_assert_eq!(changed, expected);
-                }
-                prop_assert_eq!(bitmap.count() as usize, model.len());
-                prop_assert!(bitmap.iter().map(|p| p.0).eq(model.iter().copied()));
-                prop_assert_eq!(
-                    bitmap.prefix(),
-                    (0..pieces).take_while(|p| model.contains(p)).count() as u32
-                );
-                let mut even = Bitmap::new(pieces);
-                (0..pieces).step_by(2).for_each(|piece| { even.insert(PieceIndex(piece)); });
-                prop_assert_eq!(bitmap.intersects(&even), model.iter().any(|p| p % 2 == 0));
-                let mut both = bitmap.clone();
-    let mut odd = bitmap.clone();
-                both.add_all(&even);
-                odd.remove_all(&even);
-                prop_assert_eq!(
-                    both.count() as usize,
-                    (0..pieces).filter(|p| p % 2 == 0 || model.contains(p)).count()
-                );
-                prop_assert!(odd.iter().map(|p| p.0).eq(model.iter().copied().filter(|p| p % 2 == 1)));
-                prop_assert_eq!(odd.count() as usize, odd.iter().count());
-                let runs = PieceRange::gather(bitmap.iter());
-                prop_assert!(runs.iter().flat_map(|r| r.iter()).eq(bitmap.iter()));
-                prop_assert!(runs.windows(2).all(|w| w[0].end() < w[1].first.0));
+        #[test]
+        fn behaves_like_a_set(
+            pieces in 1..300u32,
+            ops in prop::collection::vec((any::<bool>(), 0..310u32), 0..200),
+        ) {
+            let mut bitmap = Bitmap::new(pieces);
+            let mut model = BTreeSet::new();
+            for (add, piece) in ops {
+                let changed = if add {
+                    bitmap.insert(PieceIndex(piece))
+                } else {
+                    bitmap.remove(PieceIndex(piece))
+                };
+                let expected =
+                    if add { piece < pieces && model.insert(piece) } else { model.remove(&piece) };
+                prop_assert_eq!(changed, expected);
             }
+            prop_assert_eq!(bitmap.count() as usize, model.len());
+            prop_assert!(bitmap.iter().map(|p| p.0).eq(model.iter().copied()));
+            prop_assert_eq!(
+                bitmap.prefix(),
+                (0..pieces).take_while(|p| model.contains(p)).count() as u32
+            );
+            let mut even = Bitmap::new(pieces);
+            (0..pieces).step_by(2).for_each(|piece| { even.insert(PieceIndex(piece)); });
+            prop_assert_eq!(bitmap.intersects(&even), model.iter().any(|p| p % 2 == 0));
+            let mut both = bitmap.clone();
+            let mut odd = bitmap.clone();
+            both.add_all(&even);
+            odd.remove_all(&even);
+            prop_assert_eq!(
+                both.count() as usize,
+                (0..pieces).filter(|p| p % 2 == 0 || model.contains(p)).count()
+            );
+            prop_assert!(odd.iter().map(|p| p.0).eq(model.iter().copied().filter(|p| p % 2 == 1)));
+            prop_assert_eq!(odd.count() as usize, odd.iter().count());
+            let runs = PieceRange::gather(bitmap.iter());
+            prop_assert!(runs.iter().flat_map(|r| r.iter()).eq(bitmap.iter()));
+            prop_assert!(runs.windows(2).all(|w| w[0].end() < w[1].first.0));
         }
+    }
 }

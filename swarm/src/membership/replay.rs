@@ -100,26 +100,26 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn accepts_each_counter_once_and_none_below_the_window(
-                steps in prop::collection::vec((0..3u8, 0..2500u64), 1..400),
-            ) {
-                let mut window = ReplayWindow::starting_at(3000);
-    let mut seen = BTreeSet::from([3000]);
-    let mut head = 3000u64;
-                for (kind, amount) in steps {
-                    let counter = match kind {
-                        0 => head + amount % 5,
-                        1 => head.saturating_sub(amount),
-                        _ => head + amount,
-                    };
-                    let expected =
-                        !seen.contains(&counter) && (counter > head || head - counter < WINDOW);
-                    prop_assert_eq!(window.is_fresh(counter), expected);
-                    prop_assert_eq!(window.mark(counter), expected);
-                    seen.insert(counter);
-                    head = head.max(counter);
-                }
+        #[test]
+        fn accepts_each_counter_once_and_none_below_the_window(
+            steps in prop::collection::vec((0..3u8, 0..2500u64), 1..400),
+        ) {
+            let mut window = ReplayWindow::starting_at(3000);
+            let mut seen = BTreeSet::from([3000]);
+            let mut head = 3000u64;
+            for (kind, amount) in steps {
+                let counter = match kind {
+                    0 => head + amount % 5,
+                    1 => head.saturating_sub(amount),
+                    _ => head + amount,
+                };
+                let expected =
+                    !seen.contains(&counter) && (counter > head || head - counter < WINDOW);
+                prop_assert_eq!(window.is_fresh(counter), expected);
+                prop_assert_eq!(window.mark(counter), expected);
+                seen.insert(counter);
+                head = head.max(counter);
             }
         }
+    }
 }

@@ -208,39 +208,39 @@ mod tests {
     }
 
     proptest! {
-            #![proptest_config(ProptestConfig::with_cases(32))]
+        #![proptest_config(ProptestConfig::with_cases(32))]
 
-            #[test]
-            fn throughput_matches_the_limits(
-                node in 1u64..2000,
-                own in 1u64..2000,
-                tasks in 1usize..6
-            ) {
-                let node = node << 18;
-    let own = own << 18;
-                runtime().block_on(async {
-                    let limits = RateLimits::new(node, 0, own);
-                    let tasks: Vec<TaskLimit> =
-                        std::iter::repeat_with(|| limits.new_task_limit()).take(tasks).collect();
-                    let transferred = join_all(tasks.iter().map(transfer)).await;
-                    let all: u64 = transferred.iter().sum();
-                    let expected = 10 * node.min(own * tasks.len() as u64);
-                    // Within 5 %, plus one chunk in flight per task.
-                    prop_assert!(
-                        all.abs_diff(expected) <= expected / 20 + tasks.len() as u64 * CHUNK,
-                        "{} of {}",
-                        all,
-                        expected
-                    );
-                    // No task gets more than its fair share while others are waiting.
-                    let fair = 10 * own.min(node / tasks.len() as u64);
-                    for bytes in transferred {
-                        prop_assert!(bytes.abs_diff(fair) <= fair / 4 + CHUNK, "{} of {}", bytes, fair);
-                    }
-                    Ok(())
-                })?;
-            }
+        #[test]
+        fn throughput_matches_the_limits(
+            node in 1u64..2000,
+            own in 1u64..2000,
+            tasks in 1usize..6
+        ) {
+            let node = node << 18;
+            let own = own << 18;
+            runtime().block_on(async {
+                let limits = RateLimits::new(node, 0, own);
+                let tasks: Vec<TaskLimit> =
+                    std::iter::repeat_with(|| limits.new_task_limit()).take(tasks).collect();
+                let transferred = join_all(tasks.iter().map(transfer)).await;
+                let all: u64 = transferred.iter().sum();
+                let expected = 10 * node.min(own * tasks.len() as u64);
+                // Within 5 %, plus one chunk in flight per task.
+                prop_assert!(
+                    all.abs_diff(expected) <= expected / 20 + tasks.len() as u64 * CHUNK,
+                    "{} of {}",
+                    all,
+                    expected
+                );
+                // No task gets more than its fair share while others are waiting.
+                let fair = 10 * own.min(node / tasks.len() as u64);
+                for bytes in transferred {
+                    prop_assert!(bytes.abs_diff(fair) <= fair / 4 + CHUNK, "{} of {}", bytes, fair);
+                }
+                Ok(())
+            })?;
         }
+    }
 
     #[test]
     fn a_changed_limit_reaches_waiters() {
