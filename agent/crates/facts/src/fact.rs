@@ -325,7 +325,9 @@ pub struct SavedResponse {
 pub struct Fact {
     /// The last value, even if it has been withdrawn.
     pub last_value: Option<FactValue>,
-    /// When the upstream first confirmed that value.
+    /// When the upstream first confirmed that value. If it had another value in between, members
+    /// may disagree: this time starts again only where the other value was merged before its
+    /// return.
     pub first_confirmed_at: WallTime,
     /// When the upstream last confirmed it.
     pub confirmed_at: WallTime,
@@ -396,6 +398,7 @@ impl Fact {
     }
 
     /// Merges another fact about the same subject. Of two different values, the newer one stays.
+    /// `other` wins a tie, because a node records its own responses in the order of their arrival.
     pub(crate) fn merge(&mut self, other: Self) {
         self.withdrawn_at = self.withdrawn_at.max(other.withdrawn_at);
         if self.last_value == other.last_value {
