@@ -35,7 +35,7 @@ use kube::core::{ObjectList, Request};
 use kube::{Client, Resource as _};
 use tokio::sync::{mpsc, watch};
 
-use self::api::{WatchError, body, connect, send};
+use self::api::{RequestError, body, connect, send};
 use crate::index::SourceId;
 use crate::update::SourceUpdate;
 pub use namespace::{ApiError, config_map_value, pods, secret_value, warn};
@@ -190,7 +190,7 @@ impl<K: SeedObject> ApiServer<K> {
     }
 
     /// Fetches one page of the list.
-    async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, WatchError> {
+    async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, RequestError> {
         let (client, request, label_selector) = self.request().await?;
         // The request names no resource version, so that it gets the latest state. A response from
         // the API server's cache would not honour the page limit.
@@ -204,7 +204,7 @@ impl<K: SeedObject> ApiServer<K> {
     }
 
     /// Starts a watch from `version`.
-    async fn watch(&mut self, version: &str, duration: Duration) -> Result<Body, WatchError> {
+    async fn watch(&mut self, version: &str, duration: Duration) -> Result<Body, RequestError> {
         let (client, request, label_selector) = self.request().await?;
         let seconds = u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
         let watch = WatchParams {
@@ -216,7 +216,7 @@ impl<K: SeedObject> ApiServer<K> {
     }
 
     /// Returns the client, the resource path and the label selector for a list or watch.
-    async fn request(&mut self) -> Result<(Client, Request, Option<String>), WatchError> {
+    async fn request(&mut self) -> Result<(Client, Request, Option<String>), RequestError> {
         let client = match &self.client {
             Some(client) => client.clone(),
             None => self

@@ -109,7 +109,7 @@ impl Listener {
                 Some(Open::Call(call)) => Some(NodeMessage::Call(asked, Box::new(call))),
                 Some(Open::Session(offer)) => Some(NodeMessage::Offer(asked, Box::new(offer))),
                 Some(Open::Ask { holds, .. }) => Some(NodeMessage::Ask(holds)),
-                Some(Open::Piece { .. } | Open::Command(_) | Open::Introduce | Open::Images)
+                Some(Open::Piece { .. } | Open::Command(_) | Open::Name | Open::Images)
                 | Some(Open::Damage(_) | Open::Batch { .. } | Open::Search { .. } | Open::Report)
                 | Some(Open::Note(..) | Open::Hold(_) | Open::Why(_) | Open::CrossZoneBytes)
                 | None => None,

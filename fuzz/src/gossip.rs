@@ -157,7 +157,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let start = Instant::now();
     let mut members = [member(2), member(4)];
     let mut ear = Speaker::new(9);
-    members[0].set_seeds(BTreeSet::from([address(4)]), start);
+    members[0].set_bootstrap_addresses(BTreeSet::from([address(4)]), start);
     let task = TaskId::blob(Digest::Sha256([7; 32]));
     let geometry = Geometry::new(1 << 30, PieceSize::new(1 << 20).unwrap()).unwrap();
     let events = [

@@ -9,8 +9,7 @@
 //! The glossary (`docs/glossary.md`) defines the project's terms. These are the most common ones in
 //! this crate:
 //!
-//! - The *registry* of a task is its upstream, of whatever kind. The word *origin* means the same
-//!   in the name [`task::origin`].
+//! - The *registry* of a task is its upstream, of whatever kind.
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
 //!   peer *offers* the pieces that it has named there.
 //! - A *sign of life* is any packet from a member. A member is *silent* if it owes a response and

@@ -19,8 +19,7 @@
 //! - `rejoin` picks a new epoch after this member is declared dead, and `departure` announces that
 //!   it leaves.
 //!
-//! In this module, a *seed* is a bootstrap address. An *epoch* is a number that orders the
-//! identities which claim one address.
+//! An *epoch* is a number that orders the identities which claim one address.
 //!
 //! Any peer that holds the cluster secret is trusted. It can disturb gossip but cannot corrupt
 //! blobs. Sockets, discovery, task holders ([`crate::holdings`]) and publishing policy are handled
@@ -85,7 +84,7 @@ const RELAY_BACKLOG_MAX: usize = 512;
 /// The number of events waiting to be gossiped at which this member's own events are refused.
 const PUBLISH_BACKLOG_MAX: usize = 1024;
 /// The number of known members that this member announces itself to while none has responded, in
-/// addition to the seeds.
+/// addition to the bootstrap addresses.
 const ANNOUNCE_TO_KNOWN: usize = 3;
 
 /// The first byte of a plaintext selects the protocol.
@@ -256,10 +255,10 @@ impl Membership {
         }
     }
 
-    /// Replaces the seed addresses. A member that is alone contacts them immediately.
-    pub fn set_seeds(&mut self, seeds: BTreeSet<SocketAddr>, now: Instant) {
+    /// Replaces the bootstrap addresses. A member that is alone contacts them immediately.
+    pub fn set_bootstrap_addresses(&mut self, addresses: BTreeSet<SocketAddr>, now: Instant) {
         self.schedule
-            .set_seeds(seeds, self.joined, now, &mut self.rng);
+            .set_bootstrap_addresses(addresses, self.joined, now, &mut self.rng);
     }
 
     /// Announces this member to the gossip `address` in order to join its cluster.
@@ -443,20 +442,20 @@ impl Membership {
         read.then_some(())
     }
 
-    /// Answers a digest (checksums of another member's view), or merges that member's list
-    /// (`compare`). A leaving member ignores digests.
+    /// Answers a summary (checksums of another member's view), or merges that member's list
+    /// (`compare`). A leaving member ignores summaries.
     fn handle_comparison(&mut self, from: SocketAddr, message: &[u8], now: Instant) -> Option<()> {
         let (comparison, []) = postcard::take_from_bytes(message).ok()? else {
             return None;
         };
         match comparison {
-            Comparison::Digest { .. } if self.departure.is_leaving() => {}
-            Comparison::Digest { sums, is_response } => {
+            Comparison::Summary { .. } if self.departure.is_leaving() => {}
+            Comparison::Summary { sums, is_response } => {
                 let known = self.all_members();
                 let bytes = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
                 let differing = compare::differing(&sums, &known, bytes, &mut self.rng)?;
-                let needs_digest = !is_response && !differing.is_empty();
-                let ours = needs_digest.then(|| compare::digest(&known, true));
+                let needs_summary = !is_response && !differing.is_empty();
+                let ours = needs_summary.then(|| compare::summary(&known, true));
                 for response in differing.into_iter().chain(ours) {
                     self.send_comparison(from, &response);
                 }
@@ -494,9 +493,9 @@ impl Membership {
             .collect()
     }
 
-    /// Rewrites the destination of an announcement to this member. A newcomer may know a seed by a
-    /// service address or one of the other family, and foca 2.0 would ignore such an announcement
-    /// (`Foca::accept_payload`).
+    /// Rewrites the destination of an announcement to this member. A newcomer may know this member
+    /// by a service address or one of the other family, and foca 2.0 would ignore such an
+    /// announcement (`Foca::accept_payload`).
     fn redirect(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
         if header.message != Message::Announce || !header.dst.is_anonymous() {
             return None;
@@ -765,8 +764,8 @@ impl Membership {
             .map(|member| self.paths.destination(member.gossip))
             .collect();
         if let Some(partner) = self.schedule.partner(&live, now, &mut self.rng) {
-            let digest = compare::digest(&self.all_members(), false);
-            self.send_comparison(partner, &digest);
+            let summary = compare::summary(&self.all_members(), false);
+            self.send_comparison(partner, &summary);
         }
         let Some(mut targets) = self
             .schedule

@@ -17,8 +17,8 @@
 //! - [`neighbour`] holds the state of one peer, and [`pick`] chooses the piece to request from it.
 //! - `imports` tracks the pieces that this node brings into its zone.
 //! - `stripes` divides the blob among the neighbours that have all of it.
-//! - [`origin`] controls the runs (range requests) to the upstream, and hedges a slow one with a
-//!   second request.
+//! - [`upstream_runs`] controls the runs (range requests) to the upstream, and hedges a slow one
+//!   with a second request.
 //! - `upstream_trial` switches to the upstream if that is far faster than the peers. `trial_state`
 //!   holds its state.
 //! - `pieces` tracks held and wanted pieces, and `unannounced` collects the new ones that
@@ -47,7 +47,6 @@ pub mod link;
 pub mod neighbour;
 mod no_ranges;
 mod offers;
-pub mod origin;
 mod partial_read;
 pub mod pick;
 mod pieces;
@@ -55,6 +54,7 @@ mod stall;
 mod stripes;
 mod trial_state;
 mod unannounced;
+pub mod upstream_runs;
 pub(crate) mod upstream_trial;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -72,12 +72,12 @@ pub use self::action::{Action, Fallback, ReaderId, RunId};
 use self::alarm::Alarm;
 use self::link::HomeLink;
 use self::neighbour::Neighbour;
-use self::origin::UpstreamRuns;
 use self::pick::TurnRequests;
 use self::pieces::Pieces;
 use self::stall::StalledPieces;
 use self::trial_state::TrialState;
 use self::unannounced::UnannouncedPieces;
+use self::upstream_runs::UpstreamRuns;
 use crate::batch;
 use crate::silence::SilenceEstimator;
 use crate::times;

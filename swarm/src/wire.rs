@@ -52,8 +52,8 @@ pub enum Open {
     /// An operator's command. The response is a [`CommandReply`], possibly after some `Working`
     /// frames.
     Command(Command),
-    /// Requests the receiver's human-readable name and zone. The response is an [`Introduction`].
-    Introduce,
+    /// Requests the receiver's human-readable name and zone. The response is a [`MemberName`].
+    Name,
     /// A request about images by name follows. The agent's `images` crate defines it.
     Images,
     /// A message about wrong bytes. The response is one `bool`: whether the receiver has recorded
@@ -226,7 +226,7 @@ pub enum DamageNotice {
 
 /// A member's human-readable name and zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
+pub struct MemberName {
     /// The member's `node.name`.
     pub name: String,
     /// Its zone, or empty if it has none.

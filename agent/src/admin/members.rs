@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use darter_exchange::gossip::{Member, Roster};
-use darter_swarm::wire::Introduction;
+use darter_swarm::wire::MemberName;
 use darter_tracker::{NodeId, Role};
 use serde::{Deserialize, Serialize};
 
@@ -55,7 +55,7 @@ pub(crate) struct MemberDetails {
 pub(super) fn views(
     roster: &Roster,
     bootstrap_addresses: &BTreeSet<SocketAddr>,
-    name: impl Fn(&NodeId) -> Option<Introduction>,
+    name: impl Fn(&NodeId) -> Option<MemberName>,
 ) -> Vec<MemberView> {
     let mut others: Vec<&Member> = roster.members.values().collect();
     others.sort_by_key(|member| member.gossip);
@@ -99,7 +99,7 @@ pub(super) fn silent_addresses<'a>(
 fn member_view(
     state: MemberStatus,
     member: &Member,
-    introduction: Option<Introduction>,
+    member_name: Option<MemberName>,
 ) -> MemberView {
     let Member {
         id,
@@ -109,8 +109,8 @@ fn member_view(
         role,
         zone,
     } = *member;
-    let (name, zone_name) = introduction
-        .map(|introduction| (introduction.name, introduction.zone))
+    let (name, zone_name) = member_name
+        .map(|member_name| (member_name.name, member_name.zone))
         .unzip();
     let zone_name = zone_name.filter(|zone| !zone.is_empty());
     MemberView {
@@ -156,7 +156,7 @@ mod tests {
         };
         let bootstrap_addresses = [1, 2, 9].map(|last| member(last).gossip).into();
         let name = |node: &NodeId| {
-            (*node == member(2).id).then(|| Introduction {
+            (*node == member(2).id).then(|| MemberName {
                 name: "two".to_owned(),
                 zone: "room-1".to_owned(),
             })

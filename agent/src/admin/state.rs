@@ -11,7 +11,7 @@ use darter_discovery::Seeds;
 use darter_exchange::command::Commander;
 use darter_exchange::gossip::Gossip;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::introductions::MemberNames;
+use darter_exchange::member_names::MemberNames;
 use darter_exchange::pull::Pulls;
 use darter_exchange::reports::MemberReports;
 use darter_images::Images;

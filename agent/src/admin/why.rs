@@ -102,7 +102,7 @@ impl AdminState {
     fn name_or_address(&self, member: Member) -> String {
         let names = self.member_names.as_ref();
         match names.and_then(|names| names.get(&member.id)) {
-            Some(introduction) => introduction.name,
+            Some(member_name) => member_name.name,
             None => member.gossip.to_string(),
         }
     }

@@ -155,7 +155,7 @@ impl BlobReporter {
         let is_held = self
             .store
             .find(&task)
-            .is_some_and(|blob| !blob.held().is_empty());
+            .is_some_and(|blob| !blob.stored_pieces().is_empty());
         let roster = self.gossip.roster();
         let is_member = roster.borrow().members.contains_key(&home);
         if !is_held || !is_member || queries.len() >= QUERIES_MAX {

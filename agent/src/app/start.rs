@@ -13,7 +13,7 @@ use darter_discovery::{Discovery, Seeds};
 use darter_exchange::command::Commander;
 
 use darter_exchange::gossip::{Gossip, GossipSettings, Roster};
-use darter_exchange::introductions::MemberNames;
+use darter_exchange::member_names::MemberNames;
 use darter_exchange::node::NodeHandle;
 use darter_exchange::pull::{PullContext, Pulls, RuntimeBlobSharer, repair};
 use darter_exchange::reports::MemberReports;

@@ -68,11 +68,11 @@ pub(super) async fn fetch(
         let name = image.full_name();
         downloads.extend(preheats.images.manifests(&name, &*preheats.proxy).await);
     }
-    keep(context, name, downloads).await
+    pin_and_write(context, name, downloads).await
 }
 
 /// Pins an entry's downloads and writes them to the disk. Returns them without duplicates.
-pub(super) async fn keep(
+pub(super) async fn pin_and_write(
     context: &HoldContext,
     name: &str,
     downloads: Vec<(TaskId, u64)>,

@@ -159,7 +159,7 @@ impl<'a> Download<'a> {
         let files = previous
             .files
             .iter()
-            .filter(|_| previous.subject == next.subject);
+            .filter(|_| previous.content_id == next.content_id);
         self.previous = files.map(|file| (file.path.as_str(), file)).collect();
     }
 

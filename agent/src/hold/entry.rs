@@ -64,7 +64,7 @@ impl HeldEntry {
         let is_cached = cached::pin(&context, &entry.name, &record.cached);
         let has_folder = !entry.folder || context.disk.has_folder(&entry.name, &record.files);
         let state = EntryState {
-            is_ready: record.entry == entry_id(&entry) && is_cached && has_folder,
+            is_ready: record.entry_id == entry_id(&entry) && is_cached && has_folder,
             commit: record.commit.clone(),
             ..EntryState::default()
         };
@@ -183,8 +183,8 @@ impl HeldEntry {
         let began = Instant::now();
         self.update_state(|state| state.progress = Some(progress.clone()));
         let mut record = HoldRecord {
-            entry: entry_id(&self.entry),
-            subject: content_id(&self.entry),
+            entry_id: entry_id(&self.entry),
+            content_id: content_id(&self.entry),
             ..HoldRecord::default()
         };
         let stale_responses = Arc::<StaleResponses>::default();
@@ -358,7 +358,7 @@ impl HeldEntry {
             .record
             .files
             .iter()
-            .filter(|_| self.record.subject == record.subject);
+            .filter(|_| self.record.content_id == record.content_id);
         let largest = held.max_by_key(|file| file.length);
         record.commit = model.commit(largest.map(|file| file.path.as_str())).await?;
         if let Some(file) = largest.filter(|_| self.has_checked_listing && self.holds(record)) {

@@ -29,7 +29,7 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
     for entry in starting {
         context.disk.activate(entry)?;
         let record = context.disk.record(&entry.name);
-        if record.is_none_or(|record| record.subject != content_id(entry)) {
+        if record.is_none_or(|record| record.content_id != content_id(entry)) {
             context.disk.unpublish(&entry.name)?;
         }
     }
@@ -49,7 +49,7 @@ fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()
         .iter()
         .filter(|name| entries.iter().all(|entry| entry.name != **name))
     {
-        let content = disk.record(name).map(|record| record.subject);
+        let content = disk.record(name).map(|record| record.content_id);
         if let Some(index) = new
             .iter()
             .position(|entry| Some(content_id(entry)) == content)

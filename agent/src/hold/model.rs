@@ -81,7 +81,7 @@ impl ModelFetch<'_> {
         }
         downloads.extend(self.model.cache_documents().await?);
         context.preheats.ensure_cached(&downloads).await?;
-        record.cached = cached::keep(context, name, downloads).await?;
+        record.cached = cached::pin_and_write(context, name, downloads).await?;
         Ok(())
     }
 }

@@ -24,10 +24,12 @@ const REDOWNLOAD_BYTES_MAX: u64 = 64 << 10;
 pub(super) struct HoldRecord {
     /// The hash of the entry's name, source and options when it was fetched; see
     /// `status::entry_id`.
-    pub(super) entry: [u8; 32],
+    #[serde(rename = "entry")]
+    pub(super) entry_id: [u8; 32],
     /// Identifies what the entry holds, whatever the entry's name or a model's revision; see
     /// `status::content_id`.
-    pub(super) subject: [u8; 32],
+    #[serde(rename = "subject")]
+    pub(super) content_id: [u8; 32],
     /// A model's commit, or the hexadecimal part of an image's digest.
     pub(super) commit: Option<String>,
     /// The downloads that stay in the cache, with their lengths.

@@ -59,10 +59,10 @@ impl<'a> Resumption<'a> {
         let Some(commit) = &next.commit else {
             return Ok(resumption);
         };
-        let revision = blake3::keyed_hash(&next.subject, commit.as_bytes()).to_string();
+        let revision = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
         let name = name.to_owned();
         let staged = context.on_disk(move |disk| Ok(disk.resume(&name, &revision)?));
-        let is_same = previous.subject == next.subject && previous.commit == next.commit;
+        let is_same = previous.content_id == next.content_id && previous.commit == next.commit;
         let held = previous.files.iter().filter(|_| is_same).cloned();
         // A file's task is the ID under which the swarm shares it. Peers cannot get a file without
         // a task from this node, so it is requested again. The new download may give it a task.

@@ -16,7 +16,7 @@ use darter_common::url::redact;
 use darter_config::KEEP_MAX;
 use darter_exchange::command::{CommandReport, Commander, NodeSelector};
 use darter_exchange::gossip::Member;
-use darter_exchange::introductions::MemberNames;
+use darter_exchange::member_names::MemberNames;
 use darter_exchange::pull::Pulls;
 use darter_exchange::reports::MemberReports;
 use darter_images::{ImageName, Images};

@@ -10,7 +10,7 @@ use darter_common::image::{MANIFEST_BYTES_MAX, Manifest};
 use darter_common::lock::lock;
 use darter_common::registry::{Resource, sibling_url};
 use darter_exchange::gossip::Member;
-use darter_exchange::introductions::MemberNames;
+use darter_exchange::member_names::MemberNames;
 use darter_exchange::members::ask_many;
 use darter_exchange::reports::MemberReports;
 use darter_images::{ImageName, Images, PlanError, UnpackPlan, UnpackState};

@@ -463,7 +463,7 @@ impl Liar {
         match stream.receive::<Open>().await? {
             // Ignore these, as an older version does.
             None | Some(Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_)) => {}
-            Some(Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_)) => {}
+            Some(Open::Command(_) | Open::Name | Open::Images | Open::Damage(_)) => {}
             Some(Open::Why(_) | Open::CrossZoneBytes) => {}
             Some(Open::Call(call)) => {
                 stream

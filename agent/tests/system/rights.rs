@@ -575,7 +575,7 @@ impl Eavesdropper {
                             stream.send(&TurnReply::NotHeld).await?
                         }
                         Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_) => {}
-                        Open::Command(_) | Open::Introduce | Open::Images | Open::Damage(_) => {}
+                        Open::Command(_) | Open::Name | Open::Images | Open::Damage(_) => {}
                         Open::Why(_) | Open::CrossZoneBytes => {}
                     }
                     Ok(())

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use darter_common::rate::RateLimits;
 use darter_common::sizes::Sizes;
 use darter_exchange::gossip::tracker::GossipTracker;
-use darter_exchange::introductions::MemberNames;
+use darter_exchange::member_names::MemberNames;
 use darter_exchange::pull::{BlobRequest, PullContext, Pulls};
 use darter_exchange::upload::{Responders, Uploader};
 use darter_swarm::identity::ClusterKeys;
@@ -62,7 +62,7 @@ impl TrackerNode {
             traces: darter_exchange::traces::Traces::default(),
         });
         let stopping = CancellationToken::new();
-        let introductions = Arc::new(MemberNames::new(
+        let member_names = Arc::new(MemberNames::new(
             member.transport.clone(),
             member.gossip.roster(),
             "subject".to_owned(),
@@ -76,7 +76,7 @@ impl TrackerNode {
             why: Box::new(|_| Box::pin(std::future::pending())),
         };
         let peers = member.node.peers.clone();
-        let uploader = Uploader::new(pulls.clone(), peers, introductions, responders);
+        let uploader = Uploader::new(pulls.clone(), peers, member_names, responders);
         let uploads =
             tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));
         Self {

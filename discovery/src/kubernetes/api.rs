@@ -28,10 +28,10 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// later puts less load on it.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A failed request of any kind, not only a watch. The list-and-watch loop retries after every
-/// failure, though some need different credentials to succeed.
+/// A failed request to the API server. The list-and-watch loop retries after every failure, though
+/// some need different credentials to succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum WatchError {
+pub(super) enum RequestError {
     /// The server's address is not configured, or the credentials cannot be read.
     #[error("the Kubernetes API cannot be used from here: {0}")]
     Configuration(String),
@@ -64,7 +64,7 @@ pub(super) enum WatchError {
     Timeout,
 }
 
-impl WatchError {
+impl RequestError {
     /// Whether the failure needs action from the operator.
     pub(super) fn needs_operator(&self) -> bool {
         matches!(self, Self::Configuration(_) | Self::Forbidden { .. })
@@ -84,8 +84,8 @@ impl WatchError {
 }
 
 /// Creates a client. Its default namespace comes from the credentials.
-pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, WatchError> {
-    let unusable = |error: &dyn std::error::Error| WatchError::Configuration(chain(error));
+pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, RequestError> {
+    let unusable = |error: &dyn std::error::Error| RequestError::Configuration(chain(error));
     let mut config = match kubeconfig {
         Some(path) => {
             let read = Kubeconfig::read_from(path).map_err(|error| unusable(&error))?;
@@ -108,10 +108,10 @@ pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, WatchEr
 pub(super) async fn send(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
-) -> Result<Body, WatchError> {
-    let request = request.map_err(|error| WatchError::Configuration(chain(&error)))?;
+) -> Result<Body, RequestError> {
+    let request = request.map_err(|error| RequestError::Configuration(chain(&error)))?;
     let sent = client.send(request.map(Body::from)).await;
-    let response = sent.map_err(|error| WatchError::Unreachable(chain(&error)))?;
+    let response = sent.map_err(|error| RequestError::Unreachable(chain(&error)))?;
     if response.status().is_success() {
         return Ok(response.into_body());
     }
@@ -135,12 +135,12 @@ pub(super) async fn send(
 pub(super) async fn body<T: DeserializeOwned>(
     body: Body,
     bytes_max: usize,
-) -> Result<T, WatchError> {
+) -> Result<T, RequestError> {
     let body = Limited::new(body, bytes_max).collect().await;
     let body = body
-        .map_err(|error| WatchError::Broken(chain(&*error)))?
+        .map_err(|error| RequestError::Broken(chain(&*error)))?
         .to_bytes();
-    serde_json::from_slice(&body).map_err(|error| WatchError::Malformed(error.to_string()))
+    serde_json::from_slice(&body).map_err(|error| RequestError::Malformed(error.to_string()))
 }
 
 /// Classifies an error. `code` comes from the HTTP response or from a watch's error event.
@@ -148,17 +148,17 @@ pub(super) fn classify_error(
     code: u16,
     status: &Status,
     retry_after: Option<Duration>,
-) -> WatchError {
+) -> RequestError {
     let message = if status.message.is_empty() {
         status.reason.clone()
     } else {
         status.message.clone()
     };
     match code {
-        410 => WatchError::Expired,
-        _ if matches!(status.reason.as_str(), "Expired" | "Gone") => WatchError::Expired,
-        401 | 403 => WatchError::Forbidden { code, message },
-        _ => WatchError::Refused {
+        410 => RequestError::Expired,
+        _ if matches!(status.reason.as_str(), "Expired" | "Gone") => RequestError::Expired,
+        401 | 403 => RequestError::Forbidden { code, message },
+        _ => RequestError::Refused {
             code,
             message,
             retry_after,

@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::codec::{AnyDelimiterCodec, AnyDelimiterCodecError, FramedRead};
 use tokio_util::io::StreamReader;
 
-use super::api::{RESPONSE_TIMEOUT, RETRY_AFTER_MAX, WatchError, classify_error};
+use super::api::{RESPONSE_TIMEOUT, RETRY_AFTER_MAX, RequestError, classify_error};
 use super::objects::AddressesByObject;
 use super::{ApiServer, KubernetesQuery, SeedObject};
 use crate::backoff::Backoff;
@@ -113,7 +113,7 @@ struct FailureCounts {
 
 impl FailureCounts {
     /// Counts a failure and returns whether to warn about it.
-    fn record_failure(&mut self, failure: &WatchError) -> bool {
+    fn record_failure(&mut self, failure: &RequestError) -> bool {
         let count = if failure.needs_operator() {
             &mut self.operator_failures
         } else {
@@ -150,7 +150,7 @@ impl<K: SeedObject> Follower<K> {
     }
 
     /// Lists if necessary. Then watches until the watch ends, or idles if the agent has joined.
-    async fn follow(&mut self) -> Result<(), WatchError> {
+    async fn follow(&mut self) -> Result<(), RequestError> {
         let version = match self.version.clone() {
             None => self.list().await?,
             Some(known) if Instant::now() < self.resync_at => known,
@@ -187,14 +187,14 @@ impl<K: SeedObject> Follower<K> {
     }
 
     /// Reads all pages, then replaces the known objects.
-    async fn list(&mut self) -> Result<String, WatchError> {
+    async fn list(&mut self) -> Result<String, RequestError> {
         let mut objects = AddressesByObject::default();
         let mut token: Option<String> = None;
         let mut version = String::new();
         for pages in 1..=PAGES_MAX {
             let page = timeout(RESPONSE_TIMEOUT, self.server.page(token))
                 .await
-                .unwrap_or(Err(WatchError::Timeout))?;
+                .unwrap_or(Err(RequestError::Timeout))?;
             for object in &page.items {
                 objects.set(
                     object.metadata().name.clone(),
@@ -215,7 +215,9 @@ impl<K: SeedObject> Follower<K> {
             }
         }
         if version.is_empty() {
-            return Err(WatchError::Malformed("a list without a version".to_owned()));
+            return Err(RequestError::Malformed(
+                "a list without a version".to_owned(),
+            ));
         }
         self.objects = objects;
         self.version = Some(version.clone());
@@ -226,12 +228,12 @@ impl<K: SeedObject> Follower<K> {
     }
 
     /// Applies changes until the watch ends.
-    async fn watch(&mut self, version: &str) -> Result<(), WatchError> {
+    async fn watch(&mut self, version: &str) -> Result<(), RequestError> {
         let duration = WATCH_DURATION_MIN.mul_f64(1.0 + rand::random::<f64>());
         let response = timeout(RESPONSE_TIMEOUT, self.server.watch(version, duration))
             .await
-            .unwrap_or(Err(WatchError::Timeout));
-        if matches!(response, Err(WatchError::Expired)) {
+            .unwrap_or(Err(RequestError::Timeout));
+        if matches!(response, Err(RequestError::Expired)) {
             self.version = None;
         }
         let body = StreamReader::new(response?.into_data_stream().map_err(io::Error::other));
@@ -250,11 +252,13 @@ impl<K: SeedObject> Follower<K> {
                 Ok(line) if line.is_empty() => continue,
                 Ok(line) => self.apply_event(&line).await,
                 Err(AnyDelimiterCodecError::Io(error)) => {
-                    return Err(WatchError::Broken(error.to_string()));
+                    return Err(RequestError::Broken(error.to_string()));
                 }
-                Err(AnyDelimiterCodecError::MaxChunkLengthExceeded) => Err(WatchError::Malformed(
-                    format!("a line is longer than {EVENT_BYTES_MAX} bytes"),
-                )),
+                Err(AnyDelimiterCodecError::MaxChunkLengthExceeded) => {
+                    Err(RequestError::Malformed(format!(
+                        "a line is longer than {EVENT_BYTES_MAX} bytes"
+                    )))
+                }
             };
             if applied.is_err() {
                 // After any bad line, a change may have been lost.
@@ -265,10 +269,10 @@ impl<K: SeedObject> Follower<K> {
     }
 
     /// Applies one watch event.
-    async fn apply_event(&mut self, line: &[u8]) -> Result<(), WatchError> {
+    async fn apply_event(&mut self, line: &[u8]) -> Result<(), RequestError> {
         let event = serde_json::from_slice::<WatchEvent<K>>(line);
         let (object, seeds) = match event
-            .map_err(|error| WatchError::Malformed(error.to_string()))?
+            .map_err(|error| RequestError::Malformed(error.to_string()))?
         {
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {
                 let seeds = object.seeds(self.server.query.port);
@@ -314,23 +318,23 @@ impl<K: SeedObject> Follower<K> {
     }
 
     /// Logs a failure and drops the client if it may be the cause.
-    fn failed(&mut self, failure: &WatchError) {
+    fn failed(&mut self, failure: &RequestError) {
         if self.failures.record_failure(failure) {
             tracing::warn!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         } else {
             tracing::debug!(source = self.source.0, %failure, "cannot fetch seeds, retrying");
         }
         match failure {
-            WatchError::Configuration(_)
-            | WatchError::Forbidden { .. }
-            | WatchError::Unreachable(_)
-            | WatchError::Timeout => {
+            RequestError::Configuration(_)
+            | RequestError::Forbidden { .. }
+            | RequestError::Unreachable(_)
+            | RequestError::Timeout => {
                 self.server.client = None;
             }
-            WatchError::Expired
-            | WatchError::Refused { .. }
-            | WatchError::Broken(_)
-            | WatchError::Malformed(_) => {}
+            RequestError::Expired
+            | RequestError::Refused { .. }
+            | RequestError::Broken(_)
+            | RequestError::Malformed(_) => {}
         }
     }
 }
@@ -341,13 +345,13 @@ mod tests {
 
     #[test]
     fn each_kind_of_failure_warns_once_per_outage() {
-        let away = WatchError::Timeout;
-        let forbidden = WatchError::Forbidden {
+        let away = RequestError::Timeout;
+        let forbidden = RequestError::Forbidden {
             code: 401,
             message: String::new(),
         };
         let mut failures = FailureCounts::default();
-        let mut warns = |failure: &WatchError| {
+        let mut warns = |failure: &RequestError| {
             (0..5)
                 .map(|_| failures.record_failure(failure))
                 .collect::<Vec<_>>()

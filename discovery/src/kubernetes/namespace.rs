@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, WatchError, body, connect, send};
+use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, body, connect, send};
 use super::pod::{Pod, PodObject};
 
 /// Maximum size of a list of pods. That is about 20 KiB for each of the 5,000 nodes that Kubernetes
@@ -24,19 +24,19 @@ const LIST_BYTES_MAX: usize = 100 << 20;
 /// A failed request to the API server.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct ApiError(WatchError);
+pub struct ApiError(RequestError);
 
 impl ApiError {
     /// Returns whether the API server has said that the object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
-        matches!(self.0, WatchError::Refused { code: 404, .. })
+        matches!(self.0, RequestError::Refused { code: 404, .. })
     }
 
     /// Returns whether the API server has denied access.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {
-        matches!(self.0, WatchError::Forbidden { .. })
+        matches!(self.0, RequestError::Forbidden { .. })
     }
 }
 
@@ -132,6 +132,6 @@ where
     };
     let outcome = timeout(RESPONSE_TIMEOUT, exchange).await;
     outcome
-        .unwrap_or(Err(WatchError::Timeout))
+        .unwrap_or(Err(RequestError::Timeout))
         .map_err(ApiError)
 }

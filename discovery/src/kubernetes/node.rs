@@ -15,7 +15,7 @@ use kube::core::Request;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, WatchError, body, connect, send};
+use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, body, connect, send};
 use super::types::KubernetesNode;
 use crate::backoff::Backoff;
 
@@ -49,14 +49,14 @@ pub async fn labels(
     kubeconfig: Option<&Path>,
 ) -> Result<BTreeMap<String, String>, String> {
     let read = timeout(RESPONSE_TIMEOUT, read_labels(node, kubeconfig)).await;
-    read.unwrap_or(Err(WatchError::Timeout))
+    read.unwrap_or(Err(RequestError::Timeout))
         .map_err(|error| error.to_string())
 }
 
 async fn read_labels(
     node: &str,
     kubeconfig: Option<&Path>,
-) -> Result<BTreeMap<String, String>, WatchError> {
+) -> Result<BTreeMap<String, String>, RequestError> {
     let client = connect(kubeconfig).await?;
     // Request only the metadata, since a node's status lists all its images.
     let request = nodes().get_metadata(node, &GetParams::default());
@@ -84,7 +84,7 @@ async fn remove_taint(
     node: &str,
     key: &str,
     kubeconfig: Option<&Path>,
-) -> Result<bool, WatchError> {
+) -> Result<bool, RequestError> {
     let client = connect(kubeconfig).await?;
     let object: KubernetesNode = body(
         send(&client, nodes().get(node, &GetParams::default())).await?,
@@ -121,20 +121,20 @@ fn nodes() -> Request {
 /// refusing.
 async fn retry<T, A>(node: &str, failed: &str, attempt: impl Fn() -> A) -> T
 where
-    A: Future<Output = Result<T, WatchError>>,
+    A: Future<Output = Result<T, RequestError>>,
 {
     let mut backoff = Backoff::default();
     let mut refusals = 0;
     loop {
         let failure = match timeout(RESPONSE_TIMEOUT, attempt())
             .await
-            .unwrap_or(Err(WatchError::Timeout))
+            .unwrap_or(Err(RequestError::Timeout))
         {
             Ok(done) => return done,
             Err(failure) => failure,
         };
         let is_refusal =
-            failure.needs_operator() || matches!(failure, WatchError::Refused { code: 404, .. });
+            failure.needs_operator() || matches!(failure, RequestError::Refused { code: 404, .. });
         refusals += u32::from(is_refusal);
         if is_refusal && refusals == WARN_THRESHOLD {
             tracing::warn!(node, %failure, "{failed}");

@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, GetParams};
 use kube::core::Request;
 use tokio::time::{sleep, timeout};
 
-use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, WatchError, body, connect, send};
+use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, body, connect, send};
 use super::types::{DaemonSet, DaemonSetStatus};
 
 /// The polling interval.
@@ -26,10 +26,10 @@ pub async fn finish_and_count(name: &str) -> u32 {
     loop {
         match timeout(RESPONSE_TIMEOUT, delete_if_complete(name))
             .await
-            .unwrap_or(Err(WatchError::Timeout))
+            .unwrap_or(Err(RequestError::Timeout))
         {
             Ok(Some(nodes)) => return nodes,
-            Err(WatchError::Refused { code: 404, .. }) => return 0,
+            Err(RequestError::Refused { code: 404, .. }) => return 0,
             Ok(None) => {}
             Err(failure) => {
                 tracing::debug!(name, %failure, "cannot query the DaemonSet, retrying")
@@ -40,7 +40,7 @@ pub async fn finish_and_count(name: &str) -> u32 {
 }
 
 /// Deletes the DaemonSet if it is ready on all its nodes, and then returns their number.
-async fn delete_if_complete(name: &str) -> Result<Option<u32>, WatchError> {
+async fn delete_if_complete(name: &str) -> Result<Option<u32>, RequestError> {
     let client = connect(None).await?;
     let sets = Request::new(v1::DaemonSet::url_path(
         &(),

@@ -141,19 +141,22 @@ fn refusals_are_told_apart() {
         reason: reason.to_owned(),
         ..Status::default()
     };
-    assert_eq!(classify_error(410, &status(""), None), WatchError::Expired);
+    assert_eq!(
+        classify_error(410, &status(""), None),
+        RequestError::Expired
+    );
     assert_eq!(
         classify_error(0, &status("Expired"), None),
-        WatchError::Expired
+        RequestError::Expired
     );
     assert!(matches!(
         classify_error(403, &status("Forbidden"), None),
-        WatchError::Forbidden { code: 403, .. }
+        RequestError::Forbidden { code: 403, .. }
     ));
     let retry_after = Some(Duration::from_secs(3));
     assert_eq!(
         classify_error(429, &status("x"), retry_after),
-        WatchError::Refused {
+        RequestError::Refused {
             code: 429,
             message: "x".into(),
             retry_after

@@ -1,14 +1,14 @@
-//! Anti-entropy: two members compare digests of their views and exchange the differences. A *view*
-//! is the list of members that one member knows. A *digest* here is a list of checksums over a
-//! view, and is unrelated to the digest of a blob.
+//! Anti-entropy: two members compare summaries of their views and exchange the differences. A
+//! *view* is the list of members that one member knows. A *summary* is a list of checksums over a
+//! view.
 //!
 //! SWIM sends each update to random members a fixed number of times. A member that misses all of
 //! them stays out of date, especially when many start at once. A comparison finds any difference,
 //! and costs one datagram if there is none.
 //!
 //! ```text
-//! A: Digest, 16 to 128 sums, one per bucket of identities
-//! B: nothing if its sums match; else its members in the differing buckets, and its own Digest
+//! A: Summary, 16 to 128 sums, one per bucket of identities
+//! B: nothing if its sums match; else its members in the differing buckets, and its own Summary
 //! A: its members in the buckets that still differ
 //! ```
 //!
@@ -27,23 +27,23 @@ use super::identity::SwimIdentity;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Comparison {
     /// Sums over the identities that the sender considers alive, including itself.
-    Digest {
+    Summary {
         /// One sum per bucket. The count is a power of two.
         sums: Vec<u32>,
-        /// Whether this digest is a response, which must not trigger a third.
+        /// Whether this summary is a response, which must not trigger a third.
         is_response: bool,
     },
     /// A list of members in foca's encoding.
     Members(Vec<u8>),
 }
 
-/// Bounds on buckets per digest. A differing bucket is sent whole, so buckets are kept at about 16
+/// Bounds on buckets per summary. A differing bucket is sent whole, so buckets are kept at about 16
 /// members until 128 sums fill the datagram.
 const BUCKETS_MIN: usize = 16;
 const BUCKETS_MAX: usize = 128;
 const MEMBERS_PER_BUCKET: usize = 16;
 
-/// Limit on the member lists that are sent in response to one digest, each in its own datagram and
+/// Limit on the member lists that are sent in response to one summary, each in its own datagram and
 /// at about 28 members each. It bounds the cost of a small request. The next comparison sends the
 /// rest.
 pub(super) const LISTS_MAX: usize = 3;
@@ -55,9 +55,9 @@ fn buckets(members: usize) -> usize {
         .clamp(BUCKETS_MIN, BUCKETS_MAX)
 }
 
-/// Returns the digest of the live members in `known`.
-pub(super) fn digest(known: &[foca::Member<SwimIdentity>], is_response: bool) -> Comparison {
-    Comparison::Digest {
+/// Returns the summary of the live members in `known`.
+pub(super) fn summary(known: &[foca::Member<SwimIdentity>], is_response: bool) -> Comparison {
+    Comparison::Summary {
         sums: sums(known, buckets(live(known).count())),
         is_response,
     }
@@ -97,7 +97,7 @@ fn fingerprint(identity: &SwimIdentity) -> u32 {
 
 /// Returns the `known` members in the buckets that differ from `theirs`, in messages of at most
 /// `bytes` each. The list starts at a random bucket, since not all may fit. It is empty if nothing
-/// differs, and `None` if the digest is malformed.
+/// differs, and `None` if the summary is malformed.
 pub(super) fn differing(
     theirs: &[u32],
     known: &[foca::Member<SwimIdentity>],
@@ -222,14 +222,14 @@ mod tests {
     /// Compares `a` with `b` and returns the number of messages.
     fn compare(a: &mut MemberList, b: &mut MemberList, rng: &mut StdRng) -> usize {
         let mut messages = 1;
-        let Comparison::Digest { sums, .. } = digest(&a.0, false) else {
+        let Comparison::Summary { sums, .. } = summary(&a.0, false) else {
             return 0;
         };
         let differing = differing(&sums, &b.0, BYTES, rng).unwrap();
         if differing.is_empty() {
             return messages;
         }
-        let Comparison::Digest { sums, .. } = digest(&b.0, true) else {
+        let Comparison::Summary { sums, .. } = summary(&b.0, true) else {
             return 0;
         };
         for (to, encoded) in [
@@ -298,7 +298,8 @@ mod tests {
             epoch: before.epoch.wrapping_add(1),
             ..before.member()
         });
-        let Comparison::Digest { sums, .. } = digest(&[foca::Member::alive(before)], false) else {
+        let Comparison::Summary { sums, .. } = summary(&[foca::Member::alive(before)], false)
+        else {
             return;
         };
         assert_eq!(
@@ -310,8 +311,8 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_digest_fits_and_nonsense_is_refused() {
-        let largest = Comparison::Digest {
+    fn the_largest_summary_fits_and_nonsense_is_refused() {
+        let largest = Comparison::Summary {
             sums: vec![u32::MAX; BUCKETS_MAX],
             is_response: true,
         };

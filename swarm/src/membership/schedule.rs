@@ -1,10 +1,10 @@
 //! Schedules announcements and view comparisons.
 //!
 //! An *announcement* is SWIM's request to join. A lone member frequently announces itself to
-//! *seeds*, which here are the bootstrap addresses and not the agents with the role `Seed`. After
-//! joining, it compares its view (its list of members) with those of random members, often for a
-//! few seconds and then occasionally. It also keeps contacting seeds occasionally, so that
-//! partitions heal. Discovery supplies the seeds, and foca handles the responses.
+//! bootstrap addresses. After joining, it compares its view (its list of members) with those of
+//! random members, often for a few seconds and then occasionally. It also keeps contacting
+//! bootstrap addresses occasionally, so that partitions heal. Discovery supplies the addresses, and
+//! foca handles the responses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,18 +32,19 @@ const STARTUP_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between later comparisons. A few of them repair anything that SWIM has missed. Each
 /// costs 150 bytes with a hundred members, and 700 with thousands.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-/// Seeds contacted per attempt while alone. A few are enough even if a thousand are listed.
-const SEEDS_PER_ATTEMPT: usize = 5;
-/// Limit on seeds, enough for a headless service of the largest supported cluster. Further ones are
-/// ignored.
-const SEEDS_MAX: usize = 16_384;
+/// Bootstrap addresses contacted per attempt while alone. A few are enough even if a thousand are
+/// listed.
+const BOOTSTRAP_ADDRESSES_PER_ATTEMPT: usize = 5;
+/// Limit on bootstrap addresses, enough for a headless service of the largest supported cluster.
+/// Further ones are ignored.
+const BOOTSTRAP_ADDRESSES_MAX: usize = 16_384;
 /// Relative jitter on deadlines, which desynchronizes nodes that started together.
 const JITTER: f64 = 0.25;
 
-/// The seeds and the schedule of announcements and comparisons.
+/// The bootstrap addresses, and the schedule of announcements and comparisons.
 pub(super) struct ContactSchedule {
     me: SocketAddr,
-    seeds: BTreeSet<SocketAddr>,
+    bootstrap_addresses: BTreeSet<SocketAddr>,
     /// When the next announcement is due.
     due: Option<Instant>,
     /// The delay after the next announcement, while alone.
@@ -58,7 +59,7 @@ impl ContactSchedule {
     pub(super) fn new(me: SocketAddr) -> Self {
         Self {
             me,
-            seeds: BTreeSet::new(),
+            bootstrap_addresses: BTreeSet::new(),
             due: None,
             delay: ALONE_DELAY_MIN,
             startup_until: None,
@@ -69,30 +70,30 @@ impl ContactSchedule {
     /// Updates this node's own address.
     pub(super) fn set_own_address(&mut self, me: SocketAddr) {
         self.me = me;
-        self.seeds.remove(&me);
+        self.bootstrap_addresses.remove(&me);
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
         [self.due, self.compare_at].into_iter().flatten().min()
     }
 
-    /// Replaces the seeds, excluding this node's own address.
-    pub(super) fn set_seeds(
+    /// Replaces the bootstrap addresses, excluding this node's own address.
+    pub(super) fn set_bootstrap_addresses(
         &mut self,
-        seeds: BTreeSet<SocketAddr>,
+        addresses: BTreeSet<SocketAddr>,
         joined: bool,
         now: Instant,
         rng: &mut impl RngExt,
     ) {
-        let canonical = seeds
+        let canonical = addresses
             .into_iter()
-            .map(|seed| SocketAddr::new(seed.ip().to_canonical(), seed.port()));
-        let seeds: BTreeSet<_> = canonical
-            .filter(|seed| *seed != self.me)
-            .take(SEEDS_MAX)
+            .map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
+        let addresses: BTreeSet<_> = canonical
+            .filter(|address| *address != self.me)
+            .take(BOOTSTRAP_ADDRESSES_MAX)
             .collect();
-        let changed = seeds != self.seeds;
-        self.seeds = seeds;
+        let changed = addresses != self.bootstrap_addresses;
+        self.bootstrap_addresses = addresses;
         if self.due.is_none() || (changed && !joined) {
             self.delay = ALONE_DELAY_MIN;
             self.due = Some(if joined {
@@ -118,7 +119,7 @@ impl ContactSchedule {
     }
 
     /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
-    /// seeds. A joined one picks at most one seed that is not known to be alive.
+    /// bootstrap addresses. A joined one picks at most one that is not known to be alive.
     pub(super) fn targets(
         &mut self,
         joined: bool,
@@ -132,14 +133,18 @@ impl ContactSchedule {
         let (delay, targets) = if joined {
             (
                 JOINED_INTERVAL,
-                pick(self.seeds.difference(live).copied(), 1, rng),
+                pick(self.bootstrap_addresses.difference(live).copied(), 1, rng),
             )
         } else {
             let delay = self.delay;
             self.delay = delay.mul_f64(ALONE_GROWTH).min(ALONE_DELAY_MAX);
             (
                 delay,
-                pick(self.seeds.iter().copied(), SEEDS_PER_ATTEMPT, rng),
+                pick(
+                    self.bootstrap_addresses.iter().copied(),
+                    BOOTSTRAP_ADDRESSES_PER_ATTEMPT,
+                    rng,
+                ),
             )
         };
         self.due = Some(now + jitter(delay, rng));

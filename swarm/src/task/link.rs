@@ -23,7 +23,7 @@ use darter_tracker::{
 
 use self::calls::{PullPieceCalls, ReportPieceCalls};
 use super::action::Action;
-use super::origin::RunReport;
+use super::upstream_runs::RunReport;
 use super::{Downloader, WaitingReader};
 use crate::backoff::backoff;
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};

@@ -14,7 +14,7 @@ mod slow;
 mod waits;
 mod warm;
 
-use net::{Net, ORIGIN};
+use net::{Net, UPSTREAM_PIECE_TIME};
 
 use super::*;
 use crate::series::seeds;
@@ -56,7 +56,7 @@ fn one_node_alone_reads_without_a_pause() {
     net.run();
     assert_eq!((net.fetched(), net.requests, net.fallbacks), (200, 4, 0));
     assert!(
-        net.nodes[0].done_at.unwrap() < ORIGIN * 210 + Duration::from_millis(20),
+        net.nodes[0].done_at.unwrap() < UPSTREAM_PIECE_TIME * 210 + Duration::from_millis(20),
         "{:?}",
         net.nodes[0].done_at
     );

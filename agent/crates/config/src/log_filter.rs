@@ -319,6 +319,14 @@ mod tests {
                 "darter_store::upkeep[pull]=debug",
                 "darter_store::health[pull]=debug",
             ),
+            (
+                "darter_swarm::task::origin::runs=debug",
+                "darter_swarm::task::upstream_runs::runs=debug",
+            ),
+            (
+                "darter_swarm::task::origin::crawl=debug",
+                "darter_swarm::task::upstream_runs::hedge=debug",
+            ),
             ("darter_images=debug", "darter_facts::store=debug"),
             (
                 "darter_images::memory::keys=debug",

@@ -19,7 +19,7 @@ use darter_common::sizes::Sizes;
 use darter_store::{Removal, Store};
 use darter_swarm::times;
 use darter_swarm::wire::{
-    Command, CommandReply, HoldQuery, HoldReport, HoldState, Introduction, Open,
+    Command, CommandReply, HoldQuery, HoldReport, HoldState, MemberName, Open,
 };
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, Transport};
@@ -204,13 +204,12 @@ impl Commander {
         let commands = &commands;
         let on_done = &on_done;
         let fetch_on = move |member: Member| async move {
-            // Release 0.1.0 supports neither such tasks nor `Open::Introduce`, so
-            // that request serves as a test of the member's release.
+            // Release 0.1.0 supports neither such tasks nor `Open::Name`, so that request serves as
+            // a test of the member's release.
             if !suits_old_releases {
-                let introduction =
-                    members::ask(&self.transport, member, Open::Introduce, times::STALE);
-                match introduction.await {
-                    MemberResponse::Replied(Introduction { .. }) => {}
+                let member_name = members::ask(&self.transport, member, Open::Name, times::STALE);
+                match member_name.await {
+                    MemberResponse::Replied(MemberName { .. }) => {}
                     MemberResponse::Unsupported => return MemberResponse::Unsupported,
                     MemberResponse::NoResponse => return MemberResponse::NoResponse,
                 }

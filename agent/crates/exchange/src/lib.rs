@@ -9,7 +9,7 @@
 //! signatures of the pieces that this node receives and sends.
 //!
 //! Three modules send requests to other members through [`members`]: [`command`] forwards an
-//! operator's commands, [`introductions`] caches the members' names, and [`reports`] collects their
+//! operator's commands, [`member_names`] caches the members' names, and [`reports`] collects their
 //! health. [`traces`] exports spans to a collector, and [`traffic`] counts the bytes received from
 //! each peer.
 //!
@@ -17,7 +17,7 @@
 
 pub mod command;
 pub mod gossip;
-pub mod introductions;
+pub mod member_names;
 pub mod members;
 mod messages;
 pub mod node;

@@ -392,7 +392,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             let Some(outcome) = pull.outcome(step.node, step.now) else {
                 continue;
             };
-            pull.report(&outcome, step);
+            pull.finish(&outcome, step);
             // `report` ends the pull in the node. The node's resulting outputs may refer to the
             // pull, so they are executed before the pull is removed.
             self.execute_outputs();

@@ -41,8 +41,8 @@
 //!
 //! - `by_digest` finds and removes tasks by their digest, with the help of `split_tasks`, the list
 //!   of the blobs that were read in parts or through an excerpt.
-//! - `keep` caches blobs whose download bypassed the swarm, and `held_files` serves blobs to peers
-//!   from files outside the cache.
+//! - `in_memory` caches blobs whose download bypassed the swarm, and `held_files` serves blobs to
+//!   peers from files outside the cache.
 //! - `redundant` decides which layers this node need not store.
 //! - `runtime_blobs` shares the blobs of the container runtime with peers.
 //! - `register` registers stored blobs with their homes outside a pull.
@@ -65,8 +65,8 @@ mod file_digest;
 mod forms;
 mod held_files;
 mod history;
+mod in_memory;
 mod integrity;
-mod keep;
 mod live;
 mod names;
 mod open;

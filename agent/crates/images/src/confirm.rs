@@ -84,15 +84,25 @@ impl Confirmer {
         if content.stored_at(index).await.is_none() {
             return Vec::new();
         }
-        let parts = content.parts(index, |_| true).await.unwrap_or_default();
-        let manifests = parts.iter().skip(1).filter(|part| part.manifest.is_some());
-        manifests.map(|part| part.digest).collect()
+        let contents = content
+            .complete_contents(index, |_| true)
+            .await
+            .unwrap_or_default();
+        let manifests = contents
+            .iter()
+            .skip(1)
+            .filter(|item| item.manifest.is_some());
+        manifests.map(|item| item.digest).collect()
     }
 
     /// Returns a blob of an image that this node has.
     pub async fn any_blob(&self, root: ImageContent) -> Option<Digest> {
-        let parts = self.inventory.content.parts(root, |_| true).await?;
-        Some(parts.iter().find(|part| part.manifest.is_none())?.digest)
+        let contents = self
+            .inventory
+            .content
+            .complete_contents(root, |_| true)
+            .await?;
+        Some(contents.iter().find(|item| item.manifest.is_none())?.digest)
     }
 
     /// Confirms all images that are due. `failed` has those whose last request has failed, each

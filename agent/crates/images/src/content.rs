@@ -1,5 +1,5 @@
-//! Finds the parts of an image, which are its manifests and blobs, on this node: in the cache, or
-//! in the container runtime's own store. [`open`] also gets them from peers.
+//! Finds the manifests and blobs of an image on this node: in the cache, or in the container
+//! runtime's own store. [`open`] also gets them from peers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -17,7 +17,7 @@ use darter_tracker::{Digest, TaskId};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, sleep};
 
-use crate::image::{ImageContent, ManifestEntries, PARTS_MAX};
+use crate::image::{CONTENTS_MAX, ImageContent, ManifestEntries};
 use crate::manifest::{self, ImageManifest};
 
 /// The longest name of a platform that is listed.
@@ -44,25 +44,26 @@ impl ContentStore {
         }
     }
 
-    /// Returns the parts of each platform that is complete on this node, or `None` if no platform
-    /// is. `root` is the manifest or index that the image's name points to, and comes first.
+    /// Returns the manifests and blobs of each platform that is complete on this node, or `None` if
+    /// no platform is. `root` is the manifest or index that the image's name points to, and comes
+    /// first.
     ///
     /// Whoever pushes an index can list any digest as any type, and an artifact can list any blob,
     /// even one of another repository. Such an entry counts only if `in_repository` accepts it.
-    pub(crate) async fn parts(
+    pub(crate) async fn complete_contents(
         &self,
         root: ImageContent,
         in_repository: impl Fn(ImageContent) -> bool,
     ) -> Option<Vec<ImageContent>> {
-        let mut parts = Vec::new();
+        let mut contents = Vec::new();
         let mut seen = BTreeSet::new();
         let mut manifests = VecDeque::from([root]);
-        while let Some(part) = manifests.pop_front() {
-            let Some((kind, bytes)) = part.manifest.zip(self.read(part).await) else {
+        while let Some(item) = manifests.pop_front() {
+            let Some((kind, bytes)) = item.manifest.zip(self.read(item).await) else {
                 continue;
             };
             if kind.is_index() {
-                parts.push(part);
+                contents.push(item);
                 manifests.extend(
                     index_entries(&bytes)
                         .map(|(child, _)| child)
@@ -71,24 +72,24 @@ impl ContentStore {
             } else if let Some(blobs) = listed_blobs(kind, &bytes, &in_repository)
                 && self.has_all(&blobs).await
             {
-                parts.push(part);
-                parts.extend(blobs.into_iter().filter(|blob| seen.insert(blob.digest)));
+                contents.push(item);
+                contents.extend(blobs.into_iter().filter(|blob| seen.insert(blob.digest)));
             }
-            if seen.len() >= PARTS_MAX {
+            if seen.len() >= CONTENTS_MAX {
                 return None;
             }
         }
-        parts
+        contents
             .iter()
-            .any(|part| part.manifest.is_none())
-            .then_some(parts)
+            .any(|item| item.manifest.is_none())
+            .then_some(contents)
     }
 
     /// Returns the manifests of an index that are for a platform, each with the platform's name.
     pub(crate) async fn platforms(&self, root: ImageContent) -> Vec<(ImageContent, String)> {
         let bytes = self.read(root).await.unwrap_or_default();
-        let named = index_entries(&bytes).filter_map(|(part, platform)| Some((part, platform?)));
-        named.take(PARTS_MAX).collect()
+        let named = index_entries(&bytes).filter_map(|(item, platform)| Some((item, platform?)));
+        named.take(CONTENTS_MAX).collect()
     }
 
     /// Returns those entries of a manifest that a pull needs, if this node has the manifest under
@@ -132,10 +133,10 @@ impl ContentStore {
         tasks.filter_map(|(task, ..)| task.content()).collect()
     }
 
-    /// Returns whether all of these parts are complete on this node.
-    pub(crate) async fn has_all(&self, parts: &[ImageContent]) -> bool {
-        for part in parts {
-            if !self.is_cached(*part) && self.runtime_file(*part).await.is_none() {
+    /// Returns whether all of these manifests and blobs are complete on this node.
+    pub(crate) async fn has_all(&self, contents: &[ImageContent]) -> bool {
+        for item in contents {
+            if !self.is_cached(*item) && self.runtime_file(*item).await.is_none() {
                 return false;
             }
         }
@@ -156,17 +157,17 @@ impl ContentStore {
     }
 
     /// Reads a manifest or a configuration, and verifies it.
-    pub(crate) async fn read(&self, part: ImageContent) -> Option<Vec<u8>> {
-        if part.length > MANIFEST_BYTES_MAX as u64 {
+    pub(crate) async fn read(&self, item: ImageContent) -> Option<Vec<u8>> {
+        if item.length > MANIFEST_BYTES_MAX as u64 {
             return None;
         }
-        if self.is_cached(part) {
-            return self.read_cached(part.task(), part.length).await;
+        if self.is_cached(item) {
+            return self.read_cached(item.task(), item.length).await;
         }
-        let bytes = tokio::fs::read(self.runtime_file(part).await?).await.ok()?;
-        let mut hasher = BlobHasher::new(&part.digest);
+        let bytes = tokio::fs::read(self.runtime_file(item).await?).await.ok()?;
+        let mut hasher = BlobHasher::new(&item.digest);
         hasher.update(&bytes);
-        hasher.matches(&part.digest).then_some(bytes)
+        hasher.matches(&item.digest).then_some(bytes)
     }
 
     /// Reads a task that is complete in the cache, and no longer than a manifest may be.
@@ -182,29 +183,30 @@ impl ContentStore {
         Some(bytes)
     }
 
-    /// Asks the cache to import the parts that only the runtime has, ahead of the runtime's other
-    /// blobs, so that peers can get them. Returns whether all parts are shared already.
-    pub(crate) async fn request_sharing(&self, parts: &[ImageContent]) -> bool {
+    /// Asks the cache to import the manifests and blobs that only the runtime has, ahead of the
+    /// runtime's other blobs, so that peers can get them. Returns whether all of `contents` are
+    /// shared already.
+    pub(crate) async fn request_sharing(&self, contents: &[ImageContent]) -> bool {
         let mut is_shared = true;
-        for part in parts {
-            if !self.is_cached(*part) && self.runtime_file(*part).await.is_some() {
-                self.store.request_import(part.task());
+        for item in contents {
+            if !self.is_cached(*item) && self.runtime_file(*item).await.is_some() {
+                self.store.request_import(item.task());
                 is_shared = false;
             }
         }
         is_shared
     }
 
-    /// Returns when the runtime stored a part.
-    pub(crate) async fn stored_at(&self, part: ImageContent) -> Option<SystemTime> {
-        let file = tokio::fs::metadata(self.runtime_file(part).await?).await;
+    /// Returns when the runtime stored a manifest or blob.
+    pub(crate) async fn stored_at(&self, item: ImageContent) -> Option<SystemTime> {
+        let file = tokio::fs::metadata(self.runtime_file(item).await?).await;
         file.ok()?.modified().ok()
     }
 
-    fn is_cached(&self, part: ImageContent) -> bool {
+    fn is_cached(&self, item: ImageContent) -> bool {
         // The task IDs of files look like digests, but a manifest that lists such an ID must not
         // give access to the file.
-        part.task().content() == Some(part.digest) && self.is_complete(part.task(), part.length)
+        item.task().content() == Some(item.digest) && self.is_complete(item.task(), item.length)
     }
 
     /// Returns whether the cache has all of a task.
@@ -225,16 +227,16 @@ impl ContentStore {
         stored.is_some_and(|(_, held)| !held.is_empty())
     }
 
-    /// Returns the path of a part among the runtime's blobs, if a regular file of its length is
+    /// Returns the path of `item` among the runtime's blobs, if a regular file of its length is
     /// there.
-    async fn runtime_file(&self, part: ImageContent) -> Option<PathBuf> {
+    async fn runtime_file(&self, item: ImageContent) -> Option<PathBuf> {
         let path = self
             .runtime_blobs
             .as_ref()?
-            .join(part.digest.algorithm())
-            .join(part.digest.hex());
+            .join(item.digest.algorithm())
+            .join(item.digest.hex());
         let file = tokio::fs::symlink_metadata(&path).await.ok()?;
-        (file.is_file() && file.len() == part.length).then_some(path)
+        (file.is_file() && file.len() == item.length).then_some(path)
     }
 }
 
@@ -289,7 +291,7 @@ pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option
         .filter(|entry| entry.urls.is_empty())
         .filter_map(|entry| {
             let manifest = Some(manifest::type_from_name(&entry.media_type?)?);
-            let part = ImageContent {
+            let item = ImageContent {
                 digest: entry.digest.parse().ok()?,
                 length: entry.size,
                 manifest,
@@ -307,7 +309,7 @@ pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option
                     Vec::from_iter(components.into_iter().flatten()).join("/")
                 });
             Some((
-                part,
+                item,
                 platform.filter(|name| name.len() <= PLATFORM_BYTES_MAX),
             ))
         })
@@ -347,15 +349,15 @@ pub(crate) mod tests {
         )
     }
 
-    pub(crate) async fn move_to_cache(content: &ContentStore, part: ImageContent) {
-        move_to_task(content, part, part.task()).await;
+    pub(crate) async fn move_to_cache(content: &ContentStore, item: ImageContent) {
+        move_to_task(content, item, item.task()).await;
     }
 
-    pub(crate) async fn move_to_task(content: &ContentStore, part: ImageContent, task: TaskId) {
-        let file = content.runtime_file(part).await.unwrap();
+    pub(crate) async fn move_to_task(content: &ContentStore, item: ImageContent, task: TaskId) {
+        let file = content.runtime_file(item).await.unwrap();
         let bytes = HashedBytes::hash_inline(std::fs::read(&file).unwrap().into());
         std::fs::remove_file(file).unwrap();
-        let geometry = Geometry::new(part.length, PieceSize::new(1 << 20).unwrap()).unwrap();
+        let geometry = Geometry::new(item.length, PieceSize::new(1 << 20).unwrap()).unwrap();
         let keys = ClusterKeys::new("lab", &[[1; 32]]).unwrap();
         let key = NodeKey::new(&keys, &[1; 32], 1).unwrap();
         let proof = key.sign_piece(&task, &geometry, PieceIndex(0), bytes.digest());
@@ -364,7 +366,7 @@ pub(crate) mod tests {
         write.await.unwrap();
     }
 
-    /// Stores a part among the runtime's blobs.
+    /// Stores a manifest or blob among the runtime's blobs.
     pub(crate) fn store(
         folder: &Path,
         value: &Value,
@@ -387,8 +389,8 @@ pub(crate) mod tests {
         json!({"config": config, "layers": [entry(layer)]})
     }
 
-    pub(crate) fn entry(part: ImageContent) -> Value {
-        json!({"mediaType": OCI_MANIFEST, "digest": part.digest.to_string(), "size": part.length})
+    pub(crate) fn entry(item: ImageContent) -> Value {
+        json!({"mediaType": OCI_MANIFEST, "digest": item.digest.to_string(), "size": item.length})
     }
 
     #[tokio::test]
@@ -405,19 +407,22 @@ pub(crate) mod tests {
         );
 
         assert_eq!(
-            content.parts(index, |_| true).await.unwrap(),
+            content.complete_contents(index, |_| true).await.unwrap(),
             [index, amd, layers[0], arm, layers[1]]
         );
         assert_eq!(
-            content.parts(index, |part| part == arm).await.unwrap(),
+            content
+                .complete_contents(index, |item| item == arm)
+                .await
+                .unwrap(),
             [index, arm, layers[1]]
         );
         std::fs::remove_file(file(layers[1].digest)).unwrap();
         assert_eq!(
-            content.parts(index, |_| true).await.unwrap(),
+            content.complete_contents(index, |_| true).await.unwrap(),
             [index, amd, layers[0]]
         );
         std::fs::remove_file(file(layers[0].digest)).unwrap();
-        assert_eq!(content.parts(index, |_| true).await, None);
+        assert_eq!(content.complete_contents(index, |_| true).await, None);
     }
 }

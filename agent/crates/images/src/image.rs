@@ -1,5 +1,5 @@
-//! Images and their *parts*, which in this crate are their manifests and blobs. Members send these
-//! types to each other, so their fields never change.
+//! Images, and the manifests and blobs that they consist of. Members send these types to each
+//! other, so their fields never change.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of manifests and blobs in an image, across all platforms on a node. A larger
 /// image is not listed.
-pub(crate) const PARTS_MAX: usize = 1024;
+pub(crate) const CONTENTS_MAX: usize = 1024;
 
 /// A manifest or a blob of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,13 +25,13 @@ pub struct ImageContent {
 }
 
 impl ImageContent {
-    /// Returns the part's task in the swarm.
+    /// Returns its task in the swarm.
     #[must_use]
     pub fn task(&self) -> TaskId {
         TaskId::blob(self.digest)
     }
 
-    /// Returns the part as the target of a tag, if it is a manifest.
+    /// Returns it as the target of a tag, if it is a manifest.
     #[must_use]
     pub fn resolved_tag(&self) -> Option<ResolvedTag> {
         Some(ResolvedTag {
@@ -79,32 +79,33 @@ pub(crate) struct Image {
     pub(crate) name: ImageName,
     /// When the name was assigned. Of two images with the same name, the later one wins.
     pub(crate) named_at: SystemTime,
-    /// The parts, starting with the root manifest.
-    pub(crate) parts: Vec<ImageContent>,
+    /// Its manifests and blobs, starting with the root manifest.
+    pub(crate) contents: Vec<ImageContent>,
 }
 
 impl Image {
     /// Returns the manifest or index that the image's name points to.
     pub(crate) fn root(&self) -> Option<ImageContent> {
-        self.parts.first().copied()
+        self.contents.first().copied()
     }
 
     /// Returns the manifests below the root.
     pub(crate) fn children(&self) -> impl Iterator<Item = Digest> {
-        let parts = self.parts.iter().skip(1);
-        parts
-            .filter(|part| part.manifest.is_some())
-            .map(|part| part.digest)
+        let contents = self.contents.iter().skip(1);
+        contents
+            .filter(|item| item.manifest.is_some())
+            .map(|item| item.digest)
     }
 
-    /// Returns the part that `name` refers to. A digest matches only within the image's repository.
-    pub(crate) fn part(&self, name: &ImageName) -> Option<ImageContent> {
+    /// Returns the manifest or blob that `name` refers to. A digest matches only within the image's
+    /// repository.
+    pub(crate) fn resolve(&self, name: &ImageName) -> Option<ImageContent> {
         match name.digest() {
             _ if name.repository() != self.name.repository() => None,
             Some(digest) => self
-                .parts
+                .contents
                 .iter()
-                .find(|part| part.digest == digest)
+                .find(|item| item.digest == digest)
                 .copied(),
             None if *name == self.name => self.root(),
             None => None,
@@ -115,7 +116,7 @@ impl Image {
 /// A request that a number of nodes keep an image. The module `keep` describes how it spreads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeepOrder {
-    /// The image. It has no parts in an order that releases it.
+    /// The image. It has no contents in an order that releases it.
     pub(crate) image: Image,
     /// The number of nodes; 0 releases the image.
     pub(crate) copies: u8,
@@ -162,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_digest_matches_only_in_its_repository() {
-        let parts = [1, 2].map(|byte| ImageContent {
+        let contents = [1, 2].map(|byte| ImageContent {
             digest: Digest::Sha256([byte; 32]),
             length: 1,
             manifest: None,
@@ -170,18 +171,18 @@ mod tests {
         let image = Image {
             name: "r/a:1".parse().unwrap(),
             named_at: SystemTime::UNIX_EPOCH,
-            parts: parts.into(),
+            contents: contents.into(),
         };
-        let part = |path: &str| {
+        let item = |path: &str| {
             let path = darter_common::registry::RegistryPath::parse(path).unwrap();
-            image.part(&ImageName::from_registry_path("r", &path).unwrap())
+            image.resolve(&ImageName::from_registry_path("r", &path).unwrap())
         };
-        assert_eq!(part("/v2/a/manifests/1"), Some(parts[0]));
-        assert_eq!(part("/v2/a/manifests/2"), None);
+        assert_eq!(item("/v2/a/manifests/1"), Some(contents[0]));
+        assert_eq!(item("/v2/a/manifests/2"), None);
         assert_eq!(
-            part(&format!("/v2/a/blobs/{}", parts[1].digest)),
-            Some(parts[1])
+            item(&format!("/v2/a/blobs/{}", contents[1].digest)),
+            Some(contents[1])
         );
-        assert_eq!(part(&format!("/v2/b/blobs/{}", parts[1].digest)), None);
+        assert_eq!(item(&format!("/v2/b/blobs/{}", contents[1].digest)), None);
     }
 }

@@ -2,7 +2,7 @@
 //! *keeps*, which means that it pins them in its cache for the cluster (see `keep`).
 //!
 //! The inventory stores only the images' names and digests. Each lookup checks that the blobs are
-//! still present. The *parts* of an image are its manifests and blobs.
+//! still present.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,8 +121,8 @@ impl Inventory {
         digests.extend(
             images
                 .iter()
-                .flat_map(|image| &image.parts)
-                .map(|part| part.digest),
+                .flat_map(|image| &image.contents)
+                .map(|item| item.digest),
         );
         digests
     }
@@ -145,9 +145,9 @@ impl Inventory {
             .await;
         let image = images
             .into_iter()
-            .find(|image| image.part(name).is_some())?;
+            .find(|image| image.resolve(name).is_some())?;
         // A pull of the image follows, so its blobs are about to be requested.
-        self.content.request_sharing(&image.parts).await;
+        self.content.request_sharing(&image.contents).await;
         Some(image)
     }
 
@@ -155,7 +155,7 @@ impl Inventory {
     /// that are here.
     pub(crate) async fn wait_until_shared(&self, image: &Image) {
         let deadline = Instant::now() + SHARING_TIMEOUT;
-        while !self.content.request_sharing(&image.parts).await && Instant::now() < deadline {
+        while !self.content.request_sharing(&image.contents).await && Instant::now() < deadline {
             sleep(RETRY_DELAY).await;
         }
     }
@@ -168,15 +168,15 @@ impl Inventory {
             let Some(root) = image.root() else { continue };
             let is_same = |kept: &&Image| kept.name == image.name && kept.root() == Some(root);
             let kept = kept.iter().find(is_same);
-            let is_kept = |part| kept.is_some_and(|kept| kept.parts.contains(&part));
+            let is_kept = |item| kept.is_some_and(|kept| kept.contents.contains(&item));
             let platforms = self.content.platforms(root).await.into_iter();
             let platforms = platforms
-                .filter(|(part, _)| image.parts.contains(part) || is_kept(*part))
-                .map(|(part, platform)| (platform, is_kept(part)));
+                .filter(|(item, _)| image.contents.contains(item) || is_kept(*item))
+                .map(|(item, platform)| (platform, is_kept(item)));
             let summary = ImageSummary {
                 name: image.name.clone(),
                 digest: root.digest,
-                bytes: image.parts.iter().map(|part| part.length).sum(),
+                bytes: image.contents.iter().map(|item| item.length).sum(),
                 is_kept: kept.is_some(),
             };
             listed.push((summary, platforms.collect()));
@@ -214,11 +214,11 @@ impl Inventory {
     async fn with_parts(&self, records: Vec<ImageRecord>) -> Vec<Image> {
         let mut images = Vec::new();
         for record in records {
-            let parts = self.content.parts(record.root, |_| true).await;
-            images.extend(parts.map(|parts| Image {
+            let contents = self.content.complete_contents(record.root, |_| true).await;
+            images.extend(contents.map(|contents| Image {
                 name: record.name,
                 named_at: record.named_at,
-                parts,
+                contents,
             }));
         }
         images
@@ -263,18 +263,18 @@ impl Inventory {
             // it, and with the same media type. The type matters because a registry checks that
             // layers are in the repository only if it treats their manifest as an image. Any other
             // manifest could list another repository's private blob.
-            let is_served = |part: ImageContent| match served.get(&name.with_digest(part.digest)) {
+            let is_served = |item: ImageContent| match served.get(&name.with_digest(item.digest)) {
                 _ if in_runtime => true,
-                _ if part.manifest.is_none() => {
-                    recorded::had_blob(&self.facts, name.repository(), part.digest)
+                _ if item.manifest.is_none() => {
+                    recorded::had_blob(&self.facts, name.repository(), item.digest)
                 }
-                served => served.is_some_and(|served| served.manifest == part.manifest),
+                served => served.is_some_and(|served| served.manifest == item.manifest),
             };
-            if let Some(parts) = self.content.parts(root, is_served).await {
+            if let Some(contents) = self.content.complete_contents(root, is_served).await {
                 images.push(Image {
                     name,
                     named_at,
-                    parts,
+                    contents,
                 });
             }
         }
@@ -284,7 +284,7 @@ impl Inventory {
             .cloned()
             .collect();
         for image in kept {
-            if self.content.has_all(&image.parts).await {
+            if self.content.has_all(&image.contents).await {
                 images.push(image);
             }
         }
@@ -366,10 +366,10 @@ impl Inventory {
 fn distinct(mut images: Vec<Image>) -> Vec<Image> {
     let mut taken = BTreeSet::new();
     for image in &images {
-        let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
+        let manifests = image.contents.iter().filter(|item| item.manifest.is_some());
         taken.extend(
             manifests
-                .map(|part| image.name.with_digest(part.digest))
+                .map(|item| image.name.with_digest(item.digest))
                 .filter(|name| *name != image.name),
         );
     }
@@ -401,7 +401,7 @@ mod tests {
             &Image {
                 name: name.clone(),
                 named_at: std::time::SystemTime::now(),
-                parts: vec![store(folder, &manifest, Some(OciImage))],
+                contents: vec![store(folder, &manifest, Some(OciImage))],
             },
         );
         for _ in 0..2 {
@@ -431,7 +431,7 @@ mod tests {
                 &Image {
                     name: name.clone(),
                     named_at: std::time::SystemTime::now(),
-                    parts: vec![index, child],
+                    contents: vec![index, child],
                 },
             );
             let found = inventory.find(&name.with_digest(layer.digest)).await;

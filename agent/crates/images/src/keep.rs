@@ -162,7 +162,7 @@ impl Keeper {
         let image = Image {
             name: name.clone(),
             named_at: SystemTime::now(),
-            parts: Vec::new(),
+            contents: Vec::new(),
         };
         let order = KeepOrder {
             image,
@@ -364,11 +364,11 @@ impl Keeper {
                 .chain(ledger.blobs().into_keys())
                 .collect(),
         );
-        for part in &order.image.parts {
-            if !self.fetch(*part).await {
+        for item in &order.image.contents {
+            if !self.fetch(*item).await {
                 tracing::warn!(
                     image = %order.image.name,
-                    blob = %part.digest,
+                    blob = %item.digest,
                     "cannot keep an image: a blob could not be fetched"
                 );
                 self.store
@@ -382,12 +382,12 @@ impl Keeper {
 
     /// Pulls a manifest or a blob, and writes it to this node's cache. Returns whether that has
     /// succeeded.
-    async fn fetch(&self, part: ImageContent) -> bool {
-        let task = part.task();
+    async fn fetch(&self, item: ImageContent) -> bool {
+        let task = item.task();
         // A copy in the runtime's store is not enough, because the runtimes of all nodes may delete
         // an image at the same moment.
         self.pulls
-            .fetch_with_retries(task, part.length, FETCH_ATTEMPTS)
+            .fetch_with_retries(task, item.length, FETCH_ATTEMPTS)
             .await
             && self.store.persist(&task).await.is_ok()
     }

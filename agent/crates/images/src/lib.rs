@@ -202,10 +202,10 @@ impl Images {
 
     /// Returns the tasks and lengths of the manifests of one of this node's images.
     pub async fn manifests(&self, name: &ImageName, proxy: &dyn PullRoutes) -> Vec<(TaskId, u64)> {
-        let parts = self.inventory.named(name).await.map(|image| image.parts);
-        let parts = parts.into_iter().flatten();
-        let manifests = parts.filter(|part| part.manifest.is_some());
-        let mut found: Vec<_> = manifests.map(|part| (part.task(), part.length)).collect();
+        let contents = self.inventory.named(name).await.map(|image| image.contents);
+        let contents = contents.into_iter().flatten();
+        let manifests = contents.filter(|item| item.manifest.is_some());
+        let mut found: Vec<_> = manifests.map(|item| (item.task(), item.length)).collect();
         // The inventory has only the images of trusted registries, which are those that the
         // operator has listed. A manifest from any other registry is cached under a task of its
         // repository's own, so it is looked up separately.
@@ -236,7 +236,7 @@ impl Images {
     pub async fn find(&self, name: &ImageName) -> Option<(ImageContent, std::time::SystemTime)> {
         let image = self.search.find(name).await?;
         self.record_names(&image);
-        Some((image.part(name)?, image.named_at))
+        Some((image.resolve(name)?, image.named_at))
     }
 
     /// Makes logs and reports show the image's name for its blobs.
@@ -244,7 +244,7 @@ impl Images {
         if let Some(root) = image.root() {
             let names = self.pulls.names();
             names.record_image(root.digest, &image.name.to_string());
-            names.record_entries(root.digest, image.parts.iter().map(|part| part.digest));
+            names.record_entries(root.digest, image.contents.iter().map(|item| item.digest));
         }
     }
 
@@ -260,10 +260,10 @@ impl Images {
     /// If no node serves it, or the cache has no space for it.
     pub async fn open(
         &self,
-        part: ImageContent,
+        item: ImageContent,
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
-        content::open(&self.pulls, part.task(), part.length, range).await
+        content::open(&self.pulls, item.task(), item.length, range).await
     }
 
     /// Has `node` unpack an image, or this node if that is `None`. Returns the final state, and

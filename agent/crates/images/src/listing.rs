@@ -245,12 +245,12 @@ impl Lister<'_> {
             let mut manifests =
                 BTreeMap::from_iter(image.children().map(|digest| (digest, digest.to_string())));
             let mut named = self.inventory.content.platforms(root).await;
-            named.retain(|(part, _)| image.parts.contains(part));
+            named.retain(|(item, _)| image.contents.contains(item));
             // If an index has entries with a platform, its other entries are attestations.
             if !named.is_empty() {
                 manifests = named
                     .into_iter()
-                    .map(|(part, name)| (part.digest, name))
+                    .map(|(item, name)| (item.digest, name))
                     .collect();
             }
             let copy = CopyDetails {

@@ -129,8 +129,8 @@ mod tests {
         let fact_store = open();
         let [layer, chart, in_runtime, volume, elsewhere, unshared] =
             [0, 1, 2, 3, 4, 5].map(|number| store(path, &json!(number), None));
-        for part in [layer, chart] {
-            move_to_cache(&content, part).await;
+        for item in [layer, chart] {
+            move_to_cache(&content, item).await;
         }
         let task = TaskId::claimed(unshared.digest.as_bytes().try_into().unwrap(), [1; 16]);
         move_to_task(&content, unshared, task).await;

@@ -176,11 +176,11 @@ impl PulledRepository {
                 image.platforms.insert(manifest.digest, platform);
             }
             let blobs = blobs.iter().map(|(blob, _)| *blob);
-            let parts: Vec<ImageContent> = [root, manifest].into_iter().chain(blobs).collect();
-            lengths.extend(parts.iter().map(|part| (part.digest, part.length)));
-            let holders = parts
+            let contents: Vec<ImageContent> = [root, manifest].into_iter().chain(blobs).collect();
+            lengths.extend(contents.iter().map(|item| (item.digest, item.length)));
+            let holders = contents
                 .iter()
-                .map(|part| holdings.holders(&self.tasks(*part)));
+                .map(|item| holdings.holders(&self.tasks(*item)));
             let holders: Vec<Nodes> = holders.collect();
             if holders.iter().all(|nodes| !nodes.is_empty()) {
                 image.complete.extend([root.digest, manifest.digest]);
@@ -224,12 +224,12 @@ impl PulledRepository {
     }
 
     /// Returns the tasks from which the proxy would serve a manifest or blob in an outage.
-    fn tasks(&self, part: ImageContent) -> Vec<TaskId> {
-        match self.facts.get(&Subject::possession(part.digest)) {
-            Some(proof) if !self.is_trusted && part.manifest.is_none() => {
-                possession::readable_tasks(&self.scope, part.digest, proof)
+    fn tasks(&self, item: ImageContent) -> Vec<TaskId> {
+        match self.facts.get(&Subject::possession(item.digest)) {
+            Some(proof) if !self.is_trusted && item.manifest.is_none() => {
+                possession::readable_tasks(&self.scope, item.digest, proof)
             }
-            _ => Vec::from_iter(self.own_task(part.digest)),
+            _ => Vec::from_iter(self.own_task(item.digest)),
         }
     }
 

@@ -69,14 +69,14 @@ pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
         fact_store.record_locally(&scope, subject, value, image.named_at.into());
     };
     record(Subject::Name, FactValue::Text(scope.repository.clone()));
-    for part in &image.parts {
-        let digest = part.digest;
-        match part.resolved_tag() {
+    for item in &image.contents {
+        let digest = item.digest;
+        match item.resolved_tag() {
             Some(resolved) => record(Subject::Manifest(digest), FactValue::Manifest(resolved)),
-            None => record(Subject::Blob(digest), FactValue::Blob(digest, part.length)),
+            None => record(Subject::Blob(digest), FactValue::Blob(digest, item.length)),
         }
     }
-    let root: Option<ResolvedTag> = image.parts.first().and_then(ImageContent::resolved_tag);
+    let root: Option<ResolvedTag> = image.contents.first().and_then(ImageContent::resolved_tag);
     if let Some((tag, root)) = image.name.tag().zip(root) {
         record(Subject::Tag(tag.to_owned()), FactValue::Manifest(root));
     }
@@ -86,7 +86,7 @@ pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
 /// about the image's repository, and those about its registry as a whole. The facts on whether the
 /// registry accepts a password are left out.
 pub(crate) async fn copy_to(fact_store: &FactStore, member: Member, image: &Image) {
-    let digests: BTreeSet<Digest> = image.parts.iter().map(|part| part.digest).collect();
+    let digests: BTreeSet<Digest> = image.contents.iter().map(|item| item.digest).collect();
     let belongs = |subject: &&Subject| match subject {
         Subject::Tag(tag) | Subject::NarrowTag(tag) => image.name.tag() == Some(tag),
         Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),

@@ -60,7 +60,7 @@ impl ImageSearch {
     /// home does not reply, this node runs the survey.
     pub(crate) async fn latest(&self, name: &ImageName) -> Option<Image> {
         match self.query_home(name).await {
-            Some(found) => found.filter(|image| image.part(name).is_some()),
+            Some(found) => found.filter(|image| image.resolve(name).is_some()),
             None => self.survey(name).await,
         }
     }
@@ -77,7 +77,7 @@ impl ImageSearch {
     /// found. A tag always needs a search.
     pub(crate) fn find_recent(&self, name: &ImageName) -> Option<ImageContent> {
         name.digest()?;
-        self.found.find_map(|image| image.part(name))
+        self.found.find_map(|image| image.resolve(name))
     }
 
     /// Queries all members, unless a recent result is cached.
@@ -98,7 +98,7 @@ impl ImageSearch {
             .into_iter()
             .flatten()
             .chain(own)
-            .filter(|image| image.part(name).is_some());
+            .filter(|image| image.resolve(name).is_some());
         let latest = images.max_by_key(|image| image.named_at);
         self.surveyed.insert(name.clone(), latest.clone());
         latest

@@ -107,7 +107,7 @@ impl UnseenNames {
 /// Returns an image's own name and those of its manifests, each with its target.
 pub(crate) fn targets(image: &Image) -> Vec<(ImageName, Digest)> {
     let own = image.root().map(|root| (image.name.clone(), root.digest));
-    let manifests = image.parts.iter().filter(|part| part.manifest.is_some());
-    let manifests = manifests.map(|part| (image.name.with_digest(part.digest), part.digest));
+    let manifests = image.contents.iter().filter(|item| item.manifest.is_some());
+    let manifests = manifests.map(|item| (image.name.with_digest(item.digest), item.digest));
     own.into_iter().chain(manifests).collect()
 }

@@ -145,7 +145,7 @@ pub(crate) fn store(
     let digest = sha256(&body);
     let saved = to_saved_response(StatusCode::OK, headers, body.len() as u64, Some(digest));
     if let Some(task) = task(repository, digest, saved.length) {
-        blobs.clone().keep(task, body);
+        blobs.clone().store_in_background(task, body);
     }
     saved
 }

@@ -7,17 +7,17 @@
 //! responses, and also the hints that point to Xet (the hub's chunk-based protocol). Clients would
 //! follow both, and bypass the swarm. Some clients resume a download at a redirect's target,
 //! because that URL names one version of the file. Those are redirected to the file's URL at its
-//! commit instead (`pin`).
+//! commit instead (`file_url`).
 
 mod description;
+mod file_url;
 mod grants;
+mod head;
 mod listing;
 mod metadata;
 mod outage;
 pub(crate) mod paths;
-mod pin;
 mod prepare;
-mod probe;
 mod redirect;
 mod refs;
 mod resource;
@@ -117,7 +117,7 @@ impl Adapter for HubRequest<'_> {
                 .get(client_request.url(), &client_request.upstream_request);
             let mut file = match cached {
                 Some(file) if !client_request.is_no_cache() => file,
-                _ => match self.probe().await? {
+                _ => match self.head_file().await? {
                     Ok(file) => file,
                     Err(upstream_response) => {
                         return Ok(self.forward_undescribed(upstream_response).await?.into());
@@ -138,7 +138,7 @@ impl Adapter for HubRequest<'_> {
             if client_request.is_get() {
                 self.prepare(&file);
             }
-            if let Some(location) = pin::commit_location(client_request, &file.headers) {
+            if let Some(location) = file_url::commit_location(client_request, &file.headers) {
                 return Ok(Reply::redirect(location).into());
             }
             if !client_request.is_get() {
@@ -161,7 +161,7 @@ impl Adapter for HubRequest<'_> {
         let whoami = format!("{}/api/whoami-v2", self.hub.base_path());
         let probe_target = ProbeTarget::new(&self.hub.server, &whoami, ProbeRole::Content)?;
         Some(RouteInfo {
-            mutable_ref: (!pin::is_commit(revision)).then(|| revision.clone()),
+            mutable_ref: (!file_url::is_commit(revision)).then(|| revision.clone()),
             silence_timeout: hub_facts.resource.silence_timeout(),
             ..RouteInfo::new(
                 probe_target,
@@ -180,7 +180,7 @@ impl Adapter for HubRequest<'_> {
             let client_request = self.client_request;
             if client_request.is_no_cache()
                 || paths::is_file(self.hub, client_request.url())
-                    && pin::may_mix_commits(client_request)
+                    && file_url::may_mix_commits(client_request)
             {
                 return None;
             }
@@ -219,7 +219,7 @@ impl Adapter for HubRequest<'_> {
                     .grants
                     .last_description(client_request.url(), &client_request.upstream_request)
                     .is_some()
-                && let Ok(Ok(Err(upstream_response))) = timeout(API_TIMEOUT, self.probe()).await
+                && let Ok(Ok(Err(upstream_response))) = timeout(API_TIMEOUT, self.head_file()).await
             {
                 refusal = self.refusal(&upstream_response);
             }
@@ -339,7 +339,7 @@ impl<'a> HubRequest<'a> {
     /// Serves a file while the hub is down. Returns `None` if no node has its bytes.
     async fn serve_stale_file(&self, file: HubFile, body: Option<FileBody>) -> Option<Outcome> {
         let client_request = self.client_request;
-        if let Some(location) = pin::commit_location(client_request, &file.headers) {
+        if let Some(location) = file_url::commit_location(client_request, &file.headers) {
             return Some(Ok(Reply::redirect(location)));
         }
         if !client_request.is_get() {
@@ -420,7 +420,7 @@ impl<'a> HubRequest<'a> {
             _ => return false,
         };
         if paths::is_file(self.hub, &plain.url) {
-            response.headers().contains_key(pin::COMMIT)
+            response.headers().contains_key(file_url::COMMIT)
         } else {
             response.status() == StatusCode::OK && is_json(response.headers())
         }
@@ -433,7 +433,7 @@ impl<'a> HubRequest<'a> {
             .hub_facts
             .as_ref()
             .filter(|hub_facts| hub_facts.is_saved())
-            && let Some(commit) = pin::named_commit(&file.headers)
+            && let Some(commit) = file_url::named_commit(&file.headers)
         {
             self.grants.prepare(Preparation {
                 hub: self.hub.clone(),
@@ -564,7 +564,7 @@ impl<'a> HubRequest<'a> {
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
         // a branch's URL could get the rest from the branch's next commit, so `guard` refuses that
         // request.
-        let is_at_branch = file.is_pinned && !pin::is_at_commit(client_request.url());
+        let is_at_branch = file.is_pinned && !file_url::is_at_commit(client_request.url());
         Content {
             kind: ContentKind::HubFile,
             intent: client_request.intent(),
@@ -600,7 +600,7 @@ impl<'a> HubRequest<'a> {
         let mut scope = blake3::Hasher::new_derive_key(CONTEXT);
         scope
             .update(self.hub.url.to_string().as_bytes())
-            .update(pin::repository(file.path()).as_bytes());
+            .update(file_url::repository(file.path()).as_bytes());
         claimed_task(digest, &scope)
     }
 }

@@ -178,7 +178,7 @@ pub(crate) async fn open_ranges(
     let length: u64 = ranges.map(|range| range.end - range.start).sum();
     let is_short = request.is_file
         && length <= range::SHORT_BYTES_MAX
-        && range::requested(&request.origin.headers).is_short();
+        && range::requested(&request.upstream_request.headers).is_short();
     let mut rest = services.blobs.clone().open(request).await?;
     let mut first = Vec::new();
     let read_first = async {

@@ -35,8 +35,8 @@ pub trait BlobProvider: Send + Sync {
     /// Announces the layers that a client may request next. See [`Pulls::expect_layers`].
     fn expect(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>);
 
-    /// Stores a blob that is in memory. See [`Pulls::keep`].
-    fn keep(self: Arc<Self>, task: TaskId, bytes: Bytes);
+    /// Stores a blob that is in memory. See [`Pulls::store_in_background`].
+    fn store_in_background(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
     /// Fails if a client that resumes here may have got wrong bytes before. See
     /// [`pull::check_resumption`].
@@ -88,8 +88,8 @@ impl BlobProvider for Pulls {
         Self::expect_layers(&self, client, layers);
     }
 
-    fn keep(self: Arc<Self>, task: TaskId, bytes: Bytes) {
-        Self::keep(&self, task, bytes);
+    fn store_in_background(self: Arc<Self>, task: TaskId, bytes: Bytes) {
+        Self::store_in_background(&self, task, bytes);
     }
 
     async fn check_resumption(

@@ -271,7 +271,7 @@ impl S3Request<'_> {
                 let blobs = self.services.blobs.clone();
                 let keep = move |bytes, is_whole| {
                     if is_whole {
-                        blobs.keep(task, bytes);
+                        blobs.store_in_background(task, bytes);
                     }
                 };
                 response = documents::copy_while_streaming(self.services, response, keep);

@@ -117,7 +117,7 @@ impl Blob {
     /// Returns the stored pieces. The set is empty for a poisoned, transient or removed blob, which
     /// must not be served.
     #[must_use]
-    pub fn held(&self) -> Bitmap {
+    pub fn stored_pieces(&self) -> Bitmap {
         self.with_state(|state| match state.ensure_usable() {
             Ok(()) if !state.is_transient => state.held().clone(),
             _ => Bitmap::new(self.geometry.pieces()),

@@ -75,8 +75,8 @@ pub enum StoreError {
     },
     /// A piece that was stored when the reader was created was corrupt on disk and has been
     /// dropped. All bytes returned so far are correct. Check
-    /// [`Blob::held`](crate::blob::Blob::held) again, fetch the missing pieces, and resume from
-    /// [`BlobReader::offset`](crate::read::BlobReader::offset) with a new reader.
+    /// [`Blob::stored_pieces`](crate::blob::Blob::stored_pieces) again, fetch the missing pieces,
+    /// and resume from [`BlobReader::offset`](crate::read::BlobReader::offset) with a new reader.
     #[error("a piece was lost on the disk")]
     Lost,
     /// The bytes that a reader passed on straight from the upstream, before their piece was stored,

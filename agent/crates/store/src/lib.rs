@@ -283,7 +283,7 @@ impl Store {
         let index = lock(&self.index);
         let tasks = index
             .values()
-            .map(|blob| (*blob.task(), *blob.geometry(), blob.held()));
+            .map(|blob| (*blob.task(), *blob.geometry(), blob.stored_pieces()));
         tasks.filter(|(_, _, held)| !held.is_empty()).collect()
     }
 
@@ -294,7 +294,7 @@ impl Store {
         let now = clock::now();
         let idle = |blob: &&Arc<Blob>| blob.with_state(|state| state.idle(now));
         let recent = least_by_key(index.values(), count, idle).into_iter();
-        let held = recent.filter(|blob| !blob.held().is_empty());
+        let held = recent.filter(|blob| !blob.stored_pieces().is_empty());
         held.map(|blob| (*blob.task(), *blob.geometry())).collect()
     }
 
@@ -303,7 +303,7 @@ impl Store {
     pub fn peek(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
         lock(&self.index)
             .get(task)
-            .map(|blob| (*blob.geometry(), blob.held()))
+            .map(|blob| (*blob.geometry(), blob.stored_pieces()))
     }
 
     /// Subscribes to the tasks whose blobs leave the store: they are evicted, withdrawn or dropped

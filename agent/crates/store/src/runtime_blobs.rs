@@ -520,7 +520,7 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
 
 /// Returns whether a pull left the blob unfinished. The runtime's complete copy then replaces it.
 fn is_unfinished(blob: &Arc<Blob>) -> bool {
-    !in_use(blob) && blob.held().count() < blob.geometry().pieces()
+    !in_use(blob) && blob.stored_pieces().count() < blob.geometry().pieces()
 }
 
 /// Creates a complete blob whose bytes are at `location`, or else in the runtime's store.

@@ -176,7 +176,7 @@ impl Store {
         }
         // Stored pieces confirm their blob's length, so an unconfirmed length must not replace that
         // blob.
-        let has_confirmed_length = !is_certain && !same_length && !blob.held().is_empty();
+        let has_confirmed_length = !is_certain && !same_length && !blob.stored_pieces().is_empty();
         if status == BlobStatus::Complete || in_use(blob) || has_confirmed_length {
             return Err(StoreError::Geometry { held });
         }

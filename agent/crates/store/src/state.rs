@@ -55,8 +55,8 @@ impl BlobStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobProgress {
     /// The number of pieces that were dropped as corrupt. When it grows, check
-    /// [`Blob::held`](crate::blob::Blob::held) again, because a stored piece has to be fetched
-    /// again.
+    /// [`Blob::stored_pieces`](crate::blob::Blob::stored_pieces) again, because a stored piece has
+    /// to be fetched again.
     pub lost_pieces: u64,
     /// The blob's status.
     pub status: BlobStatus,

@@ -426,7 +426,7 @@ async fn mismatching_piece_is_not_stored() {
     ));
     let past = write(&blob, 3, content.proof(0), content.piece(0)).await;
     assert!(matches!(past, Err(StoreError::NoSuchPiece { .. })));
-    assert!(blob.held().is_empty());
+    assert!(blob.stored_pieces().is_empty());
     assert!(matches!(
         blob.read_piece(PieceIndex(0)).await,
         Err(StoreError::NotHeld { .. })
@@ -489,7 +489,7 @@ async fn poisoned_blob_is_not_served_and_can_be_refetched() {
             Err(StoreError::Poisoned)
         ));
     }
-    assert!(blob.held().is_empty() && store.tasks().is_empty());
+    assert!(blob.stored_pieces().is_empty() && store.tasks().is_empty());
     let mut late = blob.reader(PIECE..2 * PIECE);
     assert!(matches!(next(&mut late).await, Err(StoreError::Poisoned)));
     assert!(matches!(

@@ -5,7 +5,7 @@
 //!
 //! | part | exists for | holds |
 //! |---|---|---|
-//! | a [`Session`] per repository | credentials with which the agent signs in | the token |
+//! | a [`SignInSession`] per repository | credentials with which the agent signs in | the token |
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use crate::auth::Secret;
 use crate::credential_hash::CredentialHash;
 use crate::lockout::{Lockout, ROOT};
-use crate::session::{Accepted, ImagePullGuard, Session};
+use crate::session::{Accepted, ImagePullGuard, SignInSession};
 
 /// The number of sessions that are remembered. Beyond it the least recently used is forgotten, and
 /// the agent signs in again at that repository's next request.
@@ -51,7 +51,7 @@ pub(crate) struct AccountKey {
 
 /// The name of a session.
 #[derive(Clone)]
-pub(crate) struct SessionKey {
+pub(crate) struct SignInSessionKey {
     pub(crate) account: AccountKey,
     pub(crate) repository: String,
 }
@@ -73,7 +73,7 @@ type AccountTable = LruCache<AccountKey, Account>;
 
 struct Account {
     /// The sessions by repository, each with the time of its last use.
-    sessions: LruCache<String, (Session, Instant)>,
+    sessions: LruCache<String, (SignInSession, Instant)>,
     lockout: Option<Arc<Lockout>>,
     refresh: Option<Arc<TokenRefresh>>,
 }
@@ -104,24 +104,24 @@ impl Accounts {
         Self(Mutex::new(LruCache::unbounded()))
     }
 
-    /// See [`Session::join_image_pull`].
-    pub(crate) fn join_image_pull(&self, key: &SessionKey) -> ImagePullGuard {
+    /// See [`SignInSession::join_image_pull`].
+    pub(crate) fn join_image_pull(&self, key: &SignInSessionKey) -> ImagePullGuard {
         self.with_session(key, |session| session.join_image_pull(Instant::now()))
     }
 
     /// Returns the `Authorization` that the registry last accepted in a session.
-    pub(crate) fn accepted(&self, key: &SessionKey) -> Option<Accepted> {
+    pub(crate) fn accepted(&self, key: &SignInSessionKey) -> Option<Accepted> {
         let mut accounts = lock(&self.0);
         let session = accounts.get_mut(&key.account)?.session(&key.repository)?;
         session.accepted.clone()
     }
 
-    pub(crate) fn record_accepted(&self, key: &SessionKey, accepted: Accepted) {
+    pub(crate) fn record_accepted(&self, key: &SignInSessionKey, accepted: Accepted) {
         self.with_session(key, |session| session.accepted = Some(accepted));
     }
 
     /// Makes the session's next request sign in again.
-    pub(crate) fn forget_accepted(&self, key: &SessionKey) {
+    pub(crate) fn forget_accepted(&self, key: &SignInSessionKey) {
         self.with_session(key, |session| session.accepted = None);
     }
 
@@ -158,12 +158,16 @@ impl Accounts {
     }
 
     /// Calls `change` with a session, which is created if necessary.
-    fn with_session<T>(&self, key: &SessionKey, change: impl FnOnce(&mut Session) -> T) -> T {
+    fn with_session<T>(
+        &self,
+        key: &SignInSessionKey,
+        change: impl FnOnce(&mut SignInSession) -> T,
+    ) -> T {
         self.with_account(key.account.clone(), Part::Session, |account| {
             if let Some(session) = account.session(&key.repository) {
                 return change(session);
             }
-            let mut session = Session::default();
+            let mut session = SignInSession::default();
             let result = change(&mut session);
             account
                 .sessions
@@ -200,7 +204,7 @@ impl Account {
     }
 
     /// Returns the session of a repository, and marks it as used.
-    fn session(&mut self, repository: &str) -> Option<&mut Session> {
+    fn session(&mut self, repository: &str) -> Option<&mut SignInSession> {
         let (session, used_at) = self.sessions.get_mut(repository)?;
         *used_at = Instant::now();
         Some(session)
@@ -281,8 +285,8 @@ mod tests {
         Secret::new(user.into())
     }
 
-    fn session(user: usize, repository: usize) -> SessionKey {
-        SessionKey {
+    fn session(user: usize, repository: usize) -> SignInSessionKey {
+        SignInSessionKey {
             account: AccountKey::of_password(&registry(), &password(user)),
             repository: repository.to_string(),
         }

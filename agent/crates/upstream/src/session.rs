@@ -1,9 +1,9 @@
-//! The agent's sign-in at one repository, for one set of credentials.
+//! A sign-in session: the state of the agent's sign-in at one repository, for one set of
+//! credentials.
 //!
 //! A token stays valid after its password has been revoked. A container runtime therefore uses a
-//! token only for the pull that it was fetched for, and so does a session. In this module, a *pull*
-//! is a client's series of requests for an image, and a *session* is the state of one sign-in. It
-//! is unrelated to the sessions in which peers tell each other their pieces.
+//! token only for the pull that it was fetched for, and so does a session. In this module, *pull*
+//! is short for an image pull: a client's series of requests for one image.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(crate) enum Accepted {
 type LastRequestEnd = Arc<Mutex<Option<Instant>>>;
 
 #[derive(Default)]
-pub(crate) struct Session {
+pub(crate) struct SignInSession {
     pub(crate) accepted: Option<Accepted>,
     last_request_end: LastRequestEnd,
 }
@@ -50,7 +50,7 @@ impl Accepted {
     }
 }
 
-impl Session {
+impl SignInSession {
     /// Adds a request to the running pull. If none is running, a new one begins without a token.
     pub(crate) fn join_image_pull(&mut self, now: Instant) -> ImagePullGuard {
         let has_open_request = Arc::strong_count(&self.last_request_end) > 1;
@@ -91,7 +91,7 @@ mod tests {
             (&token, true, PULL_IDLE_MAX, true),
             (&password, false, PULL_IDLE_MAX, true),
         ] {
-            let mut session = Session::default();
+            let mut session = SignInSession::default();
             let _request = is_request_open.then_some(session.join_image_pull(now));
             session.accepted = Some(accepted.clone());
             session.join_image_pull(now + idle);

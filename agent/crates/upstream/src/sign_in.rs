@@ -25,7 +25,7 @@ use hyper::body::Incoming;
 use tokio::time::Instant;
 
 use self::steps::{Next, Outcome, Reuse, Sent, Signer, Step, is_unavailable, next_step, reuse};
-use crate::accounts::{AccountKey, SessionKey};
+use crate::accounts::{AccountKey, SignInSessionKey};
 use crate::auth::{Auth, Credentials, Delegation, Owner, Secret};
 use crate::certificate::CertificateId;
 use crate::client::{Outgoing, Upstream};
@@ -51,7 +51,7 @@ struct SignedInRead<'a> {
     upstream: &'a Upstream,
     password: PasswordSource<'a>,
     certificate: Option<CertificateId>,
-    session: SessionKey,
+    session: SignInSessionKey,
     purpose: Purpose,
     target: UpstreamTarget,
     method: &'a Method,
@@ -112,7 +112,7 @@ impl Upstream {
         request: &UpstreamRequest,
     ) -> Option<Instant> {
         let password = PasswordSource::Delegation(request.auth.delegation()?);
-        let session = SessionKey {
+        let session = SignInSessionKey {
             account: password.account(registry, &request.headers, request.auth.certificate),
             repository: repository.to_owned(),
         };
@@ -132,7 +132,7 @@ impl Upstream {
         auth: &'a Auth,
     ) -> Option<SignedInRead<'a>> {
         let (password, repository) = self.choose_password(target, auth)?;
-        let session = SessionKey {
+        let session = SignInSessionKey {
             account: password.account(&target.server, headers, auth.certificate),
             repository,
         };

@@ -137,7 +137,7 @@ impl VirtualNetwork {
         };
         let mut membership =
             Membership::new(me, keys, node, StdRng::from_rng(&mut self.rng)).unwrap();
-        membership.set_seeds(BTreeSet::from([seed]), self.now);
+        membership.set_bootstrap_addresses(BTreeSet::from([seed]), self.now);
         self.nodes.insert(
             number,
             MembershipNode {

@@ -19,7 +19,7 @@ const WIRE: Duration = Duration::from_millis(1);
 /// Transfer time of a piece from a peer.
 const TRANSFER: Duration = Duration::from_millis(4);
 /// Transfer time of a piece from the registry.
-pub(super) const ORIGIN: Duration = Duration::from_millis(3);
+pub(super) const UPSTREAM_PIECE_TIME: Duration = Duration::from_millis(3);
 /// How far in advance the expiry of credentials is known.
 pub(super) const WARNING: Duration = Duration::from_millis(300);
 /// Timeout of an unanswered handshake.
@@ -40,7 +40,7 @@ pub(super) enum NetEvent {
     Found(SearchProgress),
     SessionEnds(usize),
     Have(usize, Vec<PieceRange>),
-    OriginPiece(RunId, PieceIndex),
+    UpstreamPiece(RunId, PieceIndex),
     /// A piece has arrived from this node.
     Came(usize, PieceRange),
     /// An upload has completed.
@@ -51,9 +51,9 @@ pub(super) enum NetEvent {
     Freeze(bool),
     Part(Option<usize>),
     Restart,
-    OriginBusy(RunId, Duration),
-    OriginWhole(RunId),
-    OriginWorks(RunId),
+    UpstreamBusy(RunId, Duration),
+    UpstreamWhole(RunId),
+    UpstreamWorks(RunId),
 }
 
 /// The ways in which a member misbehaves.
@@ -126,7 +126,7 @@ pub(super) struct Net {
     /// The time that the registry takes for a piece in each of its next responses, last first.
     pub(super) crawls: Vec<Duration>,
     /// The same in all further responses.
-    pub(super) origin_time: Duration,
+    pub(super) upstream_piece_time: Duration,
     /// The registry's delay before its first response. `preparing_until` is when that ends.
     pub(super) prepare_time: Duration,
     pub(super) preparing_until: Option<Instant>,
@@ -187,7 +187,7 @@ impl Net {
             whole_only: false,
             halt: None,
             crawls: Vec::new(),
-            origin_time: ORIGIN,
+            upstream_piece_time: UPSTREAM_PIECE_TIME,
             failed_range_requests: 0,
             prepare_time: Duration::ZERO,
             preparing_until: None,

@@ -28,7 +28,7 @@ fn a_registry_that_is_no_faster_costs_one_trial() {
         for node in &mut net.nodes {
             node.transfer_time = Duration::from_millis(400);
         }
-        net.origin_time = Duration::from_millis(200);
+        net.upstream_piece_time = Duration::from_millis(200);
         net.run();
         assert!(net.requests <= 1 && net.fetched() <= PIECES / 64);
     }
@@ -49,7 +49,8 @@ fn a_response_that_crawls_is_replaced() {
     for seed in 0..12 {
         let mut net = Net::new([1, 2, 8][seed as usize % 3], PIECES, seed);
         net.crawls = vec![Duration::from_secs(2)];
-        net.crawls.resize(1 + seed as usize % 2, ORIGIN);
+        net.crawls
+            .resize(1 + seed as usize % 2, UPSTREAM_PIECE_TIME);
         net.run();
         assert!(last(&net) < Duration::from_secs(9), "{:?}", last(&net));
         assert!(net.fetched() <= PIECES + 2, "{}", net.fetched());
@@ -59,7 +60,7 @@ fn a_response_that_crawls_is_replaced() {
 #[test]
 fn a_registry_that_is_slow_throughout_costs_one_more_request() {
     let mut net = Net::new(1, 60, 1);
-    net.origin_time = Duration::from_millis(800);
+    net.upstream_piece_time = Duration::from_millis(800);
     net.run();
     assert_eq!(net.requests, 2);
 }
@@ -67,7 +68,7 @@ fn a_registry_that_is_slow_throughout_costs_one_more_request() {
 #[test]
 fn a_slow_response_goes_on_if_the_registry_refuses_another() {
     let mut net = Net::new(1, 60, 1);
-    net.origin_time = Duration::from_millis(800);
+    net.upstream_piece_time = Duration::from_millis(800);
     net.refuses_from = Some(net.now + times::BACKOFF);
     net.run();
     assert_eq!((net.requests, net.fetched()), (1, 60));

@@ -3,7 +3,8 @@
 //! A filter names modules, so an operator's filter must select the same lines after a module has
 //! moved.
 
-/// For each moved module that logs: its path in an earlier release, and its current path.
+/// For each moved module that logs: its path in an earlier release, and its current path. The first
+/// match wins, so a module precedes its parent.
 const MOVED: &[(&str, &str)] = &[
     (
         "darter_agent::admin::setbacks",
@@ -35,6 +36,10 @@ const MOVED: &[(&str, &str)] = &[
         "darter_exchange::pull::peer_jobs",
     ),
     (
+        "darter_exchange::pull::keep",
+        "darter_exchange::pull::in_memory",
+    ),
+    (
         "darter_exchange::pull::relay",
         "darter_exchange::pull::range_reader",
     ),
@@ -56,7 +61,11 @@ const MOVED: &[(&str, &str)] = &[
     ),
     (
         "darter_swarm::task::origin::crawl",
-        "darter_swarm::task::origin::hedge",
+        "darter_swarm::task::upstream_runs::hedge",
+    ),
+    (
+        "darter_swarm::task::origin",
+        "darter_swarm::task::upstream_runs",
     ),
 ];
 

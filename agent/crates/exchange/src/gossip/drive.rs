@@ -287,7 +287,7 @@ impl GossipLoop {
         self.metrics
             .seeds
             .set(i64::try_from(self.seeds.found()).unwrap_or(i64::MAX));
-        self.membership.set_seeds(seeds, now());
+        self.membership.set_bootstrap_addresses(seeds, now());
     }
 
     /// Checks which address families can reach other hosts. Networks may come up late or go down.

@@ -74,7 +74,7 @@ impl NodeView for AgentView {
         let status = blob.status();
         matches!(status, BlobStatus::Complete | BlobStatus::Incomplete).then(|| StoredBlob {
             geometry: *blob.geometry(),
-            have: blob.held(),
+            have: blob.stored_pieces(),
             is_whole: status == BlobStatus::Complete,
         })
     }

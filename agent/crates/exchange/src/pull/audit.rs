@@ -131,11 +131,11 @@ async fn matches(digest: Digest, slices: Slices) -> Result<bool, PullError> {
 /// Returns all of `excerpt` and the rest from `blob`, or `None` if bytes are missing.
 fn assemble(excerpt: &Arc<Blob>, blob: Option<&Arc<Blob>>) -> Option<Slices> {
     let geometry = excerpt.geometry();
-    let held = excerpt.held();
+    let held = excerpt.stored_pieces();
     if held.is_empty() {
         return None;
     }
-    let blob = blob.map(|blob| (blob, blob.held()));
+    let blob = blob.map(|blob| (blob, blob.stored_pieces()));
     let mut slices = Vec::new();
     let mut offset = 0;
     for gap in PieceRange::gather(held.missing()) {

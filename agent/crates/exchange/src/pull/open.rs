@@ -79,7 +79,7 @@ pub(super) async fn find_or_pull(
             task,
             length,
             ranges: &needed,
-            client: Some(PullClient::new(request.origin.clone())),
+            client: Some(PullClient::new(request.upstream_request.clone())),
             file: file.clone(),
             pulls_max: PULLS_MAX,
         };
@@ -119,7 +119,7 @@ fn find_excerpt(pulls: &Pulls, request: &BlobRequest) -> Option<Arc<Blob>> {
     let blob = pulls.context.store.find(&request.task)?;
     has_range(
         blob.geometry(),
-        &blob.held(),
+        &blob.stored_pieces(),
         request.length,
         &request.range,
     )

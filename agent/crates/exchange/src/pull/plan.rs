@@ -165,7 +165,7 @@ impl RangeRead {
             range,
             is_file: request.is_file,
             has_digest: request.task.content().is_some(),
-            is_slice: request.origin.part.is_some(),
+            is_slice: request.upstream_request.part.is_some(),
             intent: request.intent,
         }
     }

@@ -101,7 +101,7 @@ pub(super) fn record_request(
     request: &BlobRequest,
 ) -> Option<LayerRequestGuard> {
     let client = request.client.as_ref()?;
-    let template = request.origin.clone();
+    let template = request.upstream_request.clone();
     let layer_request = lock(&pulls.prefetch.planner).record_request(
         client,
         request.task,
@@ -252,7 +252,7 @@ async fn fetch(
     pulls.context.metrics.prefetched_layers.inc();
     tracing::debug!(%task, length, "a layer is fetched ahead");
     let blob = guard.handle.blob.clone();
-    let before = blob.held();
+    let before = blob.stored_pieces();
     // If the disk falls behind, the prefetch ends and leaves the store's write buffer, the memory
     // in which pieces wait for the disk, to the layers that clients are reading.
     let disk_falls_behind = pulls.context.store.wait_until_behind();
@@ -267,7 +267,7 @@ async fn fetch(
     let bytes = if has_readers {
         0
     } else {
-        fetched_bytes(blob.geometry(), &before, &blob.held())
+        fetched_bytes(blob.geometry(), &before, &blob.stored_pieces())
     };
     if stopped {
         PrefetchOutcome::Stopped(bytes)

@@ -157,7 +157,7 @@ async fn fetch_ahead(
         task: first.task,
         length: first.length,
         ranges: &missing,
-        client: Some(PullClient::new(request.origin.clone())),
+        client: Some(PullClient::new(request.upstream_request.clone())),
         file: None,
         pulls_max: PULLS_MAX,
     };

@@ -192,9 +192,15 @@ impl RefreshedRange {
     /// Requests `range` from the upstream. This takes `&mut self` because `self.response` is not
     /// `Sync`, so a future that holds `&self` would not be `Send`.
     async fn fetch(&mut self, range: Range<u64>) -> Result<RangeBody, UpstreamError> {
-        let BlobRequest { origin, length, .. } = &self.request;
+        let BlobRequest {
+            upstream_request,
+            length,
+            ..
+        } = &self.request;
         let upstream = &self.pulls.context.upstream;
-        upstream.fetch_urgent(origin, range, *length).await
+        upstream
+            .fetch_urgent(upstream_request, range, *length)
+            .await
     }
 
     /// Returns a future that tells the members of the wrong pieces, and that can outlive the

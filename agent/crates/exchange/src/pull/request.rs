@@ -23,7 +23,8 @@ pub struct BlobRequest {
     /// The length in bytes, according to the upstream or a manifest.
     pub length: u64,
     /// The client's URL and headers. The upstream is only ever contacted with these.
-    pub origin: UpstreamRequest,
+    #[serde(rename = "origin")]
+    pub upstream_request: UpstreamRequest,
     /// The requested bytes, within `0..length`.
     pub range: Range<u64>,
     /// The ranges whose bytes follow, if the client has requested several.
@@ -51,11 +52,11 @@ pub struct BlobRequest {
 impl BlobRequest {
     /// Requests all of a blob for no client in particular.
     #[must_use]
-    pub fn whole(task: TaskId, length: u64, origin: UpstreamRequest) -> Self {
+    pub fn whole(task: TaskId, length: u64, upstream_request: UpstreamRequest) -> Self {
         Self {
             task,
             length,
-            origin,
+            upstream_request,
             range: 0..length,
             further: Vec::new(),
             is_file: false,

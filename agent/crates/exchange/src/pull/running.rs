@@ -75,7 +75,7 @@ impl RunningPulls {
     pub(super) fn missing_bytes(&self, task: &TaskId) -> Option<u64> {
         let handle = self.get(task)?;
         let geometry = handle.blob.geometry();
-        let missing_pieces = geometry.pieces() - handle.blob.held().count();
+        let missing_pieces = geometry.pieces() - handle.blob.stored_pieces().count();
         Some(u64::from(missing_pieces) * u64::from(geometry.piece_size().bytes()))
     }
 

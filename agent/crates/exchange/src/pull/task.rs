@@ -121,7 +121,7 @@ impl PullIo {
         let start = PullStart {
             task: *blob.task(),
             geometry,
-            have: blob.held(),
+            have: blob.stored_pieces(),
             wanted_pieces: super::piece_ranges::union(
                 geometry.pieces(),
                 [&entry.handle.needed_for(ranges)],

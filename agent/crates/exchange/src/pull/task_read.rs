@@ -65,7 +65,7 @@ impl TaskRead {
     /// file checks its bytes (see `parts`).
     pub(super) fn is_whole(&self) -> bool {
         match self {
-            Self::Blob(request) => request.is_whole() && request.origin.part.is_none(),
+            Self::Blob(request) => request.is_whole() && request.upstream_request.part.is_none(),
             Self::FromPeers(_, length, range) => *range == (0..*length),
             Self::UnknownLength(..) => true,
         }

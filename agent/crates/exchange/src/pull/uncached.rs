@@ -22,7 +22,7 @@ pub(super) async fn open(
     let upstream = &pulls.context.upstream;
     let range = request.range.clone();
     let body = upstream
-        .fetch_urgent(&request.origin, range, request.length)
+        .fetch_urgent(&request.upstream_request, range, request.length)
         .await?;
     let chunks = stream::try_unfold((body, download), |(mut body, download)| async move {
         download.limit.wait_for_capacity().await;
@@ -52,7 +52,7 @@ pub(super) async fn open_unlimited(
 ) -> Result<BlobStream, PullError> {
     let upstream = &pulls.context.upstream;
     let body = upstream
-        .fetch_urgent(&request.origin, range, request.length)
+        .fetch_urgent(&request.upstream_request, range, request.length)
         .await?;
     let chunks = stream::try_unfold(body, |mut body| async move {
         Ok(body.read(usize::MAX).await?.map(|chunk| (chunk, body)))

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::requests::{PeerRequest, PeerRequests};
-use crate::introductions::MemberNames;
+use crate::member_names::MemberNames;
 use crate::pull::Pulls;
 use crate::{command, members};
 
@@ -60,7 +60,7 @@ pub struct Uploader {
     /// Tracks the uploads that are sending or waiting to send, so that a shutdown can wait for
     /// them.
     pub(super) active: TaskTracker,
-    introductions: Arc<MemberNames>,
+    member_names: Arc<MemberNames>,
     responders: Responders,
 }
 
@@ -70,14 +70,14 @@ impl Uploader {
     pub fn new(
         pulls: Arc<Pulls>,
         node: PeerRequests,
-        introductions: Arc<MemberNames>,
+        member_names: Arc<MemberNames>,
         responders: Responders,
     ) -> Arc<Self> {
         Arc::new(Self {
             pulls,
             node,
             active: TaskTracker::new(),
-            introductions,
+            member_names,
             responders,
         })
     }
@@ -151,7 +151,7 @@ impl Uploader {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
             }
-            Open::Introduce => stream.send_last(&self.introductions.own()).await,
+            Open::Name => stream.send_last(&self.member_names.own()).await,
             Open::Report => stream.send_last(&(self.responders.report)()).await,
             Open::CrossZoneBytes => {
                 stream

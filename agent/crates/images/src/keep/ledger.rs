@@ -11,7 +11,7 @@ use darter_facts::saved;
 use darter_store::SavedFile;
 use darter_tracker::{Digest, TaskId};
 
-use crate::image::{Image, ImageName, KeepOrder, PARTS_MAX};
+use crate::image::{CONTENTS_MAX, Image, ImageName, KeepOrder};
 use crate::members::KeepReply;
 
 const FILE: SavedFile = SavedFile {
@@ -81,7 +81,7 @@ impl KeepLedger {
         match self.orders.get(&name) {
             None => KeepReply::Superseded,
             Some(order)
-                if self.orders.len() > ORDERS_MAX || order.image.parts.len() > PARTS_MAX =>
+                if self.orders.len() > ORDERS_MAX || order.image.contents.len() > CONTENTS_MAX =>
             {
                 KeepReply::Failed
             }
@@ -108,8 +108,8 @@ impl KeepLedger {
     /// Returns all kept blobs with their lengths.
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
         self.active()
-            .flat_map(|order| &order.image.parts)
-            .map(|part| (part.task(), part.length))
+            .flat_map(|order| &order.image.contents)
+            .map(|item| (item.task(), item.length))
             .collect()
     }
 
@@ -124,9 +124,9 @@ impl KeepLedger {
         self.limit(BY_RULE_MAX, |order| {
             is_by_rule_here(order) && subject(order).is_none()
         });
-        let parts = self.active().filter(|order| is_own(order));
-        let parts = parts.flat_map(|order| &order.image.parts);
-        let kept: BTreeSet<Digest> = parts.map(|part| part.digest).collect();
+        let contents = self.active().filter(|order| is_own(order));
+        let contents = contents.flat_map(|order| &order.image.contents);
+        let kept: BTreeSet<Digest> = contents.map(|item| item.digest).collect();
         let is_orphan =
             |order: &KeepOrder| subject(order).is_some_and(|digest| !kept.contains(&digest));
         self.limit(BY_RULE_MAX, |order| {
@@ -198,11 +198,11 @@ fn merge(mut existing: KeepOrder, new: KeepOrder) -> Option<KeepOrder> {
     // Nodes with other architectures add other platforms of the same index.
     let more: Vec<_> = new
         .image
-        .parts
+        .contents
         .into_iter()
-        .filter(|part| !existing.image.parts.contains(part))
+        .filter(|item| !existing.image.contents.contains(item))
         .collect();
-    existing.image.parts.extend(more);
+    existing.image.contents.extend(more);
     Some(existing)
 }
 
@@ -216,8 +216,8 @@ mod tests {
     use super::*;
     use crate::image::ImageContent;
 
-    fn by_rule(name: &str, second: u64, parts: &[u8]) -> KeepOrder {
-        let parts = parts.iter().map(|byte| ImageContent {
+    fn by_rule(name: &str, second: u64, contents: &[u8]) -> KeepOrder {
+        let contents = contents.iter().map(|byte| ImageContent {
             digest: Digest::Sha256([*byte; 32]),
             length: 1,
             manifest: None,
@@ -227,7 +227,7 @@ mod tests {
             image: Image {
                 name: name.parse().unwrap(),
                 named_at,
-                parts: parts.collect(),
+                contents: contents.collect(),
             },
             copies: 2,
             is_by_rule: true,
@@ -244,10 +244,10 @@ mod tests {
 
     #[test]
     fn the_later_order_for_a_name_wins() {
-        let by_command = |second, copies, parts| KeepOrder {
+        let by_command = |second, copies, contents| KeepOrder {
             copies,
             is_by_rule: false,
-            ..by_rule("r/a:1", second, parts)
+            ..by_rule("r/a:1", second, contents)
         };
         let mut ledger = KeepLedger::default();
         for (what, order, reply, kept) in [
@@ -343,8 +343,8 @@ mod tests {
         let mut ledger = KeepLedger::default();
         for number in 1..=12 {
             let signature = format!("r/a:sha256-{}.sig", Digest::Sha256([number; 32]).hex());
-            for (name, part) in [(signature, 100 + number), (format!("r/a:{number}"), number)] {
-                assert_eq!(ledger.insert(by_rule(&name, number.into(), &[part])), Done);
+            for (name, item) in [(signature, 100 + number), (format!("r/a:{number}"), number)] {
+                assert_eq!(ledger.insert(by_rule(&name, number.into(), &[item])), Done);
             }
             // The first image is still in use.
             assert_eq!(ledger.insert(by_rule("r/a:1", 100, &[1])), Done);

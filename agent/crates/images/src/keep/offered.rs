@@ -24,7 +24,7 @@ pub(super) struct Offered {
 #[derive(Clone, Copy)]
 struct LastOffer {
     named_at: SystemTime,
-    parts: usize,
+    contents: usize,
 }
 
 impl Offered {
@@ -58,7 +58,7 @@ impl Offered {
             }
             let current = LastOffer {
                 named_at: image.named_at,
-                parts: image.parts.len(),
+                contents: image.contents.len(),
             };
             let is_up_to_date = |last: &LastOffer| {
                 // The keepers drop the oldest images first, so they must hear when a new use makes
@@ -66,7 +66,7 @@ impl Offered {
                 let has_overtaken = times
                     .iter()
                     .any(|time| last.named_at < *time && *time < current.named_at);
-                last.parts >= current.parts
+                last.contents >= current.contents
                     && current.named_at < last.named_at + REFRESH_INTERVAL
                     && !has_overtaken
             };
@@ -89,18 +89,18 @@ mod tests {
     use super::*;
     use crate::image::ImageContent;
 
-    /// Offers images by tag, time and number of parts, and returns the tags of the orders.
+    /// Offers images by tag, time and number of blobs, and returns the tags of the orders.
     fn offer(offered: &mut Offered, images: &[(u8, u64, usize)]) -> Vec<String> {
-        let image = |&(tag, seconds, parts): &(u8, u64, usize)| Image {
+        let image = |&(tag, seconds, contents): &(u8, u64, usize)| Image {
             name: format!("r/a:{tag}").parse().unwrap(),
             named_at: SystemTime::UNIX_EPOCH + Duration::from_secs(seconds),
-            parts: vec![
+            contents: vec![
                 ImageContent {
                     digest: Digest::Sha256([tag; 32]),
                     length: 1,
                     manifest: None,
                 };
-                parts
+                contents
             ],
         };
         let orders = offered.update(images.iter().map(image).collect());

@@ -143,9 +143,9 @@ impl Rollouts {
     }
 
     /// Waits until containerd has a manifest or a blob, and returns for how long it has had it.
-    async fn wait_until_stored(&self, part: ImageContent) -> Duration {
+    async fn wait_until_stored(&self, item: ImageContent) -> Duration {
         loop {
-            match self.inventory.content.stored_at(part).await {
+            match self.inventory.content.stored_at(item).await {
                 Some(at) => return at.elapsed().unwrap_or_default(),
                 None => sleep(POLL_INTERVAL).await,
             }

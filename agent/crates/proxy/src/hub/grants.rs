@@ -14,8 +14,8 @@ use http::Uri;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+use super::file_url;
 use super::metadata::HubFile;
-use super::pin;
 use super::prepare::Preparation;
 use crate::authorize::GRANT_TTL;
 use crate::authorize::grant_cache::{CachedGrant, GrantCache};
@@ -74,7 +74,7 @@ impl HubGrants {
     pub(super) fn insert(&self, head: &UpstreamRequest, file: &HubFile) {
         let url_bytes = head.url.to_string().len() + file.url.to_string().len();
         if fit_in_cache_entry(&file.headers, url_bytes)
-            && let Some(url) = pin::at_commit(&head.url, &file.headers)
+            && let Some(url) = file_url::at_commit(&head.url, &file.headers)
         {
             let now = Instant::now();
             let grant = CachedGrant {
@@ -115,7 +115,7 @@ impl HubGrants {
     pub(super) fn revoke(&self, repository: &str, client: &UpstreamRequest) {
         let revoked = client.credential_hash();
         lock(&self.files).revoke(|(url, credentials), _| {
-            *credentials == revoked && pin::repository(url.path()) == repository
+            *credentials == revoked && file_url::repository(url.path()) == repository
         });
     }
 }

@@ -7,7 +7,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
-use super::pin::at_commit;
+use super::file_url::at_commit;
 
 /// The file's SHA-256 and length, sent when the hub redirects to the server that stores the file's
 /// bytes.
@@ -39,7 +39,7 @@ pub(super) struct HubFile {
     pub(super) url: Uri,
     pub(super) length: u64,
     pub(super) digest: Option<Digest>,
-    /// Whether `url` names a commit, and not a branch or tag that can move (see `pin`).
+    /// Whether `url` names a commit, and not a branch or tag that can move (see `file_url`).
     pub(super) is_pinned: bool,
     /// Whether the hub redirects to another server, its storage, for the file's bytes.
     pub(super) is_in_storage: bool,

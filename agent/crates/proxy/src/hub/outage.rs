@@ -13,8 +13,8 @@ use http::header::{ETAG, LOCATION};
 use http::{HeaderMap, Response, StatusCode};
 use serde::Deserialize;
 
+use super::file_url::{self, COMMIT};
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile};
-use super::pin::{self, COMMIT};
 use super::refs::{HubRefs, described_commit};
 use super::resource::{HubItem, HubResource};
 use crate::adapter::Services;
@@ -137,7 +137,7 @@ impl HubFacts {
             // client has had.
             (404, None) | (410, _) if commit.is_none() || status == StatusCode::GONE => {
                 let was_served = was_served.await;
-                if was_served && !pin::is_commit(&self.resource.revision) {
+                if was_served && !file_url::is_commit(&self.resource.revision) {
                     grants.withdraw(&self.repository, self.revision());
                 }
                 was_served
@@ -256,7 +256,7 @@ impl HubFacts {
 
     /// Records that `revision` resolves to `commit`, and that the commit exists.
     fn record_commit(&self, revision: &str, commit: &str) {
-        if pin::is_commit(commit) {
+        if file_url::is_commit(commit) {
             for name in [revision, commit] {
                 self.record_fact(
                     Subject::Revision(name.into()),

@@ -7,7 +7,7 @@ use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde_json::{Value, json};
 
-use super::pin;
+use super::file_url;
 use super::resource::MAIN;
 
 /// In an outage, the agent serves a saved list of branches and tags, and updates their commits from
@@ -45,7 +45,7 @@ impl HubRefs {
         let mut targets: Vec<_> = lists
             .flatten()
             .filter_map(|entry| entry["name"].as_str().zip(entry[TARGET].as_str()))
-            .filter(|(name, commit)| pin::is_commit(commit) && !pin::is_commit(name))
+            .filter(|(name, commit)| file_url::is_commit(commit) && !file_url::is_commit(name))
             .collect();
         targets.sort_by_key(|(name, _)| (*name != MAIN, *name));
         // A name that is both a branch and a tag is left out. Only the hub knows which one it

@@ -7,7 +7,7 @@ use darter_facts::access::RequiredGrant;
 use darter_facts::fact::Subject;
 use http::Uri;
 
-use super::{paths, pin};
+use super::{file_url, paths};
 use crate::endpoint::{Endpoint, has_dot_segments, unescape};
 use crate::outage::{SHORT_SILENCE_TIMEOUT, SILENCE_TIMEOUT};
 
@@ -107,7 +107,7 @@ impl HubResource {
     /// Returns `None` if the URL is not one with which clients load a model.
     pub(crate) fn parse(hub: &Endpoint, url: &Uri) -> Option<Self> {
         let (repository, revision, item) = if paths::is_file(hub, url) {
-            let (repository, revision, path) = pin::split(url.path())?;
+            let (repository, revision, path) = file_url::split(url.path())?;
             let item = HubItem::File(unescape(&format!("/{path}"))?);
             (repository.to_owned(), revision, item)
         } else {
@@ -137,7 +137,7 @@ impl HubResource {
     /// the stale response was saved.
     pub(super) fn silence_timeout(&self) -> Duration {
         let names_commit = matches!(self.item, HubItem::Revision | HubItem::Refs);
-        if names_commit && !pin::is_commit(&self.revision) {
+        if names_commit && !file_url::is_commit(&self.revision) {
             SILENCE_TIMEOUT
         } else {
             SHORT_SILENCE_TIMEOUT

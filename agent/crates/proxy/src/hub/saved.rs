@@ -12,7 +12,7 @@ use darter_tracker::{Digest, TaskId};
 
 use super::resource::HubItem;
 use super::stale::StaleContent;
-use super::{HubRequest, pin};
+use super::{HubRequest, file_url};
 use crate::authorize::Repository;
 use crate::documents;
 use crate::open::FILE_BYTES_MIN;
@@ -50,7 +50,7 @@ impl HubRequest<'_> {
     pub(crate) async fn saved_api_response(&self) -> Option<Reply> {
         let resource = &self.hub_facts.as_ref()?.resource;
         let is_api_call = matches!(resource.item, HubItem::Revision | HubItem::Tree(_));
-        if !is_api_call || !pin::is_commit(&resource.revision) {
+        if !is_api_call || !file_url::is_commit(&resource.revision) {
             return None;
         }
         let found = self.find_stale(WhenRegistryDown::Seen).await?;

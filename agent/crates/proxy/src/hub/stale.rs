@@ -22,9 +22,9 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::sync::Semaphore;
 
 use super::description;
+use super::file_url::{self, COMMIT};
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, parse_file};
 use super::outage::HubFacts;
-use super::pin::{self, COMMIT};
 use super::refs::HubRefs;
 use super::resource::{DESCRIPTIONS, HubItem, MAIN};
 use super::tree::{FIRST_PAGE, NextPage, SearchKind, SearchResult, TreeSearch};
@@ -125,7 +125,7 @@ impl StaleSearch<'_> {
                 (self.saved_response(&saved_by_name).await?, &saved_by_name)
             } else if let Some(stale_content) = self.saved_response(&at_commit).await {
                 (stale_content, dated_by_commit(&at_commit))
-            } else if pin::is_commit(commit)
+            } else if file_url::is_commit(commit)
                 && dated_by_commit(&listing).value().is_some()
                 && self.may_list(dated_by_commit(&listing)).await
                 && let Some(stale_content) = self.derived_response(commit).await
@@ -202,7 +202,7 @@ impl StaleSearch<'_> {
         let file = HubFile {
             is_in_storage: false,
             is_granted: true,
-            is_pinned: pin::is_at_commit(&url),
+            is_pinned: file_url::is_at_commit(&url),
             url,
             length: saved.length,
             digest: saved.digest,

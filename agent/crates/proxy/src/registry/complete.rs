@@ -56,7 +56,9 @@ pub(super) fn fetch_missing(
         // first.
         for (item, blob) in &wanted {
             if !authorizer.knows(&repository, *item) {
-                authorizer.check(&blob.origin, &repository, *item).await;
+                authorizer
+                    .check(&blob.upstream_request, &repository, *item)
+                    .await;
             }
         }
         if images.is_complete(&name.with_digest(digest)).await {

@@ -149,7 +149,11 @@ pub(super) async fn fetch(
     }
     authorizer.record_manifest_get(repository, client, resolved_tag, &headers, requested_at);
     if is_shared && let Some(task) = request.task(resolved_tag.digest) {
-        request.services.blobs.clone().keep(task, bytes);
+        request
+            .services
+            .blobs
+            .clone()
+            .store_in_background(task, bytes);
     }
     Ok(served)
 }

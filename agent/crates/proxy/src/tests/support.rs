@@ -404,7 +404,7 @@ impl BlobProvider for TestBlobs {
 
     fn expect(self: Arc<Self>, _: ClientIdentity, _: Vec<(TaskId, u64)>) {}
 
-    fn keep(self: Arc<Self>, _: TaskId, _: Bytes) {}
+    fn store_in_background(self: Arc<Self>, _: TaskId, _: Bytes) {}
 
     async fn check_resumption(
         &self,

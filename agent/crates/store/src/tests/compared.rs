@@ -72,7 +72,7 @@ async fn disk_corruption_does_not_poison_a_blob() {
         .expect("it is found")
         .unwrap();
     assert_eq!(
-        blob.held().iter().collect::<Vec<_>>(),
+        blob.stored_pieces().iter().collect::<Vec<_>>(),
         [PieceIndex(0), PieceIndex(2)]
     );
     content.write(&blob, 1).await;

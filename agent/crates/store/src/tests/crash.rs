@@ -34,7 +34,7 @@ fn snapshot(store: &Store, from: &Path) -> tempfile::TempDir {
 fn held(store: &Store, content: &TestContent) -> Vec<u32> {
     store
         .find(&content.task)
-        .map(|blob| blob.held().iter().map(|piece| piece.0).collect())
+        .map(|blob| blob.stored_pieces().iter().map(|piece| piece.0).collect())
         .unwrap_or_default()
 }
 

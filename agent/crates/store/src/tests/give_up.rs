@@ -121,7 +121,7 @@ async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
         .filter(|it| it.iter().any(|byte| *byte != 0));
     assert_eq!(written.count(), 1);
 
-    assert!(blob.held().is_empty() && blob.read_piece(PieceIndex(0)).await.is_err());
+    assert!(blob.stored_pieces().is_empty() && blob.read_piece(PieceIndex(0)).await.is_err());
     let late = blob.reader(5..9).next().await;
     assert!(matches!(late, Err(StoreError::Transient)));
     let claim = store

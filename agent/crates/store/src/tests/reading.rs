@@ -135,5 +135,5 @@ async fn discard_fails_readers() {
     let again = content.begin(&store);
     content.write(&again, 0).await;
     assert!(blob.read_piece(PieceIndex(0)).await.is_err());
-    assert_eq!(again.held().count(), 1);
+    assert_eq!(again.stored_pieces().count(), 1);
 }

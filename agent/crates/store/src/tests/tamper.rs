@@ -180,7 +180,7 @@ async fn externally_deleted_blobs_are_dropped() {
     assert_eq!(walk(dir.path()), Vec::<std::path::PathBuf>::new());
     // The cache keeps working.
     let again = whole.begin(&store);
-    assert!(again.held().is_empty());
+    assert!(again.stored_pieces().is_empty());
 }
 
 /// Returns the files below a directory.
@@ -228,7 +228,7 @@ async fn write_failures_are_blamed_on_the_disk() {
             "{error:?}"
         );
         assert!(error.is_disk() && (is_full || matches!(error, StoreError::Unwritable { .. })));
-        assert!(blob.held().is_empty());
+        assert!(blob.stored_pieces().is_empty());
         drop(files);
     }
     // The failed writes do not block the piece.

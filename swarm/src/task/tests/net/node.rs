@@ -43,21 +43,23 @@ impl Net {
             NetEvent::Have(from, pieces) if self.reaches(from, node) => {
                 self.cores[node].handle_have(self.nodes[from].id, &id, &pieces, now);
             }
-            NetEvent::OriginBusy(run, left) => {
+            NetEvent::UpstreamBusy(run, left) => {
                 self.tell(node, |task| {
                     task.handle_upstream_failed(run, ErrorClass::Limited(left), now)
                 });
             }
-            NetEvent::OriginWhole(run) => {
+            NetEvent::UpstreamWhole(run) => {
                 self.tell(node, |task| {
                     task.handle_upstream_failed(run, ErrorClass::WholeOnly, now)
                 });
             }
-            NetEvent::OriginWorks(run) if self.preparing_until.is_some_and(|until| now < until) => {
+            NetEvent::UpstreamWorks(run)
+                if self.preparing_until.is_some_and(|until| now < until) =>
+            {
                 self.tell(node, |task| task.handle_upstream_preparing(run, now));
-                self.push(times::PULSE, node, NetEvent::OriginWorks(run));
+                self.push(times::PULSE, node, NetEvent::UpstreamWorks(run));
             }
-            NetEvent::OriginPiece(run, piece) => {
+            NetEvent::UpstreamPiece(run, piece) => {
                 self.tell(node, |task| task.handle_upstream_piece(run, piece, now))
             }
             NetEvent::Left(ticket) => {
@@ -239,7 +241,7 @@ impl Net {
                 if self.whole_only && pieces.count < self.geometry.pieces() =>
             {
                 self.failed_range_requests += 1;
-                self.push(answered, node, NetEvent::OriginWhole(run));
+                self.push(answered, node, NetEvent::UpstreamWhole(run));
             }
             Action::Fetch { run, .. }
                 if self.registry_refuses.contains(&node)
@@ -251,16 +253,16 @@ impl Net {
             }
             Action::Fetch { run, .. } if self.is_pausing() => {
                 let left = self.pause_until.map_or(Duration::ZERO, |until| until - now);
-                self.push(answered, node, NetEvent::OriginBusy(run, left));
+                self.push(answered, node, NetEvent::UpstreamBusy(run, left));
             }
             Action::Fetch { run, pieces } => {
                 self.requests += 1;
                 let begins = *self.preparing_until.get_or_insert(now + self.prepare_time);
                 if now < begins {
                     self.requests_while_preparing += 1;
-                    self.push(times::SILENCE, node, NetEvent::OriginWorks(run));
+                    self.push(times::SILENCE, node, NetEvent::UpstreamWorks(run));
                 }
-                let piece_time = self.crawls.pop().unwrap_or(self.origin_time);
+                let piece_time = self.crawls.pop().unwrap_or(self.upstream_piece_time);
                 self.nodes[node]
                     .runs
                     .insert(run, (pieces, begins.max(now), piece_time));
@@ -284,7 +286,7 @@ impl Net {
                         count: pieces.count - 1,
                     };
                     self.registry[piece.0 as usize] += 1;
-                    self.push(at - now, node, NetEvent::OriginPiece(run, piece));
+                    self.push(at - now, node, NetEvent::UpstreamPiece(run, piece));
                 }
             }
             Action::Stop { run } => {

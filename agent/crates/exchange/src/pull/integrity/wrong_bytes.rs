@@ -296,7 +296,7 @@ async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
         return true;
     }
     let is_checked = || pulls.running.is_read_whole(task) || pulls.find_complete(task).is_some();
-    for (piece, digest) in copy.sample(Some(&blob.held())) {
+    for (piece, digest) in copy.sample(Some(&blob.stored_pieces())) {
         let held = blob.read_piece(piece).await;
         if held.is_ok_and(|(proof, _)| proof.digest == digest) {
             return task.content().is_none() || !is_checked();

@@ -173,13 +173,17 @@ impl PartsReader {
         self.error = Some(PullError::Poisoned);
         // If a manifest understates the length, the digest fails although the parts are right. A
         // request for one byte shows the real length.
-        let BlobRequest { origin, length, .. } = &*self.file.request;
-        let first_byte = self
-            .file
-            .pulls
-            .context
-            .upstream
-            .fetch_urgent(origin, 0..1, *length);
+        let BlobRequest {
+            upstream_request,
+            length,
+            ..
+        } = &*self.file.request;
+        let first_byte =
+            self.file
+                .pulls
+                .context
+                .upstream
+                .fetch_urgent(upstream_request, 0..1, *length);
         if let Ok(Err(error @ UpstreamError::OtherLength)) =
             timeout(LENGTH_CHECK_TIMEOUT, first_byte).await
         {
@@ -302,7 +306,7 @@ impl Drop for PartsReader {
             request,
             download,
         } = &self.file;
-        let names = clients::short_and_full_name(&request.origin);
+        let names = clients::short_and_full_name(&request.upstream_request);
         let length = request.range.end - self.start_offset;
         let summary = download
             .account
@@ -353,8 +357,8 @@ impl FileInParts {
         let file = &*self.request;
         let start = part_start(offset, self.pulls.sizes());
         let end = part_end(offset, self.pulls.sizes()).min(file.length);
-        let mut origin = file.origin.clone();
-        origin.part = Some(FilePart {
+        let mut upstream_request = file.upstream_request.clone();
+        upstream_request.part = Some(FilePart {
             start,
             of: file.length,
         });
@@ -362,7 +366,7 @@ impl FileInParts {
             range: offset - start..file.range.end.min(end) - start,
             intent: file.intent,
             is_committed: file.is_committed || offset != file.range.start,
-            ..BlobRequest::whole(part_id(&file.task, start), end - start, origin)
+            ..BlobRequest::whole(part_id(&file.task, start), end - start, upstream_request)
         }
     }
 

@@ -130,17 +130,17 @@ mod tests {
     #[test]
     fn messages_keep_the_names_of_release_0_4() {
         let task = TaskId::file([1; 32]);
-        let origin =
+        let upstream_request =
             UpstreamRequest::new(Uri::from_static("https://a.example/b"), HeaderMap::new());
         let delivered = Delivered {
             length: 3,
             checksum: Some(7),
         };
-        let read = TaskRead::from(BlobRequest::whole(task, 9, origin.clone()));
+        let read = TaskRead::from(BlobRequest::whole(task, 9, upstream_request.clone()));
         let blob = json!({
             "task": task,
             "length": 9,
-            "origin": origin,
+            "origin": upstream_request,
             "range": { "start": 0, "end": 9 },
             "further": [],
             "is_file": false,
@@ -162,8 +162,12 @@ mod tests {
             json!({ "FromPeers": [task, 9, { "start": 1, "end": 2 }] })
         );
         assert_eq!(
-            to_value(TaskRead::UnknownLength(task, origin.clone().into())).unwrap(),
-            json!({ "Unmeasured": [task, origin] })
+            to_value(TaskRead::UnknownLength(
+                task,
+                upstream_request.clone().into()
+            ))
+            .unwrap(),
+            json!({ "Unmeasured": [task, upstream_request] })
         );
         assert_eq!(to_value(PullError::Abandoned).unwrap(), json!("Resting"));
     }

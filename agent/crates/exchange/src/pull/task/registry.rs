@@ -8,7 +8,7 @@ use darter_common::metrics::FallbackReason;
 use darter_common::readable::error_chain;
 use darter_swarm::node::Node;
 use darter_swarm::retry::ErrorClass;
-use darter_swarm::task::origin::CREDITS_MAX;
+use darter_swarm::task::upstream_runs::CREDITS_MAX;
 use darter_swarm::task::{Action, Fallback, RunId};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};

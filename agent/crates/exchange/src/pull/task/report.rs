@@ -52,7 +52,7 @@ impl PullIo {
         let [what, qualified] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
         let received = self.pull_handle().download.account.received();
-        let me = piece_log.holder(self.context().node.id(), &blob.held());
+        let me = piece_log.holder(self.context().node.id(), &blob.stored_pieces());
         let others = node
             .pull(blob.task())
             .into_iter()
@@ -76,7 +76,7 @@ impl PullIo {
 
     /// Records the outcome and ends the node's pull. Discards a *poisoned* blob, which is one that
     /// has failed its digest.
-    pub(crate) fn report(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
+    pub(crate) fn finish(&self, outcome: &Result<(), PullError>, step: NodeStep<'_>) {
         let _entered = self.span.enter();
         self.record_summary(step.node, outcome);
         let ending = match outcome {

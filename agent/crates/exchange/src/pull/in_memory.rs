@@ -1,5 +1,5 @@
-//! Caches a small blob whose download bypassed the swarm, so that peers can fetch it from this
-//! node. This is unrelated to keeping an image on a number of nodes.
+//! Caches a small blob whose download bypassed the swarm and whose bytes are in memory, so that
+//! peers can fetch it from this node.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::run::sign_and_store;
 impl Pulls {
     /// Stores a blob and registers it with its home in the background. Does nothing if the blob is
     /// cached or being pulled.
-    pub fn keep(self: &Arc<Self>, task: TaskId, bytes: Bytes) {
+    pub fn store_in_background(self: &Arc<Self>, task: TaskId, bytes: Bytes) {
         if self.find_complete(&task).is_some() || self.running.get(&task).is_some() {
             return;
         }
@@ -26,7 +26,7 @@ impl Pulls {
         });
     }
 
-    /// Like [`Self::keep`], but waits until the blob is cached.
+    /// Like [`Self::store_in_background`], but waits until the blob is cached.
     ///
     /// # Errors
     /// Fails if the cache has no room, or its disk fails.

@@ -1,5 +1,4 @@
-//! Asks the hub to describe a file, and forwards the request if the hub describes none. *Probe*
-//! here means that HEAD of a file, and not the test of whether an upstream is down.
+//! Asks the hub to describe a file with a HEAD, and forwards the request if the hub describes none.
 
 use bytes::Bytes;
 use darter_common::metrics::MissReason;
@@ -19,7 +18,9 @@ use crate::forward::{UpstreamResponse, failure_of_head};
 use crate::open::FILE_BYTES_MIN;
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
 
-use super::{API_TIMEOUT, HubRefusal, HubRequest, agent_request, paths, pin, raw_file_request};
+use super::{
+    API_TIMEOUT, HubRefusal, HubRequest, agent_request, file_url, paths, raw_file_request,
+};
 
 /// Maximum size of the hub's description of one file.
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
@@ -27,34 +28,44 @@ const ENTRY_BYTES_MAX: usize = 64 * 1024;
 impl HubRequest<'_> {
     /// Requests the metadata of a file with a HEAD, and follows redirects within the hub. The inner
     /// error is the hub's response if that describes no file.
-    pub(super) async fn probe(&self) -> Result<Result<HubFile, UpstreamResponse>, Failure> {
+    pub(super) async fn head_file(&self) -> Result<Result<HubFile, UpstreamResponse>, Failure> {
         let upstream_request = &self.client_request.upstream_request;
-        let mut probe = raw_file_request(upstream_request, upstream_request.url.clone());
-        probe.headers.remove(RANGE);
-        probe.headers.remove(IF_RANGE);
+        let mut head_request = raw_file_request(upstream_request, upstream_request.url.clone());
+        head_request.headers.remove(RANGE);
+        head_request.headers.remove(IF_RANGE);
         let mut commit: Option<HeaderValue> = None;
         for _ in 0..=REDIRECTS_MAX {
             let forwarder = &self.services.forwarder;
-            let mut upstream_response = forwarder.read(&Method::HEAD, &probe, false).await?;
+            let mut upstream_response = forwarder.read(&Method::HEAD, &head_request, false).await?;
             let response = &mut upstream_response.response;
             // In a chain of redirects, the first response may be the only one that names the
             // commit. So the commit is copied into the later responses, unless a redirect has led
             // to another repository.
-            let is_same_repository = pin::split_repository(probe.url.path())
-                .is_none_or(|(name, _)| name == pin::repository(upstream_request.url.path()));
+            let is_same_repository = file_url::split_repository(head_request.url.path())
+                .is_none_or(|(name, _)| name == file_url::repository(upstream_request.url.path()));
             let earlier = if is_same_repository { commit } else { None };
-            commit = response.headers().get(pin::COMMIT).cloned().or(earlier);
+            commit = response
+                .headers()
+                .get(file_url::COMMIT)
+                .cloned()
+                .or(earlier);
             if let Some(commit) = &commit {
-                response.headers_mut().insert(pin::COMMIT, commit.clone());
+                response
+                    .headers_mut()
+                    .insert(file_url::COMMIT, commit.clone());
             }
             self.record_commit(&upstream_response);
             let status = upstream_response.response.status();
             let headers = upstream_response.response.headers();
             let location = upstream_response.location();
-            let is_on_hub = |url: &Uri| self.services.upstream.is_same_server(url, &probe.url);
+            let is_on_hub = |url: &Uri| {
+                self.services
+                    .upstream
+                    .is_same_server(url, &head_request.url)
+            };
             if (status == StatusCode::OK
                 || status.is_redirection() && headers.contains_key(LOCATION))
-                && let Some(mut file) = parse_file(&probe.url, headers)
+                && let Some(mut file) = parse_file(&head_request.url, headers)
             {
                 file.is_in_storage = location.is_some_and(|url| !is_on_hub(&url));
                 // A redirect to the server that stores the file would give the client the bytes, so
@@ -71,7 +82,7 @@ impl HubRequest<'_> {
                 return Ok(Ok(file));
             }
             match location.filter(is_on_hub) {
-                Some(next) => probe.url = next,
+                Some(next) => head_request.url = next,
                 None => return Ok(Err(upstream_response)),
             }
         }
@@ -121,7 +132,7 @@ impl HubRequest<'_> {
         if !file.is_pinned {
             return None;
         }
-        let (repository, revision, path) = pin::split(file.url.path())?;
+        let (repository, revision, path) = file_url::split(file.url.path())?;
         let url = paths::api_url(self.hub, repository, &format!("paths-info/{revision}"), "")?;
         let mut call = agent_request(upstream_request, url);
         call.headers.insert(
@@ -148,15 +159,15 @@ impl HubRequest<'_> {
         format!("sha256:{oid}").parse().ok()
     }
 
-    /// Returns the hub's own response for a file that the hub has not described. `probed` is its
-    /// response to the HEAD.
-    pub(super) async fn forward_undescribed(&self, probed: UpstreamResponse) -> Outcome {
+    /// Returns the hub's own response for a file that the hub has not described.
+    pub(super) async fn forward_undescribed(&self, head_response: UpstreamResponse) -> Outcome {
         let client_request = self.client_request;
         let forwarder = &self.services.forwarder;
-        let refusal = self.refusal(&probed);
+        let refusal = self.refusal(&head_response);
         // A 401 or a 429 is not repeated as a GET, because the hub counts the attempts with a bad
         // token, and each request counts against its rate limit.
-        if client_request.is_get() && !matches!(probed.response.status().as_u16(), 401 | 429) {
+        if client_request.is_get() && !matches!(head_response.response.status().as_u16(), 401 | 429)
+        {
             if refusal.is_none() {
                 return forwarder
                     .forward(client_request, Some(MissReason::Unsuited))
@@ -165,7 +176,7 @@ impl HubRequest<'_> {
             // The GET only fetches the refusal's body. If it meets a redirect or an outage instead,
             // the refusal of the HEAD stands.
             let mut upstream_request = client_request.upstream_request.clone();
-            upstream_request.url = probed.url.clone();
+            upstream_request.url = head_response.url.clone();
             let upstream_response = forwarder.read(&Method::GET, &upstream_request, false).await;
             match upstream_response
                 .map(|upstream_response| forwarder.require_success(upstream_response))
@@ -178,7 +189,7 @@ impl HubRequest<'_> {
             }
         }
         let failed = |failure| failure_of_head(failure, &client_request.method);
-        let response = self.success(probed).map_err(failed)?;
+        let response = self.success(head_response).map_err(failed)?;
         Ok(Reply::new(response, ServedFrom::Other))
     }
 }

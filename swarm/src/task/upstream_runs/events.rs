@@ -1,5 +1,4 @@
-//! The downloader's inputs from the upstream, and what it can tell about the upstream's health. In
-//! names, *origin* means the upstream.
+//! The downloader's inputs from the upstream, and what it can tell about the upstream's health.
 
 use std::time::Instant;
 

@@ -1,6 +1,5 @@
 //! The human-readable names of members. Gossip has no space for names, so they are requested from
-//! each member on demand. The response is the member's *introduction*, which is unrelated to a
-//! home's introduction of neighbours.
+//! each member on demand.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use darter_common::lock::lock;
-use darter_swarm::wire::{Introduction, Open};
+use darter_swarm::wire::{MemberName, Open};
 use darter_tracker::NodeId;
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
@@ -38,7 +37,7 @@ pub struct MemberNames {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
     /// For each member, when it was last asked and what it responded.
-    responses: Mutex<BTreeMap<NodeId, (Instant, Option<Introduction>)>>,
+    responses: Mutex<BTreeMap<NodeId, (Instant, Option<MemberName>)>>,
     /// The last name at each gossip address. It stays after the member has left.
     by_address: Mutex<BTreeMap<SocketAddr, String>>,
     /// Held while requests are in progress, so that a concurrent caller waits for their responses.
@@ -66,24 +65,24 @@ impl MemberNames {
         }
     }
 
-    /// Returns this node's introduction: its name and its zone.
+    /// Returns this node's name and zone.
     #[must_use]
-    pub fn own(&self) -> Introduction {
-        Introduction {
+    pub fn own(&self) -> MemberName {
+        MemberName {
             name: self.name.clone(),
             zone: self.zone.get().cloned().unwrap_or_default(),
         }
     }
 
-    /// Returns the cached introduction of a member, or this node's own.
+    /// Returns the cached name and zone of a member, or this node's own.
     #[must_use]
-    pub fn get(&self, node: &NodeId) -> Option<Introduction> {
+    pub fn get(&self, node: &NodeId) -> Option<MemberName> {
         if *node == self.roster.borrow().me.id {
             return Some(self.own());
         }
         let responses = lock(&self.responses);
-        let (_, introduction) = responses.get(node)?;
-        introduction.clone()
+        let (_, member_name) = responses.get(node)?;
+        member_name.clone()
     }
 
     /// Returns the name of the last member that had this gossip address.
@@ -126,10 +125,9 @@ impl MemberNames {
     async fn request_one(&self, member: Member) {
         // The failure is recorded first, so that it also counts if the request is cancelled.
         lock(&self.responses).insert(member.id, (Instant::now(), None));
-        let request = members::ask(&self.transport, member, Open::Introduce, LOOKUP_TIMEOUT);
-        let fits = |response: &Introduction| {
-            response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX
-        };
+        let request = members::ask(&self.transport, member, Open::Name, LOOKUP_TIMEOUT);
+        let fits =
+            |response: &MemberName| response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX;
         if let Some(response) = request.await.into_reply().filter(fits) {
             let mut by_address = lock(&self.by_address);
             if by_address.len() >= ADDRESSES_MAX {

@@ -1,6 +1,5 @@
-//! Pins a file's URL to a commit, so that a download which resumes cannot mix two versions. To
-//! *pin* here is to put the commit in place of a branch or tag, and has nothing to do with
-//! eviction.
+//! Parses the URL of a hub's file, and puts the commit in place of its branch or tag, so that a
+//! download which resumes cannot mix two versions.
 //!
 //! Without the agent, a client such as huggingface_hub or wget follows the hub's redirect, and
 //! resumes at the redirect's target, a URL on the hub's storage server that names one version. The
