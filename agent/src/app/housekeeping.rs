@@ -9,7 +9,7 @@ use darter_store::Store;
 use darter_tracker::{ServiceDownRequest, TaskId, Tracker as _};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Interval, MissedTickBehavior};
 
 /// The interval between sweeps for idle or excess blobs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
@@ -32,10 +32,9 @@ pub(super) async fn run(
 ) {
     let mut removed = store.removed();
     let mut reports = JoinSet::new();
-    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
-    let mut free_space = tokio::time::interval(FREE_SPACE_INTERVAL);
-    free_space.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut summary = tokio::time::interval(SUMMARY_INTERVAL);
+    let mut sweep = interval_without_bursts(SWEEP_INTERVAL);
+    let mut free_space = interval_without_bursts(FREE_SPACE_INTERVAL);
+    let mut summary = interval_without_bursts(SUMMARY_INTERVAL);
     let mut evicted = 0;
     loop {
         tokio::select! {
@@ -66,6 +65,14 @@ pub(super) async fn run(
     }
 }
 
+/// Returns a timer that does not make up for missed ticks. After the process or its disk has been
+/// frozen, tokio's default would run all missed sweeps in a row, each under the cache's disk lock.
+fn interval_without_bursts(period: Duration) -> Interval {
+    let mut interval = tokio::time::interval(period);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval
+}
+
 /// Notifies a task's home that this node no longer holds it, so that it stops sending peers here.
 async fn report_eviction(tracker: Arc<GossipTracker>, task: TaskId) {
     let Some(home) = tracker.home(&task) else {
@@ -76,5 +83,20 @@ async fn report_eviction(tracker: Arc<GossipTracker>, task: TaskId) {
         .await
     {
         tracing::debug!(%task, %home, %error, "cannot report an eviction to its home");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn one_sweep_follows_a_freeze() {
+        let mut sweep = interval_without_bursts(SWEEP_INTERVAL);
+        tokio::time::advance(100 * SWEEP_INTERVAL).await;
+        let thawed_at = tokio::time::Instant::now();
+        sweep.tick().await;
+        sweep.tick().await;
+        assert_eq!(thawed_at.elapsed(), SWEEP_INTERVAL);
     }
 }
