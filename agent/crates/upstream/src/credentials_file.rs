@@ -106,7 +106,8 @@ impl CredentialsFile {
     }
 }
 
-/// Returns whether a client gets this header of a response to the operator's credentials.
+/// Returns whether a client gets this header of a response to the operator's or the node's
+/// credentials.
 pub(crate) fn may_reach_client(name: &HeaderName) -> bool {
     FORWARDED_HEADERS
         .iter()

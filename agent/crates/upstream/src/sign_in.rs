@@ -19,7 +19,7 @@ mod steps;
 use bytes::Bytes;
 use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
-use http::header::{AUTHORIZATION, RANGE};
+use http::header::{AUTHORIZATION, RANGE, WWW_AUTHENTICATE};
 use http::{HeaderMap, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::Instant;
@@ -241,8 +241,21 @@ impl SignedInRead<'_> {
             PasswordSource::File(file) => self.send_with_file(file).await,
             // Only a registry's challenges are answered.
             _ if self.path().is_none() => self.send_with(None).await,
+            PasswordSource::Delegation(delegation) if delegation.owner.is_node() => {
+                self.send_for_node().await
+            }
             _ => self.send_in_session().await,
         }
+    }
+
+    /// Sends the read with the node's credentials. A challenge reaches the client, because only
+    /// that makes a runtime send a pod's own secret.
+    async fn send_for_node(&self) -> Result<Response<Incoming>, UpstreamError> {
+        let mut response = self.send_in_session().await?;
+        retain_headers(response.headers_mut(), |name| {
+            may_reach_client(name) || name == WWW_AUTHENTICATE
+        });
+        Ok(response)
     }
 
     async fn send_with_file(

@@ -40,7 +40,10 @@ pub(super) fn check_hosts(trial: &Trial<'_>) -> Option<Finding> {
 
 pub(super) fn check_client(trial: &Trial<'_>) -> Option<Finding> {
     let mut secrets = trial.sightings.secrets.iter();
-    let secret = secrets.find(|secret| secret.user != trial.talk.user)?;
+    // A runtime has its node's password only in sealed form, and must learn nothing in its place.
+    let is_foreign =
+        |secret: &&UserSecret| secret.user != trial.talk.user || trial.talk.has_node_login();
+    let secret = secrets.find(is_foreign)?;
     Some(trial.finding(
         Breach::SecretAtClient,
         "",

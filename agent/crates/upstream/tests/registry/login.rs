@@ -177,6 +177,42 @@ async fn no_session_of_the_login_reaches_the_client() {
 }
 
 #[tokio::test]
+async fn a_client_gets_the_session_only_of_its_own_credentials() {
+    for (owner, gets_session) in [
+        (Owner::Client, true),
+        (Owner::ClientWithHeaders, true),
+        (Owner::Node, false),
+        (Owner::CredentialProvider, false),
+    ] {
+        let cache = GuardedCache::start(true, "").await;
+        let read = async |repository: &str| {
+            let delegation = Delegation::new(owner, Some(PASSWORD.parse().unwrap()));
+            let auth = Auth {
+                credentials: Credentials::Delegated(delegation),
+                ..Auth::default()
+            };
+            let request = cache.request(repository).extension(auth);
+            let request = request.body(ProxyBody::empty()).unwrap();
+            cache.upstream.send(request).await.unwrap()
+        };
+        let granted = read("a").await;
+        assert_eq!(granted.headers()["etag"], "e");
+        for name in ["set-cookie", "x-session"] {
+            assert_eq!(
+                granted.headers().contains_key(name),
+                gets_session,
+                "{owner:?} {name}"
+            );
+        }
+        let refused = read("closed").await;
+        assert!(
+            refused.headers().contains_key("www-authenticate"),
+            "{owner:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_wrong_password_rests_until_it_changes_or_time_passes() {
     for has_tokens in [false, true] {
         let cache = GuardedCache::start(has_tokens, "robot:wrong").await;
