@@ -292,13 +292,15 @@ impl RangeBody {
     ///
     /// # Errors
     /// [`UpstreamError::Broken`] if the body is too short or too long, [`UpstreamError::Stalled`]
-    /// after the idle timeout, and [`UpstreamError::Interrupted`] if the connection breaks.
+    /// after the idle timeout, [`UpstreamError::Interrupted`] if the connection breaks, and
+    /// [`UpstreamError::Mismatch`] if the body does not have its checksum.
     pub async fn read(&mut self, buf_len: usize) -> Result<Option<Bytes>, UpstreamError> {
         while self.buffered.is_empty() {
             match timeout(self.idle_timeout, self.body.frame()).await {
                 Err(_) => return Err(UpstreamError::Stalled),
                 Ok(Some(Err(error))) => return Err(UpstreamError::Interrupted(error)),
                 Ok(None) if self.remaining.is_none_or(|remaining| remaining == 0) => {
+                    self.verify_checksum()?;
                     return Ok(None);
                 }
                 Ok(None) => return Err(UpstreamError::Broken("it sent fewer bytes than promised")),
@@ -324,13 +326,21 @@ impl RangeBody {
         if let Some(checksum) = &mut self.checksum {
             checksum.update(&chunk);
         }
-        if self.remaining == Some(0)
-            && let Some(checksum) = self.checksum.take()
-            && !checksum.matches()
-        {
-            return Err(UpstreamError::Mismatch);
+        // A caller that knows the length may never read again, so the last chunk must not pass
+        // unchecked.
+        if self.remaining == Some(0) {
+            self.verify_checksum()?;
         }
         Ok(Some(chunk))
+    }
+
+    /// Compares the whole body with the response's checksum, if it has one.
+    fn verify_checksum(&mut self) -> Result<(), UpstreamError> {
+        if self.checksum.take().is_none_or(Checksum::matches) {
+            Ok(())
+        } else {
+            Err(UpstreamError::Mismatch)
+        }
     }
 }
 

@@ -644,3 +644,24 @@ async fn a_check_with_the_source_ends_its_remembered_redirect() {
         is_replaced.store(true, Ordering::SeqCst);
     }
 }
+
+#[tokio::test]
+async fn a_checksum_is_verified_with_and_without_a_length() {
+    for (framing, body) in [
+        ("content-length: 3", "abc"),
+        ("transfer-encoding: chunked", "3\r\nabc\r\n0\r\n\r\n"),
+    ] {
+        for (crc32, is_right) in [("NSRBwg==", true), ("AAAAAA==", false)] {
+            let head = format!("HTTP/1.1 200 OK\r\nx-amz-checksum-crc32: {crc32}\r\n{framing}");
+            let response = format!("{head}\r\n\r\n{body}").into_bytes();
+            let store = ScriptedServer::start(move |_| ScriptedReply::Say(response.clone())).await;
+            let request = origin(&store.url("/f"), &[]);
+            let (upstream, _) = upstream();
+            match read_all(upstream.fetch_all(&request).await.unwrap()).await {
+                Ok(bytes) if is_right => assert_eq!(bytes, b"abc"),
+                Err(UpstreamError::Mismatch) if !is_right => {}
+                result => panic!("{framing}, {crc32}: {result:?}"),
+            }
+        }
+    }
+}
