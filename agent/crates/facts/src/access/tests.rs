@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use darter_config::WhenRegistryDown::{Allow, Deny, Seen};
+use darter_swarm::tags::{ManifestType, ResolvedTag};
 
 use super::Grounds::{Policy, Public};
 use super::NotServed::{Denied, NoGrant, Unconfirmed, Withdrawn};
@@ -29,6 +30,9 @@ enum Event {
     /// It has confirmed the requested content.
     Confirmed(u64),
     Deleted(u64),
+    /// It has refused the `GET` of a manifest to a client that may read the repository.
+    Blocked(Digest, u64),
+    Unblocked(Digest, u64),
     /// It has granted the whole repository.
     Granted(Grantee, u64),
     /// The same, to a token that expires at the second hour.
@@ -40,7 +44,10 @@ enum Event {
     /// It has rejected the client's password.
     Rejected(Grantee, u64),
 }
-use Event::{Confirmed, Deleted, Granted, GrantedClass, GrantedUntil, Pulled, Refused, Rejected};
+use Event::{
+    Blocked, Confirmed, Deleted, Granted, GrantedClass, GrantedUntil, Pulled, Refused, Rejected,
+    Unblocked,
+};
 
 /// Facts as they are recorded, without the clean-up that a `FactTable` does after a refusal.
 #[derive(Default)]
@@ -63,6 +70,8 @@ impl History {
             let (subject, fact) = match *event {
                 Confirmed(hour) => (Subject::Manifest(IMAGE), yes(hour)),
                 Deleted(hour) => (Subject::Manifest(IMAGE), no(hour)),
+                Blocked(image, hour) => (Subject::manifest_get(image), no(hour)),
+                Unblocked(image, hour) => (Subject::manifest_get(image), yes(hour)),
                 Granted(client, hour) => (Subject::Access(client), yes(hour)),
                 GrantedUntil(client, hour, expiry) => {
                     let grant = Fact::confirmed(FactValue::Until(at(expiry)), at(hour));
@@ -168,6 +177,33 @@ fn no_policy_serves_content_that_the_repository_lacks() {
     for (row, (policy, events, expected)) in cases.into_iter().enumerate() {
         let history = History::new(events);
         let content = history.get(&repository(), &Subject::Manifest(IMAGE));
+        let request = AccessRequest { policy, ..alice() };
+        let decision = may_serve(&history, &request, Some(&content), at(NOW));
+        assert_eq!(decision, expected, "{row}");
+    }
+}
+
+#[test]
+fn no_policy_serves_a_blocked_manifest() {
+    let manifest = ResolvedTag {
+        digest: IMAGE,
+        media_type: ManifestType::OciImage,
+        length: 1,
+    };
+    let content = Fact::confirmed(FactValue::Manifest(manifest), at(10));
+    let cases: [(_, &[Event], _); 5] = [
+        (Seen, &[], Ok(Public)),
+        (Seen, &[Blocked(IMAGE, 11)], Err(Withdrawn)),
+        (Allow, &[Blocked(IMAGE, 11)], Err(Withdrawn)),
+        (Seen, &[Blocked(OTHER_IMAGE, 11)], Ok(Public)),
+        (
+            Seen,
+            &[Blocked(IMAGE, 11), Unblocked(IMAGE, 12)],
+            Ok(Public),
+        ),
+    ];
+    for (row, (policy, events, expected)) in cases.into_iter().enumerate() {
+        let history = History::new(&[&[Granted(NoCredentials, 10)], events].concat());
         let request = AccessRequest { policy, ..alice() };
         let decision = may_serve(&history, &request, Some(&content), at(NOW));
         assert_eq!(decision, expected, "{row}");

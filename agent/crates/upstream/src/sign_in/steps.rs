@@ -167,6 +167,8 @@ pub(super) fn next_step(signer: Signer, step: Step, outcome: Outcome) -> Next {
             rejected: Sent::Nothing,
         }),
         (Step::AskRoot, Status(_) | NotSent) => Next::ReturnPrevious,
+        // The previous response was to a request without the password. As the result, it could
+        // revoke the grants of credentials that the registry has not judged.
         (Step::AskRoot, Failed) => Next::Return,
 
         // The sign-in has failed, so the client gets a 401. The challenge that the registry sent

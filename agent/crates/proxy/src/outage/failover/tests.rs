@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown::{Allow, Seen};
+use darter_swarm::verdict::Attempts;
 use darter_upstream::dial::DialError;
 use http::StatusCode;
 
@@ -55,6 +56,8 @@ enum Stale {
     Granted,
     /// Content that the client gets only under `allow`.
     Private,
+    /// Content for which only the node identity has a grant.
+    GrantedToNode,
     Token,
 }
 
@@ -67,6 +70,10 @@ struct Case {
     fallback: Option<Reaction>,
     is_mirrored: bool,
     is_tag: bool,
+    is_root: bool,
+    has_node_identity: bool,
+    /// Whether the client's previous request has ended with the verdict `Limiting`.
+    was_limited: bool,
     policy: WhenRegistryDown,
     stale: Stale,
     is_up_for_members: bool,
@@ -80,6 +87,9 @@ const BLOB: Case = Case {
     fallback: None,
     is_mirrored: false,
     is_tag: false,
+    is_root: false,
+    has_node_identity: false,
+    was_limited: false,
     policy: Seen,
     stale: Stale::Granted,
     is_up_for_members: false,
@@ -127,7 +137,9 @@ impl UpstreamView for World {
     }
 
     fn earlier_limit(&self, _: &RouteInfo) -> Option<ClientLimit> {
-        None
+        let mut previous = Attempts::new(Duration::ZERO, false, None, self.now);
+        previous.on_failure(Duration::ZERO, false, self.now);
+        self.case.was_limited.then(|| previous.limit(self.now))
     }
 }
 
@@ -159,8 +171,8 @@ impl Case {
         RouteConfig {
             info,
             policy: self.policy,
-            has_node_identity: false,
-            is_root: false,
+            has_node_identity: self.has_node_identity,
+            is_root: self.is_root,
             is_mirrored: self.is_mirrored || self.fallback.is_some(),
             is_anonymized: id == Via,
             is_last_resort: id == Via && self.is_last_resort,
@@ -191,8 +203,9 @@ impl Case {
         match self.stale {
             Stale::Granted => Some(StaleKind::Content),
             Stale::Private if candidate.policy == Allow => Some(StaleKind::Content),
+            Stale::GrantedToNode if candidate.verdict == Down => Some(StaleKind::Content),
             Stale::Token => Some(StaleKind::SignIn),
-            Stale::Private | Stale::Nothing => None,
+            Stale::Private | Stale::GrantedToNode | Stale::Nothing => None,
         }
     }
 }
@@ -368,6 +381,9 @@ fn an_authoritative_response_wins() {
             Authoritative(Own), 1000, &[LookingUpStale, Retrying]),
         ("one lost request", Case { own: Script(&[Hangs, Responds(0)], Responds(0)), ..TAG },
             Authoritative(Own), 5000, &[LookingUpStale, Retrying]),
+        ("one lost request for the root",
+            Case { own: Script(&[Hangs, Responds(0)], Responds(0)), is_root: true, ..BLOB },
+            Authoritative(Own), 5000, &[LookingUpStale, Retrying]),
     ]);
 }
 
@@ -430,6 +446,33 @@ fn allow_applies_only_to_an_outage_that_no_client_can_cause() {
             &[LookingUpStale, Retrying, LookingUpGranted, ServingStale]),
         ("no limiter refuses connections", Case { own: UNREACHABLE, ..PRIVATE },
             ServedStale(Down, Allow), 4000, &[LookingUpStale, Retrying, ServingStale]),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip] // One case per paragraph.
+fn the_node_identity_applies_only_to_an_outage_that_no_client_can_cause() {
+    let node = Case { has_node_identity: true, stale: Stale::GrantedToNode, ..BLOB };
+    check(&[
+        ("only this client fails", Case { own: LIMITING, ..node },
+            LastFailure, 4000, &[LookingUpStale, Retrying, ServingStale, Draining]),
+        ("only this node fails", Case { own: FAILING, is_up_for_members: true, ..node },
+            LastFailure, 6000,
+            &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale, Draining]),
+        ("all members fail", Case { own: FAILING, ..node },
+            ServedStale(Down, Seen), 6000,
+            &[LookingUpStale, Retrying, LookingUpGranted, AskingMembers, ServingStale]),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip] // One case per paragraph.
+fn a_client_that_was_limited_before_does_not_wait_for_retries() {
+    check(&[
+        ("still limited", Case { own: LIMITING, was_limited: true, ..BLOB },
+            ServedStale(Limiting, Seen), 0, &[LookingUpStale, Retrying, ServingStale]),
+        ("no longer limited", Case { was_limited: true, ..BLOB },
+            Authoritative(Own), 0, &[]),
     ]);
 }
 

@@ -15,13 +15,15 @@ const CLIENT: Signer = delegated(Owner::Client, true);
 const CLIENT_WITH_HEADERS: Signer = delegated(Owner::ClientWithHeaders, true);
 const CLIENT_WITHOUT_PASSWORD: Signer = delegated(Owner::Client, false);
 const NODE: Signer = delegated(Owner::Node, true);
+const PROVIDER: Signer = delegated(Owner::CredentialProvider, true);
 
-const WITH_DELEGATED_PASSWORD: &[Signer] = &[CLIENT, CLIENT_WITH_HEADERS, NODE];
+const WITH_DELEGATED_PASSWORD: &[Signer] = &[CLIENT, CLIENT_WITH_HEADERS, NODE, PROVIDER];
 const OTHERS: &[Signer] = &[Signer::Anonymous, Signer::File, CLIENT_WITHOUT_PASSWORD];
 const ALL: &[Signer] = &[
     CLIENT,
     CLIENT_WITH_HEADERS,
     NODE,
+    PROVIDER,
     Signer::Anonymous,
     Signer::File,
     CLIENT_WITHOUT_PASSWORD,
@@ -166,7 +168,7 @@ fn only_a_client_signs_in_after_an_anonymous_success() {
         (sign_in(Nothing), status(200)),
     ];
     assert_read(&[CLIENT, CLIENT_WITH_HEADERS], &steps, Return);
-    assert_read(&[NODE], &[public], Return);
+    assert_read(&[NODE, PROVIDER], &[public], Return);
     assert_read(OTHERS, &[public], Return);
 }
 
@@ -206,6 +208,7 @@ fn only_a_manifest_makes_a_session_sign_in_anew() {
         (CLIENT, &token, 9, Reuse::Send),
         (CLIENT, &token, 10, Reuse::Skip),
         (NODE, &token, 10, Reuse::Skip),
+        (PROVIDER, &token, 10, Reuse::Skip),
         (Signer::File, &token, 9, Reuse::Send),
         (Signer::File, &token, 10, Reuse::Skip),
         (CLIENT, &password, 3600, Reuse::Send),
@@ -227,6 +230,7 @@ fn only_stored_passwords_are_locked_out() {
     for (signer, seconds) in [
         (Signer::File, Some(300)),
         (NODE, Some(30)),
+        (PROVIDER, None),
         (CLIENT, None),
         (CLIENT_WITH_HEADERS, None),
         (Signer::Anonymous, None),
