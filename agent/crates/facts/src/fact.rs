@@ -319,15 +319,15 @@ pub struct SavedResponse {
 /// The newest value of a subject, and its newest withdrawal. The later of the two is in force.
 ///
 /// A *withdrawal* says that the upstream no longer serves the subject: it has refused the client,
-/// deleted the content, or blocked a manifest. Facts merge in any order to the same value, so
-/// members need no coordination.
+/// deleted the content, or blocked a manifest. Facts merge in any order to the same value, unless
+/// two values have the same time. So members need no coordination.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fact {
     /// The last value, even if it has been withdrawn.
     pub last_value: Option<FactValue>,
-    /// When the upstream first confirmed that value. If it had another value in between, members
-    /// may disagree: this time starts again only where the other value was merged before its
-    /// return.
+    /// When the upstream first confirmed that value. If the value has changed from A to B and back,
+    /// a member that has merged B before the second A dates A from its return. Other members keep
+    /// the first date.
     pub first_confirmed_at: WallTime,
     /// When the upstream last confirmed it.
     pub confirmed_at: WallTime,

@@ -123,7 +123,9 @@ pub(crate) struct Candidate {
     /// `Down` or `Limiting`. A route without a final verdict has `Limiting` if it has met a 429,
     /// and otherwise `Down`.
     pub(crate) verdict: Verdict,
-    /// The value of `when_registry_down` that decides whether the client is served.
+    /// The value of `when_registry_down` that this verdict justifies. The adapter for registries
+    /// still applies the configured value if it finds an outage that probes cannot see
+    /// (`registry::outage::is_back_end_down`).
     pub(crate) policy: WhenRegistryDown,
 }
 
