@@ -30,7 +30,7 @@ pub(crate) fn without_pieces(node: NodeId) -> Vec<PieceSource> {
 }
 
 /// Whether `sources` marks the ranges of `holder` as imports.
-pub(crate) fn is_on(sources: &[PieceSource], holder: NodeId) -> bool {
+pub(crate) fn is_exporter(sources: &[PieceSource], holder: NodeId) -> bool {
     sources
         .iter()
         .any(|source| source.node == holder && source.pieces.count == 0)

@@ -24,7 +24,7 @@ const SESSIONS_PER_PEER: usize = 2;
 pub struct Pull {
     /// The task's downloader.
     pub downloader: Downloader,
-    /// Whether the pull takes no part in the cluster's swarm.
+    /// Whether the pull refuses sessions, and uses none of the cluster's homes.
     alone: bool,
     /// The number of sessions with each peer.
     sessions: BTreeMap<NodeId, usize>,
@@ -48,7 +48,7 @@ impl Pull {
         }
     }
 
-    /// Whether the pull takes no part in the cluster's swarm.
+    /// Whether the pull refuses sessions, and uses none of the cluster's homes.
     #[must_use]
     pub(crate) fn is_alone(&self) -> bool {
         self.alone
@@ -59,6 +59,7 @@ impl Pull {
     /// `window` pieces ahead of the reader.
     pub(crate) fn withdraw(&mut self, home: NodeId, window: u32, now: Instant) {
         self.alone = true;
+        // Progress cannot exceed this, so `poll_progress` reports no more.
         self.advertised = Some(QUARTERS_ALL);
         self.downloader.handle_window(home, window, now);
     }
@@ -154,6 +155,7 @@ impl Pull {
             task: self.downloader.id(),
             geometry: Some(self.downloader.geometry()),
             have: Some(self.downloader.have().clone()).filter(|have| !have.is_empty()),
+            // Receivers ignore this field. It stays for the wire format.
             home: None,
         }
     }
@@ -309,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nominated_node_advertises_completion_only_once_verified() {
+    fn a_node_told_to_advertise_reports_completion_only_once_verified() {
         let now = Instant::now();
         let mut pull = pull(now);
         assert_eq!(pull.poll_progress(false), None);

@@ -607,7 +607,7 @@ impl Downloader {
 
     /// Whether silence may count as a failure. After this node has been frozen or starved of CPU,
     /// the peers' responses may still be waiting unread, and healthy peers would be blamed.
-    fn may_judge_peers(&self, now: Instant) -> bool {
+    fn may_judge_silence(&self, now: Instant) -> bool {
         self.alarm.grace(now).is_none()
     }
 

@@ -1,7 +1,8 @@
 //! Finds out how many runs at an upstream are useful to a node.
 //!
-//! A *run* is one range request for consecutive pieces. A *probe* here is a short period with a few
-//! more runs. The *speedup* is how many times as fast the runs then are together as before.
+//! A *run* is one range request for consecutive pieces. Like BBR's bandwidth probe, a *probe* is a
+//! short period with a few more runs. The *speedup* is how many times as fast the runs then are
+//! together as before.
 
 use std::time::{Duration, Instant};
 

@@ -27,7 +27,7 @@ fn started(count: usize, seed: u64) -> VirtualNetwork {
 }
 
 #[test]
-fn a_cold_start_through_one_seed_takes_three_seconds() {
+fn a_cold_start_through_one_bootstrap_address_takes_three_seconds() {
     for (count, seed) in [(2, 1), (20, 2), (20, 3), (100, 4)] {
         let mut network = started(count, seed);
         let took = network.run_until(secs(3), VirtualNetwork::is_complete);
@@ -285,7 +285,7 @@ fn clusters_do_not_mix() {
     }
     network.run_for(secs(30));
     for number in 0..10 {
-        // The odd members' only seed belongs to the other cluster, so they stay alone.
+        // The odd members' only bootstrap address belongs to the other cluster, so they stay alone.
         assert_eq!(
             network.member(number).members().len(),
             if number % 2 == 0 { 4 } else { 0 }
@@ -317,7 +317,7 @@ fn a_network_partition_heals() {
 }
 
 #[test]
-fn a_member_that_starts_before_its_seed_joins_later() {
+fn a_member_that_starts_before_its_bootstrap_member_joins_later() {
     let mut network = VirtualNetwork::new(15);
     network.start(1, "lab");
     network.run_for(secs(20));
@@ -330,7 +330,7 @@ fn a_member_that_starts_before_its_seed_joins_later() {
 }
 
 #[test]
-fn a_seed_is_found_under_any_of_its_addresses() {
+fn a_bootstrap_member_is_found_under_any_of_its_addresses() {
     let mut network = started(3, 18);
     network.start_with_alias(3);
     assert!(

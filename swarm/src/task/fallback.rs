@@ -72,7 +72,7 @@ impl Downloader {
         if may_wait_longer
             || self.pieces.held().contains(piece)
             || self.is_in_flight(piece)
-            || !self.may_judge_peers(now)
+            || !self.may_judge_silence(now)
         {
             return ReaderNeed::Nothing;
         }
@@ -153,7 +153,7 @@ impl Downloader {
     /// Complains to the home about the peers that offer a piece for which a reader has waited too
     /// long. The timer of that piece restarts, so that the next holder gets the full timeout.
     fn report_stalled(&mut self, now: Instant) {
-        if !self.may_judge_peers(now) {
+        if !self.may_judge_silence(now) {
             return;
         }
         let mut awaited: Vec<PieceIndex> = self

@@ -416,7 +416,7 @@ impl Downloader {
 
     /// Sends the calls that are due.
     pub(super) fn drive_link(&mut self, now: Instant) {
-        if self.may_judge_peers(now)
+        if self.may_judge_silence(now)
             && self
                 .link
                 .failover_at(&self.timeouts)

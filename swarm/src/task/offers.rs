@@ -107,7 +107,8 @@ impl Downloader {
     /// and stops listing that peer.
     ///
     /// An *exporter*, which is a holder in another zone, gets no session. So this node knows only
-    /// those of its pieces that the home has told it to import.
+    /// those of its pieces that the home has told it to import. The home *marks* an exporter by
+    /// listing it with an empty range.
     pub(crate) fn add_sources(&mut self, sources: &[PieceSource], now: Instant) {
         // The home has only said that another zone pulls the task (`import_mark::without_pieces`).
         // That took the place of the reply that this node asked for, so the node asks again at
@@ -116,7 +117,7 @@ impl Downloader {
             self.link.pull_calls.is_outdated = true;
         }
         for source in sources {
-            if !import_mark::is_on(sources, source.node) {
+            if !import_mark::is_exporter(sources, source.node) {
                 self.connect_to(&[source.node], now);
             } else if self.add_neighbour(source.node, NEIGHBOURS_MAX + EXPORTERS_MAX, now)
                 && let Some(neighbour) = self.neighbours.get_mut(&source.node)

@@ -164,7 +164,7 @@ impl Downloader {
             }
         }
         for (peer, piece, silent) in overdue {
-            let kind = if !self.may_judge_peers(now) {
+            let kind = if !self.may_judge_silence(now) {
                 None
             } else if silent {
                 Some(ErrorKind::Silent)

@@ -427,7 +427,7 @@ impl UpstreamRuns {
             run.lease = Some((home, lease.id));
             if !run.is_whole() {
                 if lease.pieces.end() < run.pieces.end() {
-                    run.extent = ResponseExtent::Longer;
+                    run.extent = ResponseExtent::BeyondRun;
                 }
                 run.pieces.count = lease.pieces.end() - run.pieces.first.0;
             }
@@ -582,7 +582,7 @@ impl UpstreamRuns {
     pub(super) fn stop_all(&mut self, actions: &mut VecDeque<Action>) {
         for (run, state) in std::mem::take(&mut self.runs) {
             self.queue_release(state.lease.filter(|_| state.unreported), None);
-            if state.next < state.pieces.end() || state.extent == ResponseExtent::Longer {
+            if state.next < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
                 actions.push_back(Action::Stop { run });
             }
         }

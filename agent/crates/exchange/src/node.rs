@@ -393,7 +393,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 continue;
             };
             pull.finish(&outcome, step);
-            // `report` ends the pull in the node. The node's resulting outputs may refer to the
+            // `finish` ends the pull in the node. The node's resulting outputs may refer to the
             // pull, so they are executed before the pull is removed.
             self.execute_outputs();
             if let Some(pull) = self.pulls.remove(&task) {

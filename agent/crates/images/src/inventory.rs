@@ -188,7 +188,7 @@ impl Inventory {
     /// list (see `listed`), which are not served to clients until a registry has confirmed them.
     pub(crate) async fn shown_images(&self) -> Vec<Image> {
         let mut images = self.images(|_| true, |_| true).await;
-        images.extend(self.with_parts(self.listed.clone()).await);
+        images.extend(self.with_contents(self.listed.clone()).await);
         distinct(images)
     }
 
@@ -207,11 +207,11 @@ impl Inventory {
                 .filter(|record| wanted(&record.name))
                 .cloned(),
         );
-        self.with_parts(listed::latest(records)).await
+        self.with_contents(listed::latest(records)).await
     }
 
     /// Returns those of containerd's images whose blobs are here.
-    async fn with_parts(&self, records: Vec<ImageRecord>) -> Vec<Image> {
+    async fn with_contents(&self, records: Vec<ImageRecord>) -> Vec<Image> {
         let mut images = Vec::new();
         for record in records {
             let contents = self.content.complete_contents(record.root, |_| true).await;

@@ -556,7 +556,7 @@ impl<'a> HubRequest<'a> {
             Some(_) => None,
             None => file.version(),
         };
-        if !file.is_pinned {
+        if !file.is_at_commit {
             // The same URL may lead to another version than it did for the last client.
             self.services.upstream.forget_redirect(&upstream_request);
         }
@@ -564,7 +564,7 @@ impl<'a> HubRequest<'a> {
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
         // a branch's URL could get the rest from the branch's next commit, so `guard` refuses that
         // request.
-        let is_at_branch = file.is_pinned && !file_url::is_at_commit(client_request.url());
+        let is_at_branch = file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {
             kind: ContentKind::HubFile,
             intent: client_request.intent(),

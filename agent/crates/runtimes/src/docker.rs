@@ -63,7 +63,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let mut plan = RuntimePlan::default();
     proxy::refuse_other(setup, daemon_proxy(&daemon, "https-proxy").as_ref())?;
     if let Some(no_proxy) = daemon_proxy(&daemon, "no-proxy") {
-        let cause = proxy::exception(setup, DAEMON, &no_proxy.value);
+        let cause = proxy::no_proxy_cause(setup, DAEMON, &no_proxy.value);
         plan.likely_causes.extend(cause);
     }
     let http_proxy = http_proxy_lines(setup, &unit, &daemon, &plain, &mut plan);
@@ -321,7 +321,11 @@ pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<Likel
         return vec![restart];
     }
     let no_proxy = info["NoProxy"].as_str().unwrap_or_default();
-    let mut causes = Vec::from_iter(proxy::exception(setup, "docker's environment", no_proxy));
+    let mut causes = Vec::from_iter(proxy::no_proxy_cause(
+        setup,
+        "docker's environment",
+        no_proxy,
+    ));
     if info["HttpProxy"] != agent_url {
         let mut plain = setup.registries.clone();
         plain.retain(|host| !is_intercepted(&setup.config, host));

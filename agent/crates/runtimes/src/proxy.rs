@@ -121,7 +121,8 @@ pub(super) fn add_drop_in(
                     "{file} sets NO_PROXY already: add {missing} there, and leave out --no-proxy"
                 );
             }
-            plan.likely_causes.extend(exception(setup, &file, value));
+            plan.likely_causes
+                .extend(no_proxy_cause(setup, &file, value));
             String::new()
         }
         None => no_proxy_lines(setup, service)?,
@@ -177,9 +178,13 @@ fn no_proxy_lines(setup: &RuntimeSetup<'_>, service: &str) -> anyhow::Result<Str
     ))
 }
 
-/// Returns the likely cause for the registries that a `NO_PROXY` list exempts from the proxy.
-/// `place` says where the list is set.
-pub(super) fn exception(setup: &RuntimeSetup<'_>, place: &str, list: &str) -> Option<LikelyCause> {
+/// Returns the explanation to show if a registry that this `NO_PROXY` list covers fails the test
+/// pull. `place` says where the list is set.
+pub(super) fn no_proxy_cause(
+    setup: &RuntimeSetup<'_>,
+    place: &str,
+    list: &str,
+) -> Option<LikelyCause> {
     let mut entries: Vec<_> = list.split(',').map(str::trim).collect();
     entries.retain(|entry| setup.registries.iter().any(|host| covers(entry, host)));
     if entries.is_empty() {

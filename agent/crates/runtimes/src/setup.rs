@@ -182,7 +182,9 @@ impl RuntimeSetup<'_> {
             || self.args.selects_all_registries()
             || self.args.runtime == RuntimeKind::Crio;
         saved.drop_registries(|runtime, registry, _| {
-            let is_named = registry.parse().is_ok_and(|host| self.is_named(&host));
+            let is_named = registry
+                .parse()
+                .is_ok_and(|host| self.is_selected_registry(&host));
             RuntimeKind::from(runtime) == self.args.runtime && (is_complete || is_named)
         });
         let problems = saved.problems.into_iter();
@@ -233,7 +235,7 @@ impl RuntimeSetup<'_> {
     }
 
     /// Returns whether `host` is one of the registries to configure.
-    pub(super) fn is_named(&self, host: &HostPort) -> bool {
+    pub(super) fn is_selected_registry(&self, host: &HostPort) -> bool {
         self.registries
             .iter()
             .any(|named| same_registry(named, host))

@@ -170,7 +170,7 @@ async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
             || name
                 .registry()
                 .parse()
-                .is_ok_and(|host| setup.is_named(&host))
+                .is_ok_and(|host| setup.is_selected_registry(&host))
     };
     let text = listed::query(&containerd::socket(setup), uses_agent).await?;
     let path = setup.config.cache.dir.join(listed::FILE_NAME);

@@ -47,7 +47,7 @@ const SMALL_BODY_BYTES_MAX: usize = 4 << 20;
 pub const MANIFEST_TYPE: &str = OCI_MANIFEST;
 
 /// Credentials for HTTP basic authentication.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct BasicCredentials {
     /// The user name.
     pub user: String,
@@ -64,6 +64,14 @@ impl BasicCredentials {
             "Basic {}",
             base64::engine::general_purpose::STANDARD.encode(pair)
         )
+    }
+}
+
+impl std::fmt::Debug for BasicCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BasicCredentials")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 

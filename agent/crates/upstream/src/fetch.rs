@@ -65,6 +65,8 @@ impl Upstream {
                 "the requested range is outside the blob",
             ));
         }
+        // The client's signature covers its `Range` header, so only that whole range can be
+        // fetched.
         if request.verbatim == Some(Verbatim::WithRange) && bytes != (0..length) {
             return Err(UpstreamError::NoRange);
         }
@@ -158,8 +160,8 @@ impl FollowedResponse {
                     response: Some(Box::new(buffer_response(self.response).await)),
                 }
             }
-            // The agent requests only ranges within the length that the registry has stated, so a
-            // 416 means that it does not serve ranges.
+            // The agent requests only the first byte, or ranges within the stated length. So a 416
+            // means that the registry serves no ranges, or that the blob is empty and has none.
             _ if status == StatusCode::RANGE_NOT_SATISFIABLE => UpstreamError::NoRange,
             Some(ErrorClass::Refused) => UpstreamError::Refused {
                 by_requested_server: self.by_requested_server,

@@ -32,7 +32,7 @@ pub struct FollowedResponse {
     /// The URL that it came from.
     pub url: Uri,
     /// The last URL on the requested server, before any redirect left it.
-    pub own_url: Uri,
+    pub last_url_on_requested_server: Uri,
     pub(crate) target: UpstreamTarget,
 }
 
@@ -58,7 +58,7 @@ impl FollowedResponse {
     /// Returns whether the redirects have led to or through `destination`. Some servers answer a
     /// HEAD themselves, and redirect only a GET to their storage.
     fn has_passed(&self, destination: &str) -> bool {
-        is_at(&self.url, destination) || is_at(&self.own_url, destination)
+        is_at(&self.url, destination) || is_at(&self.last_url_on_requested_server, destination)
     }
 
     /// Returns the length of the whole blob, if the response states it reliably.
@@ -315,10 +315,10 @@ impl Upstream {
         mut hop: Hop,
         mut headers: HeaderMap,
     ) -> FollowResult {
-        let mut own_url = hop.target.uri.clone();
+        let mut last_url_on_requested_server = hop.target.uri.clone();
         for _ in 0..=REDIRECTS_MAX {
             if hop.by_requested_server {
-                own_url = hop.target.uri.clone();
+                last_url_on_requested_server = hop.target.uri.clone();
             }
             let sent = self.send_read(purpose, &hop.target, method, &headers, &hop.auth);
             let sent = sent.await;
@@ -359,7 +359,7 @@ impl Upstream {
                 response,
                 by_requested_server: hop.by_requested_server,
                 url: hop.target.uri.clone(),
-                own_url,
+                last_url_on_requested_server,
                 target: hop.target,
             });
         }

@@ -48,7 +48,7 @@ impl Upstream {
         Ok(FollowedResponse {
             response,
             by_requested_server: true,
-            own_url: target.uri.clone(),
+            last_url_on_requested_server: target.uri.clone(),
             url: target.uri.clone(),
             target,
         })

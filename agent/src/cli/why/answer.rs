@@ -33,7 +33,7 @@ pub(super) struct WhyReport<'a> {
     /// The pulls of the latest rollout. Running pulls come first, and then the slowest.
     pub(super) pulls: Vec<NodePull<'a>>,
     /// All other pulls, newest first.
-    pub(super) earlier_pulls: Vec<NodePull<'a>>,
+    pub(super) pulls_outside_rollout: Vec<NodePull<'a>>,
     /// Whether the pulls are of different images or files.
     pub(super) has_several_names: bool,
 }
@@ -75,7 +75,7 @@ impl<'a> WhyReport<'a> {
         let all = Vec::from_iter(view.nodes.iter().flat_map(of_node));
         let title = title(what, query, &all);
         let has_several_names = sole_name(&all).is_none();
-        let (mut pulls, earlier_pulls) = rollout::split(query, all);
+        let (mut pulls, pulls_outside_rollout) = rollout::split(query, all);
         pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.ms)));
         Self {
             what,
@@ -83,7 +83,7 @@ impl<'a> WhyReport<'a> {
             query,
             view,
             pulls,
-            earlier_pulls,
+            pulls_outside_rollout,
             has_several_names,
         }
     }
@@ -112,8 +112,8 @@ impl<'a> WhyReport<'a> {
                 .map(|pulls| pulls + &delay.unwrap_or_default()),
         );
         lines.extend(rest.into_iter().map(describe));
-        if !self.earlier_pulls.is_empty() {
-            let pulls = count(self.earlier_pulls.len() as u64, "pull");
+        if !self.pulls_outside_rollout.is_empty() {
+            let pulls = count(self.pulls_outside_rollout.len() as u64, "pull");
             lines.push(format!("The table ends with {pulls} of earlier rollouts."));
         }
         if lines.is_empty() {
@@ -278,7 +278,7 @@ impl<'a> WhyReport<'a> {
 
     /// Returns the nodes whose agent has relayed a `CONNECT` tunnel to the name's own host without
     /// intercepting it, and that host.
-    pub(super) fn tunnel(&self) -> Option<(Vec<&'a str>, &'a str)> {
+    pub(super) fn tunnel_to_queried_host(&self) -> Option<(Vec<&'a str>, &'a str)> {
         let mut nodes = self.view.nodes.iter();
         let host = nodes.find_map(|node| node.tunnelled_hosts.first());
         // A name without a host may be of any registry, so a tunnel to Docker Hub proves nothing.
@@ -307,7 +307,7 @@ impl<'a> WhyReport<'a> {
             );
         }
         let mut text = format!("{nobody} has pulled {title} through darter recently.");
-        if let Some((nodes, host)) = self.tunnel() {
+        if let Some((nodes, host)) = self.tunnel_to_queried_host() {
             text += &format!(
                 " Traffic from {host} has bypassed darter on {}, because the agent does not \
                  intercept it. Add \"{host}\" to hijack.hosts, run `darter node configure`, and \

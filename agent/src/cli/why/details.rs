@@ -52,7 +52,7 @@ pub(super) fn pull_table(report: &WhyReport<'_>, is_verbose: bool) -> String {
     };
     let head = ["NODE", "ENDED", "SIZE", "TIME", "FROM PEERS", "WAITED FOR"];
     let shown = if is_verbose { usize::MAX } else { ROWS_MAX };
-    let pulls = [&report.pulls[..], &report.earlier_pulls].concat();
+    let pulls = [&report.pulls[..], &report.pulls_outside_rollout].concat();
     let mut text = table(head, pulls.iter().take(shown).map(row));
     if pulls.len() > shown {
         let more = pulls.len() - shown;
@@ -84,7 +84,7 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     let mut notes = upstream_reasons(report);
     notes.extend(speed_advice(report));
     notes.extend(OutagesView::merged(view.nodes.iter().map(|node| &node.outages)).lines());
-    if report.is_unknown() && report.tunnel().is_none() {
+    if report.is_unknown() && report.tunnel_to_queried_host().is_none() {
         notes.extend(tunnelled_hosts(view));
         notes.extend(advice_without_pulls(report));
     }
@@ -118,7 +118,7 @@ fn upstream_reasons(report: &WhyReport<'_>) -> Vec<String> {
     notes
 }
 
-/// Says what would make the slowest pull faster.
+/// Says what would speed up the longest running pull, or the slowest pull once all have ended.
 fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
     let (node, slowest) = report.pulls.first()?;
     if slowest.ms < SLOW_MS {

@@ -27,7 +27,7 @@ fn imports(rig: &mut HomeRig, byte: u8, urgent: Option<u32>) -> Vec<u32> {
     };
     sources
         .iter()
-        .filter(|source| import_mark::is_on(&sources, source.node))
+        .filter(|source| import_mark::is_exporter(&sources, source.node))
         .flat_map(|source| source.pieces.iter())
         .map(|piece| piece.0)
         .collect()
@@ -117,7 +117,7 @@ fn a_task_within_one_zone_has_no_imports() {
     let PullPieceResponse::Pieces(sources) = rig.pull(11, None, true) else {
         panic!("the holder is not named");
     };
-    assert!(!import_mark::is_on(&sources, node(HOLDER)));
+    assert!(!import_mark::is_exporter(&sources, node(HOLDER)));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_zone_that_is_learnt_late_applies_to_a_running_task() {
     let PullPieceResponse::Pieces(sources) = rig.pull(20, None, true) else {
         panic!("the holder is not named");
     };
-    assert!(!import_mark::is_on(&sources, node(HOLDER)));
+    assert!(!import_mark::is_exporter(&sources, node(HOLDER)));
     rig.home.member_down(node(20));
 }
 

@@ -94,14 +94,14 @@ impl VirtualNetwork {
         self.start_with(number, cluster, 1_000_000);
     }
 
-    /// Starts a member whose only seed is number 0.
+    /// Starts a member whose only bootstrap address is that of number 0.
     pub(super) fn start_with(&mut self, number: usize, cluster: &'static str, epoch: u64) {
         self.start_at(number, number, cluster, epoch);
     }
 
     /// Starts a member that knows number 0 only by an address that it does not advertise.
     pub(super) fn start_with_alias(&mut self, number: usize) {
-        self.start_seeded(number, number, "lab", 1_000_000, address(0, 30_000));
+        self.start_with_bootstrap(number, number, "lab", 1_000_000, address(0, 30_000));
     }
 
     pub(super) fn start_impostor(&mut self, number: usize, victim: usize) {
@@ -109,16 +109,16 @@ impl VirtualNetwork {
     }
 
     fn start_at(&mut self, number: usize, claims: usize, cluster: &'static str, epoch: u64) {
-        self.start_seeded(number, claims, cluster, epoch, address(0, 8002));
+        self.start_with_bootstrap(number, claims, cluster, epoch, address(0, 8002));
     }
 
-    fn start_seeded(
+    fn start_with_bootstrap(
         &mut self,
         number: usize,
         claims: usize,
         cluster: &'static str,
         epoch: u64,
-        seed: SocketAddr,
+        bootstrap: SocketAddr,
     ) {
         self.starts += 1;
         let keys = Arc::new(ClusterKeys::new(cluster, &[[1; 32]]).unwrap());
@@ -137,7 +137,7 @@ impl VirtualNetwork {
         };
         let mut membership =
             Membership::new(me, keys, node, StdRng::from_rng(&mut self.rng)).unwrap();
-        membership.set_bootstrap_addresses(BTreeSet::from([seed]), self.now);
+        membership.set_bootstrap_addresses(BTreeSet::from([bootstrap]), self.now);
         self.nodes.insert(
             number,
             MembershipNode {
@@ -153,15 +153,15 @@ impl VirtualNetwork {
         self.flush(number);
     }
 
-    /// Starts a member on a host that lacks an address family. Its seed is number 0, at an address
-    /// that it can reach.
+    /// Starts a member on a host that lacks an address family. Its bootstrap member is number 0, at
+    /// an address that it can reach.
     pub(super) fn start_with_families(&mut self, number: usize, families: Families) {
-        let seed = if families.v4 {
+        let bootstrap = if families.v4 {
             address(0, 8002)
         } else {
             address_v6(0, 8002)
         };
-        self.start_seeded(number, number, "lab", 1_000_000, seed);
+        self.start_with_bootstrap(number, number, "lab", 1_000_000, bootstrap);
         let now = self.now;
         let node = self.nodes.get_mut(&number).unwrap();
         node.families = families;

@@ -38,7 +38,7 @@ impl Downloader {
             let wanted_outside_runs = self.wanted().count();
             let may_hedge = self.upstream.may_replace
                 && self.upstream.policy.may_request(now)
-                && self.may_judge_peers(now)
+                && self.may_judge_silence(now)
                 && self
                     .upstream
                     .runs

@@ -76,7 +76,7 @@ pub(super) enum ResponseExtent {
     /// The response ends with the run.
     Exact,
     /// A new home's lease covers only the start of the run, so the response must be stopped.
-    Longer,
+    BeyondRun,
     /// The registry ignores ranges and sends the whole blob.
     WholeBlob,
 }

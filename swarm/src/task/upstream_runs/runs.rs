@@ -1,6 +1,6 @@
 //! Starts, continues and ends runs, which are the range requests to the upstream.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use darter_tracker::{Lease, NodeId, PieceIndex};
 
@@ -12,6 +12,14 @@ use crate::task::action::{Action, RunId};
 use crate::upload::UnsharedPieces;
 use crate::{run_length, scatter, times};
 
+/// How long a node waits before it asks for another lease, after one without a piece that it wants.
+/// An immediate request would get the same lease again.
+const USELESS_LEASE_RETRY: Duration = times::GONE;
+
+/// The same for a node that reads only some ranges, which gets such leases often while its reader
+/// waits.
+const PARTIAL_READ_RETRY: Duration = times::PULSE;
+
 impl Downloader {
     /// Starts the run of a new lease and returns when to ask the home for the next lease.
     pub(in crate::task) fn start_lease(
@@ -22,8 +30,8 @@ impl Downloader {
     ) -> Instant {
         let granted = Some((home, lease.id));
         if self.upstream.whole_only() {
-            // The upstream serves no ranges, and the member that fetched the whole blob has
-            // stopped.
+            // The upstream serves no ranges, so this lease is useless. It shows that no member is
+            // fetching the whole blob any more, so this node asks to do that.
             self.request_whole();
             return now;
         }
@@ -38,9 +46,9 @@ impl Downloader {
         let Some(pieces) = self.wanted_range(lease.pieces) else {
             self.upstream.release(granted);
             let delay = if self.is_partial_read() {
-                times::PULSE
+                PARTIAL_READ_RETRY
             } else {
-                times::GONE
+                USELESS_LEASE_RETRY
             };
             return now + delay;
         };
@@ -101,9 +109,9 @@ impl Downloader {
                 && run.next + run.credit < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
-                // A run without a lease continues only while no home responds. While none does, the
-                // run continues even if no reader waits, since its pieces are not requested from
-                // any peer.
+                // A run without a lease, unless it is a hedge or a tail run, continues only while
+                // no home responds. While none does, the run continues even if no reader waits,
+                // since its pieces are not requested from any peer.
                 if run.lease.is_none() && !run.is_redundant() && !home_silent {
                     run.last_active = now;
                     break;
@@ -126,7 +134,7 @@ impl Downloader {
             let finished = run.next >= run.pieces.end();
             // A former home gets no reports.
             let reported = !run.unreported || run.lease.is_none_or(|(to, _)| Some(to) != home);
-            if finished && run.extent == ResponseExtent::Longer {
+            if finished && run.extent == ResponseExtent::BeyondRun {
                 run.extent = ResponseExtent::Exact;
                 actions.push_back(Action::Stop { run: *id });
             }
@@ -146,7 +154,8 @@ impl Downloader {
     }
 
     /// Stops a *trial*, a run that compares the upstream's rate with that of the peers
-    /// (`upstream_trial`), if it is slower than they are. A reader may soon need its pieces.
+    /// (`upstream_trial`), if it is slower than they are. Its pieces can then come from the peers,
+    /// before a reader has to wait for them.
     fn drop_lost_trial(&mut self, now: Instant) {
         let Some(last) = self.take_lost_trial(now) else {
             return;
@@ -164,7 +173,7 @@ impl Downloader {
 
     /// Fails the runs that have credit but have received nothing within their timeout.
     fn drop_dead_runs(&mut self, now: Instant) {
-        if !self.may_judge_peers(now) {
+        if !self.may_judge_silence(now) {
             return;
         }
         let dead: Vec<RunId> = self

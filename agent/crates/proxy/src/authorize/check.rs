@@ -137,11 +137,18 @@ pub(crate) async fn file(
             !BODY_CHECKSUMS.contains(&name.as_str())
         });
     }
-    if followed.own_url.path() != request.url.path() && followed.own_url.query().is_none() {
-        let path = followed.own_url.path().try_into();
+    if followed.last_url_on_requested_server.path() != request.url.path()
+        && followed.last_url_on_requested_server.query().is_none()
+    {
+        let path = followed.last_url_on_requested_server.path().try_into();
         headers.extend(path.map(|path| (CONTENT_LOCATION, path)));
     }
-    destination::record(&mut headers, &request.url, &followed.own_url, &followed.url);
+    destination::record(
+        &mut headers,
+        &request.url,
+        &followed.last_url_on_requested_server,
+        &followed.url,
+    );
     match length {
         _ if is_encoded(&headers) => AccessResult::PassThrough,
         Some(length) if length > 0 => AccessResult::Granted { length, headers },
@@ -184,8 +191,9 @@ async fn send_check(
 }
 
 /// Returns whether a successful response is the item. A gateway may refuse an unknown client with a
-/// 200 and a message. So a short response that names no digest counts only if its body has the
-/// right hash.
+/// 200 and a message. So if a response names no digest, a manifest needs a manifest's media type,
+/// and a short blob must have the right hash. A HEAD for a short blob is repeated as a GET only if
+/// its media type is text or JSON.
 async fn is_content(
     upstream: &Upstream,
     request: &UpstreamRequest,
@@ -236,9 +244,9 @@ async fn is_content(
 
 /// Returns the result for a response that is no success.
 async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
-    // If the host behind a redirect refuses, the client gets the redirect, so that it can sign in
-    // there itself. That host may be another registry, at which the agent signs in anonymously. Its
-    // refusal then says nothing about the client's credentials.
+    // If a redirect has led to another registry and that refuses, the client gets the redirect, so
+    // that it can sign in there itself. The agent signs in there anonymously, so the refusal says
+    // nothing about the client's credentials.
     let status = followed.response.status();
     if let Some(mut redirect) = followed.redirect_for_client()
         && status.is_client_error()

@@ -82,7 +82,7 @@ impl IssuedTokens {
                 None => OutageIdentity::Token(principal.credential, 0),
             },
             proof: IdentityProof::IssuedToken {
-                is_valid_here: for_this_repository.is_some()
+                is_valid_for_repository: for_this_repository.is_some()
                     && now < token.expires
                     && principal.speaks_for_identity(),
                 was_accepted,

@@ -70,7 +70,7 @@ pub(crate) enum IdentityProof {
     /// It has a token that it fetched through the agent.
     IssuedToken {
         /// Whether it was requested for this repository, and has not expired.
-        is_valid_here: bool,
+        is_valid_for_repository: bool,
         /// Whether the registry has accepted it before.
         was_accepted: bool,
         requested_at: Instant,
@@ -235,7 +235,10 @@ impl Principal {
     pub(crate) fn speaks_for_identity(&self) -> bool {
         match self.proof {
             IdentityProof::ForeignToken { has_expired } => !has_expired,
-            IdentityProof::IssuedToken { is_valid_here, .. } => is_valid_here,
+            IdentityProof::IssuedToken {
+                is_valid_for_repository,
+                ..
+            } => is_valid_for_repository,
             IdentityProof::Nothing | IdentityProof::Password | IdentityProof::Delegated { .. } => {
                 true
             }

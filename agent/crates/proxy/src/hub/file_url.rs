@@ -71,8 +71,8 @@ pub(super) fn commit_location(
     client_request: &ClientRequest,
     response: &HeaderMap,
 ) -> Option<String> {
-    let pinned = at_commit(client_request.url(), response)?;
-    if pinned == *client_request.url()
+    let commit_url = at_commit(client_request.url(), response)?;
+    if commit_url == *client_request.url()
         || !follows_redirect(
             &client_request.method,
             client_request.quirks,
@@ -84,11 +84,11 @@ pub(super) fn commit_location(
     let mapped = client_request
         .links
         .as_ref()
-        .and_then(|links| links.to_agent_path(&pinned));
+        .and_then(|links| links.to_agent_path(&commit_url));
     let path = mapped.unwrap_or_else(|| {
         format!(
             "{}{}",
-            pinned.path(),
+            commit_url.path(),
             query_suffix(&client_request.requested)
         )
     });
@@ -160,7 +160,7 @@ mod tests {
         let commit = "c".repeat(40);
         let response = HeaderMap::from_iter([(COMMIT, commit.parse().unwrap())]);
         let url = |revision: &str| format!("https://hub.example/o/m/resolve/{revision}/d/w?a=1");
-        for (method, program, revision, is_pinned) in [
+        for (method, program, revision, is_at_commit) in [
             ("HEAD", "unknown/None; hf_hub/1.9.2", "main", true),
             ("HEAD", "unknown/None; hf_hub/0.21.4", "refs%2Fpr%2F1", true),
             ("HEAD", "hf_hub/2.8.0", "refs/pr/1", true),
@@ -181,7 +181,7 @@ mod tests {
                         Quirks::from_headers(&request.headers),
                         &request.headers
                     )),
-                is_pinned.then(|| url(&commit).parse().unwrap()),
+                is_at_commit.then(|| url(&commit).parse().unwrap()),
                 "{method} {program} {revision}"
             );
         }

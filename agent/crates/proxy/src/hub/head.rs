@@ -129,7 +129,7 @@ impl HubRequest<'_> {
         }
         // Unless the URL names a commit, its branch could move between the HEAD and the request to
         // the API.
-        if !file.is_pinned {
+        if !file.is_at_commit {
             return None;
         }
         let (repository, revision, path) = file_url::split(file.url.path())?;

@@ -40,7 +40,7 @@ pub(super) struct HubFile {
     pub(super) length: u64,
     pub(super) digest: Option<Digest>,
     /// Whether `url` names a commit, and not a branch or tag that can move (see `file_url`).
-    pub(super) is_pinned: bool,
+    pub(super) is_at_commit: bool,
     /// Whether the hub redirects to another server, its storage, for the file's bytes.
     pub(super) is_in_storage: bool,
     /// Whether the client may read the file without a further check. A description alone gives no
@@ -62,7 +62,7 @@ impl HubFile {
     pub(super) fn version(&self) -> Option<FileVersion> {
         // At a commit, the file cannot change, so any entity tag identifies it.
         match self.headers.get(ETAG) {
-            Some(tag) if self.is_pinned => Some(FileVersion::Fixed(tag.clone())),
+            Some(tag) if self.is_at_commit => Some(FileVersion::Fixed(tag.clone())),
             _ => FileVersion::from_response(&self.headers),
         }
     }
@@ -106,12 +106,12 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     }
     headers.insert(ETAG, HeaderValue::try_from(format!("\"{bare_tag}\"")).ok()?);
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    let pinned_url = at_commit(url, response);
+    let commit_url = at_commit(url, response);
     Some(HubFile {
-        is_pinned: pinned_url.is_some(),
+        is_at_commit: commit_url.is_some(),
         is_in_storage: false,
         is_granted: false,
-        url: pinned_url.unwrap_or_else(|| url.clone()),
+        url: commit_url.unwrap_or_else(|| url.clone()),
         length,
         digest,
         headers,

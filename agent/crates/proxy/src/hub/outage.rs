@@ -166,7 +166,7 @@ impl HubFacts {
         let commit = commit.to_str().ok();
         let class = self.class().filter(|_| file.is_in_storage);
         let revision = match commit {
-            Some(commit) if file.is_pinned => commit,
+            Some(commit) if file.is_at_commit => commit,
             _ => &self.resource.revision,
         };
         self.record_served(revision, saved, class);

@@ -202,7 +202,7 @@ impl StaleSearch<'_> {
         let file = HubFile {
             is_in_storage: false,
             is_granted: true,
-            is_pinned: file_url::is_at_commit(&url),
+            is_at_commit: file_url::is_at_commit(&url),
             url,
             length: saved.length,
             digest: saved.digest,

@@ -32,9 +32,10 @@ pub(crate) async fn unmask(
         Ok(Description::Reply(reply)) => {
             let status = reply.response.status();
             let headers = reply.response.headers();
-            let is_foreign_redirect = is_redirect(status) && reply.location.is_none();
+            // `Reply::location` is set only for a redirect that the agent itself has chosen.
+            let is_received_redirect = is_redirect(status) && reply.location.is_none();
             let is_suspect =
-                (is_web_page(headers) || is_foreign_redirect) && !is_from_upstream(headers);
+                (is_web_page(headers) || is_received_redirect) && !is_from_upstream(headers);
             if is_suspect
                 && monitor
                     .prober
@@ -69,6 +70,7 @@ pub(crate) async fn unmask_failure(
     route: &RouteInfo,
     mut failure: Failure,
 ) -> Failure {
+    // A web page in place of a token is a failure of the class `Broken`.
     let may_lack_token = failure
         .challenge()
         .is_some_and(|challenge| asks_for_token(challenge.headers()))
@@ -103,7 +105,7 @@ fn is_from_upstream(headers: &HeaderMap) -> bool {
         || HUB_HEADERS.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Returns whether a challenge asks for a token, as opposed to refusing the one that was sent.
+/// Returns whether a challenge asks for a new token, and does not report `insufficient_scope`.
 fn asks_for_token(challenge: &HeaderMap) -> bool {
     token::url_without_scope(challenge).is_some()
         && !token::has_error(challenge, "insufficient_scope")

@@ -1,6 +1,5 @@
 //! Serves the images of `shared` repositories from other nodes, when the registry does not have
-//! them. The operator marks a repository as `shared` in the configuration. A *part* here is a
-//! manifest or a blob of an image, and not a slice of a large file.
+//! them. The operator marks a repository as `shared` in the configuration.
 //!
 //! The registry is asked first, so its tags take precedence. A blob is served only if an image in
 //! the same repository contains it. Sharing a repository thus exposes no other repository (rule S39
@@ -53,8 +52,8 @@ pub(crate) fn is_pull(
     method == Method::GET || (is_lookup && accepted.count() > 1)
 }
 
-/// Returns whether a failure means that the registry will not serve the part, so that the nodes are
-/// searched for it. Many registries respond with 401 or 403 for a missing repository.
+/// Returns whether a failure means that the registry will not serve the manifest or blob, so that
+/// the nodes are searched for it. Many registries respond with 401 or 403 for a missing repository.
 pub(super) fn is_missing(request: &RegistryRequest<'_>, failure: &Failure) -> bool {
     let Some(response) = failure.challenge() else {
         // In an outage, `outage::failover` decides when a tag may be resolved without the registry.
@@ -68,8 +67,8 @@ pub(super) fn is_missing(request: &RegistryRequest<'_>, failure: &Failure) -> bo
         && !token::has_error(response.headers(), "invalid_token")
 }
 
-/// Serves a part of an image that [`search`] has just found on the nodes, without asking the
-/// registry first. An unreachable registry may take seconds to fail for each layer.
+/// Serves a manifest or blob of an image that [`search`] has just found on the nodes, without
+/// asking the registry first. An unreachable registry may take seconds to fail for each layer.
 pub(super) async fn serve_recently_found(
     request: &RegistryRequest<'_>,
 ) -> Result<Option<Reply>, Refusal> {
@@ -79,31 +78,31 @@ pub(super) async fn serve_recently_found(
     serve(request, images, images.find_recent(&name)).await
 }
 
-/// Searches the nodes for the requested part, and serves it. A part that was found recently is
-/// skipped, because [`serve_recently_found`] has already tried it.
+/// Searches the nodes for the requested manifest or blob, and serves it. One that was found
+/// recently is skipped, because [`serve_recently_found`] has already tried it.
 pub(super) async fn search(request: &RegistryRequest<'_>) -> Result<Option<Reply>, Refusal> {
     match shared_name(request) {
         Some((images, name)) if images.find_recent(&name).is_none() => {
-            let part = images.find(&name).await.map(|(part, _)| part);
-            serve(request, images, part).await
+            let content = images.find(&name).await.map(|(content, _)| content);
+            serve(request, images, content).await
         }
         _ => Ok(None),
     }
 }
 
-/// Like [`search`], but returns the part as a stale response for an outage.
+/// Like [`search`], but returns the content as a stale response for an outage.
 pub(super) async fn stale_response<'a>(
     request: &'a RegistryRequest<'_>,
 ) -> Option<StaleResponse<'a>> {
     let (images, name) = shared_name(request)?;
-    let (part, named_at) = images.find(&name).await?;
+    let (content, named_at) = images.find(&name).await?;
     Some(StaleResponse::new(Some(named_at.into()), async move {
-        let reply = serve(request, images, Some(part)).await;
+        let reply = serve(request, images, Some(content)).await;
         reply.map_err(Failure::from).transpose()
     }))
 }
 
-/// Returns the part's name, if a client pulls it from a shared repository.
+/// Returns the name of the manifest or blob, if a client pulls it from a shared repository.
 fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageName)> {
     let images = request.state.images.as_ref()?;
     let name = request.image()?;
@@ -121,34 +120,45 @@ fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageNa
     is_shared.then_some((images, name))
 }
 
-/// Serves the part from a node. Returns `None` if no node delivers it.
+/// Serves the manifest or blob from a node. Returns `None` if no node delivers it.
 async fn serve(
     request: &RegistryRequest<'_>,
     images: &Images,
-    part: Option<ImageContent>,
+    content: Option<ImageContent>,
 ) -> Result<Option<Reply>, Refusal> {
-    let Some(part) = part else { return Ok(None) };
-    let headers = match (request.path.is_manifest(), part.manifest) {
-        (true, Some(kind)) => default_manifest_headers(&part.digest, kind),
-        (true, None) => return Ok(None),
-        (false, _) => default_blob_headers(&part.digest),
+    let Some(content) = content else {
+        return Ok(None);
     };
-    request.record_name(part.digest);
+    let headers = match (request.path.is_manifest(), content.manifest) {
+        (true, Some(kind)) => default_manifest_headers(&content.digest, kind),
+        (true, None) => return Ok(None),
+        (false, _) => default_blob_headers(&content.digest),
+    };
+    request.record_name(content.digest);
     if !request.client_request.is_get() {
-        return Ok(Some(Reply::head(headers, part.length)));
+        return Ok(Some(Reply::head(headers, content.length)));
     }
-    let range = requested_range(request, part.length)?;
-    let read = range.clone().unwrap_or(0..part.length);
-    let bytes = images.open(part, read).await.inspect_err(|error| {
-        let part = part.digest.to_string();
+    let range = requested_range(request, content.length)?;
+    let read = range.clone().unwrap_or(0..content.length);
+    let bytes = images.open(content, read).await.inspect_err(|error| {
+        let digest = content.digest.to_string();
         let error = error_chain(error);
         tracing::warn!(
-            part,
+            part = digest,
             error,
             "a node has the image, but one of its parts could not be fetched"
         );
     });
-    let reply = |bytes| reply(request, part.task(), bytes, headers, range, part.length);
+    let reply = |bytes| {
+        reply(
+            request,
+            content.task(),
+            bytes,
+            headers,
+            range,
+            content.length,
+        )
+    };
     Ok(bytes.ok().map(reply))
 }
 

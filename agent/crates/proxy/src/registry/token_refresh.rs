@@ -23,7 +23,7 @@ use crate::per_registry::PerRegistry;
 /// valid and was fetched through the agent.
 pub(super) fn delegation(request: &RegistryRequest<'_>) -> Option<Delegation> {
     let IdentityProof::IssuedToken {
-        is_valid_here: true,
+        is_valid_for_repository: true,
         ..
     } = request.principal().proof
     else {

@@ -41,7 +41,8 @@ const SYSTEMS: [ManagedSystem; 2] = [
     },
 ];
 
-/// Returns a plan without files, if the node runs such a system.
+/// Returns a plan without files, if the node runs such a system. The causes in the plan are shown
+/// only for a registry that then fails the test pull, and `default_cause` only if no other applies.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> Option<RuntimePlan> {
     let root = &setup.root;
     let url = setup.agent_url();
@@ -96,7 +97,7 @@ fn explain(
                      from there as registries.\"{host}\".via"
                 ),
             );
-            if setup.is_named(&host) {
+            if setup.is_selected_registry(&host) {
                 plan.likely_causes
                     .push(LikelyCause::for_registries(&[host], problem));
             } else if setup.covers_all {

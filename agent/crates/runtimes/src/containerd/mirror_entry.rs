@@ -64,7 +64,7 @@ fn with_agent(
     // Only a registry that the arguments or the agent's configuration name gets `server`. For any
     // other, the agent's configuration does not say whether it uses TLS, so containerd's default
     // stays.
-    if document.is_empty() && setup.is_named(host) {
+    if document.is_empty() && setup.is_selected_registry(host) {
         document.insert("server", value(server_url(host, &setup.config)));
     }
     let upstream = upstream::find(setup, &path, &document, host)?;

@@ -171,7 +171,7 @@ fn registries_with_own_settings(
         hosts.extend(folders.filter_map(|folder| registry(&folder)));
     }
     let agent = setup.proxy_address().to_string();
-    hosts.retain(|host| !setup.is_named(host) && host.to_string() != agent);
+    hosts.retain(|host| !setup.is_selected_registry(host) && host.to_string() != agent);
     Ok(hosts
         .into_iter()
         .map(|host| (registry_name(&host), host))

@@ -41,8 +41,10 @@ impl CertificateAuthority {
     /// ports.
     ///
     /// # Errors
-    /// Fails if a host is neither a DNS name nor an address.
+    /// Fails if a host is not ASCII.
     pub fn new(name: &str, hosts: &[&str]) -> Result<Self, AuthorityError> {
+        // rcgen checks the names of a certificate, but would panic on those of a constraint.
+        CertificateParams::new(Vec::from_iter(hosts.iter().copied().map(str::to_owned)))?;
         let mut params = CertificateParams::new(Vec::new())?;
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -79,7 +81,7 @@ impl CertificateAuthority {
     /// Returns a TLS server configuration with a new certificate for `host`.
     ///
     /// # Errors
-    /// Fails if `host` is neither a DNS name nor an address.
+    /// Fails if `host` is not ASCII.
     pub fn server_config(&self, host: &str) -> Result<Arc<rustls::ServerConfig>, AuthorityError> {
         let mut params = CertificateParams::new(vec![host.to_owned()])?;
         params.distinguished_name.push(DnType::CommonName, host);
@@ -114,7 +116,7 @@ impl CertificateAuthority {
 
 impl fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Authority")
+        f.write_str("CertificateAuthority")
     }
 }
 
