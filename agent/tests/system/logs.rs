@@ -71,6 +71,7 @@ async fn the_log_goes_to_the_configured_file() {
 async fn each_piece_is_logged_with_its_source() {
     let stage = Stage::start(StagePlan {
         layers: vec![2 * MIB],
+        overrides: json!({"piece_size": "256KiB"}),
         ..StagePlan::default()
     })
     .await;
@@ -102,6 +103,10 @@ async fn each_piece_is_logged_with_its_source() {
             .filter_map(|line| line.split("peer=").nth(1)?.split_whitespace().next())
             .collect();
         assert_eq!(sources, [peer].into());
+        for piece in 0..8 {
+            let line = format!("downloading piece task={layer} piece={piece} ");
+            assert!(log.contains(&line), "{line}\n{log}");
+        }
     }
 }
 

@@ -85,8 +85,11 @@ pub(super) async fn fetch_pieces(
     let is_cross_zone = gossip.is_some_and(|gossip| gossip.is_in_other_zone(peer.id));
     for (piece, proof, bytes) in &received {
         let length = bytes.length();
-        // Count before writing: the write that completes the blob ends the pull, which aborts this
-        // job.
+        // Log and count before writing: the write that completes the blob ends the pull, which
+        // aborts this job.
+        tracing::debug!(%task, piece = piece.0, peer = %peer.addr, transport = %protocol,
+            "downloading piece"
+        );
         context.metrics.record_piece_received(protocol, length);
         if is_cross_zone {
             context.metrics.cross_zone_received_bytes.inc_by(length);
@@ -101,11 +104,6 @@ pub(super) async fn fetch_pieces(
     let written = handle.events.repeat_during(write, times::PULSE, storing);
     if let Err(error) = written.await {
         return PullEvent::StoreFailed(Box::new(error));
-    }
-    for PieceIndex(piece) in pieces.iter() {
-        tracing::debug!(%task, piece, peer = %peer.addr, transport = %protocol,
-            "downloading piece"
-        );
     }
     if !limit.is_set() {
         return PullEvent::Pieces(peer.id, pieces);

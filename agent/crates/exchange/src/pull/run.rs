@@ -237,14 +237,16 @@ impl Run {
         let context = &pulls.context;
         let blob = &handle.blob;
         let length = batch::length(blob.geometry(), pieces);
+        // Log and count before writing: the write that completes the blob ends the pull, which
+        // aborts this job.
         handle.download.account.add_upstream(u64::from(length));
         for piece in pieces.iter() {
+            tracing::debug!(task = %blob.task(), piece = piece.0, peer = "registry",
+                "downloading piece"
+            );
             handle.piece_log.record_arrival(piece, context.node.id());
         }
         sign_and_store(context, blob, pieces, chunks).await?;
-        for PieceIndex(piece) in pieces.iter() {
-            tracing::debug!(task = %blob.task(), piece, peer = "registry", "downloading piece");
-        }
         let reported = handle.events.send(PullEvent::RunPieces(self.id, pieces));
         reported.await.map_err(|_| RunError::Unwanted)
     }
