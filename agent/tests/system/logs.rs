@@ -182,3 +182,29 @@ async fn sighup_reloads_the_configuration_without_stopping() {
     assert_eq!(admin(agent, "/readyz").await.unwrap().0, 200);
     assert_eq!(agent.process_id(), process);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_request_names_the_task_of_its_pull() {
+    let stage = Stage::start(StagePlan {
+        overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
+        ..StagePlan::default()
+    })
+    .await;
+    let digest = stage.image.layers()[0].digest().to_string();
+    let reported = digest.clone();
+    let registry = stage
+        .origin(move |seen| {
+            let headers = [("docker-content-digest", reported.as_str())];
+            ScriptedReply::Say(right(seen, &[0; 1000], &headers))
+        })
+        .await;
+    let log = LocalLog::capture("warn");
+    let way = stage.way(0, registry.address);
+    wire::get(&way, &format!("/v2/a/blobs/{digest}"), &[]).await;
+    let log = log.text();
+    let task = format!("task={}}}", &digest[.."sha256:".len() + 12]);
+    for span in ["request{", "pull{"] {
+        let is_named = |line: &str| line.contains(span) && line.contains(&task);
+        assert!(log.lines().any(is_named), "{span}{task}\n{log}");
+    }
+}

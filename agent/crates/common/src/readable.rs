@@ -3,8 +3,19 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use darter_tracker::TaskId;
+
 /// Maximum number of list items shown. The rest are only counted.
 const ITEMS_MAX: usize = 8;
+
+/// Returns the start of a task's ID, for the prefix of log lines. For a layer, that is the twelve
+/// digits that container runtimes show.
+#[must_use]
+pub fn short_task_id(task: &TaskId) -> String {
+    let mut id = task.to_string();
+    id.truncate("sha256:".len() + 12);
+    id
+}
 
 /// A number of bytes.
 pub struct ByteSize(pub u64);

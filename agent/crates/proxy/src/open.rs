@@ -76,6 +76,11 @@ pub(crate) async fn open_with_takeover(
     content: &Content,
     takeover: Option<Takeover>,
 ) -> Outcome {
+    if let Some(task) = &content.task {
+        // The span of the pull has the same field, so one search finds the log lines of both.
+        let short_id = darter_common::readable::short_task_id(task);
+        tracing::Span::current().record("task", tracing::field::display(short_id));
+    }
     let (reason, detail) = match from_swarm(services, content, takeover).await {
         Ok(reply) => return Ok(reply),
         Err(NotServed::Refused(refusal)) => return Err(refusal.into()),

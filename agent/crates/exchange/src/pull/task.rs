@@ -339,10 +339,8 @@ impl PullIo {
 
 /// Creates the tracing span of a pull.
 fn span_for(task: &TaskId) -> tracing::Span {
-    // Many log lines have the whole ID as a field. The span has only the start of the ID, which for
-    // a layer is the twelve digits that container runtimes show.
-    let mut short_id = task.to_string();
-    short_id.truncate("sha256:".len() + 12);
+    // Many log lines have the whole ID as a field, so the span has only its start.
+    let short_id = darter_common::readable::short_task_id(task);
     // A span of level `ERROR` is shown with every line, whatever the log filter's level.
     tracing::error_span!(parent: None, "pull", task = %short_id)
 }
