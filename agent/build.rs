@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-/// `git archive` replaces this placeholder with the commit.
+/// `git archive` replaces this placeholder with the commit. In a checkout, it keeps its `$`.
 const ARCHIVED: &str = "$Format:%H$";
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
     // Packed relocations save a megabyte in the static binary. Most linkers that lack the option
-    // only warn, but Zig's fails, and `cargo xtask release` uses it for other architectures.
+    // only warn, but Zig's fails, and `cargo xtask release` links other architectures with Zig.
     let is_native = env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == env::consts::ARCH);
     if is_native && env::var("CARGO_CFG_TARGET_ENV").is_ok_and(|libc| libc == "musl") {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
@@ -23,8 +23,9 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the file whose last line names the commit, for `src/commit.rs`. A new commit then only
-/// recompiles the binary. Rerunning this script would recompile the library too.
+/// Returns the file whose last line names the commit. The binary includes that file in
+/// `src/commit.rs`, so a new commit recompiles only the binary. If this script read the commit
+/// itself, it would have to run again, which would recompile the library too.
 fn commits_file() -> io::Result<PathBuf> {
     println!("cargo::rerun-if-env-changed=DARTER_COMMIT");
     let given = env::var("DARTER_COMMIT")
@@ -37,7 +38,8 @@ fn commits_file() -> io::Result<PathBuf> {
         return Ok(log);
     }
     let file = PathBuf::from(env::var_os("OUT_DIR").unwrap_or_default()).join("commit");
-    // Use the format of git's reflog.
+    // A line of git's reflog begins with the previous commit and the new one. `-` fills the place
+    // of the previous one.
     fs::write(&file, format!("- {}\n", given.unwrap_or_default()))?;
     Ok(file)
 }

@@ -31,16 +31,20 @@ use tokio::task::JoinSet;
 
 const PIECE: u32 = 4 * 1024 * 1024;
 const GIB: u64 = 1024 * 1024 * 1024;
+const GIGABITS_PER_GIB: f64 = 8.59;
 /// Concurrent requests, as in a pull.
 const PARALLEL: u32 = 4;
-/// Bytes per system call for the baseline transports.
+/// Bytes per write for the transports that are not darter's: `plain` and `rustls`.
 const CHUNK: usize = 256 * 1024;
 const PORT: u16 = 15001;
-/// Files written per run: a source and a destination for each file-to-file transport.
+/// The files that the benchmark writes: a source and a destination for each file-to-file transport.
 const FILES: u64 = 6;
-/// The kernel's CPU time ticks per second.
-const TICKS: f64 = 100.0;
+/// The unit of the CPU times in `/proc`.
+const TICKS_PER_SECOND: f64 = 100.0;
 
+/// The transports to measure. `plain` is bare TCP, and `rustls` is TLS over TCP without darter's
+/// code. `tcp` and `quic` are darter's. With `file-`, the sender reads the pieces from disk, and
+/// the receiver hashes and stores them.
 const WAYS: [&str; 7] = [
     "plain",
     "rustls",
@@ -71,7 +75,7 @@ fn main() {
             .enable_all()
             .build()
             .unwrap();
-        return runtime.block_on(end(&role, &way, &dir, gib));
+        return runtime.block_on(run_role(&role, &way, &dir, gib));
     }
     let mtu = option("--mtu").unwrap_or_else(|| "1500".to_owned());
     let named: Vec<&str> = WAYS
@@ -83,8 +87,8 @@ fn main() {
     } else {
         named
     };
-    let lab = BenchNetwork::new(&mtu);
-    // Otherwise this would measure how fast the virtual machine's host restores pages.
+    let network = BenchNetwork::new(&mtu);
+    // Pre-fault the memory. Otherwise the benchmark would measure how fast a hypervisor maps pages.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();
@@ -94,7 +98,7 @@ fn main() {
         "way", "sender", "receiver", "both", "Gb/s"
     );
     for way in ways {
-        lab.run(way, gib);
+        network.run(way, gib);
     }
 }
 
@@ -112,7 +116,7 @@ impl BenchNetwork {
         for name in &names {
             ip(&["netns", "add", name]);
         }
-        let lab = Self {
+        let network = Self {
             names: names.clone(),
             dir,
         };
@@ -125,18 +129,18 @@ impl BenchNetwork {
             ip(&["-n", name, "link", "set", "eth0", "up"]);
             ip(&["-n", name, "link", "set", "lo", "up"]);
         }
-        lab
+        network
     }
 
     fn spawn(
         &self,
-        at: usize,
+        namespace: usize,
         role: &str,
         way: &str,
         gib: u64,
     ) -> (Child, BufReader<std::process::ChildStdout>) {
         let mut child = Command::new("ip")
-            .args(["netns", "exec", &self.names[at]])
+            .args(["netns", "exec", &self.names[namespace]])
             .arg(std::env::current_exe().unwrap())
             .args([
                 "--role",
@@ -157,26 +161,27 @@ impl BenchNetwork {
     }
 
     fn run(&self, way: &str, gib: u64) {
-        let (mut server, mut said) = self.spawn(0, "serve", way, gib);
-        assert_eq!(line(&mut said), "ready");
-        let (mut client, mut answer) = self.spawn(1, "get", way, gib);
-        let got = line(&mut answer);
+        let (mut server, mut server_output) = self.spawn(0, "serve", way, gib);
+        assert_eq!(line(&mut server_output), "ready");
+        let (mut client, mut client_output) = self.spawn(1, "get", way, gib);
+        let client_report = line(&mut client_output);
         client.wait().unwrap();
         // The server runs until its stdin closes.
         drop(server.stdin.take());
-        let served: f64 = line(&mut said).parse().unwrap();
+        let server_cpu: f64 = line(&mut server_output).parse().unwrap();
         server.wait().unwrap();
-        let got: Vec<f64> = got
+        let seconds: Vec<f64> = client_report
             .split(' ')
             .map(|number| number.parse().unwrap())
             .collect();
+        let (client_cpu, elapsed) = (seconds[0], seconds[1]);
         let per_gib = |seconds: f64| seconds / gib as f64;
         println!(
             "{way:<14} {:>8.2} {:>8.2} {:>8.2} {:>8.1}",
-            per_gib(served),
-            per_gib(got[0]),
-            per_gib(served + got[0]),
-            gib as f64 * 8.59 / got[1]
+            per_gib(server_cpu),
+            per_gib(client_cpu),
+            per_gib(server_cpu + client_cpu),
+            gib as f64 * GIGABITS_PER_GIB / elapsed
         );
     }
 }
@@ -215,11 +220,12 @@ fn cpu() -> f64 {
         .unwrap()
         .split_whitespace()
         .collect();
-    (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / TICKS
+    // These fields are `utime` and `stime`; see proc_pid_stat(5).
+    (fields[11].parse::<f64>().unwrap() + fields[12].parse::<f64>().unwrap()) / TICKS_PER_SECOND
 }
 
 /// Runs one of the two processes.
-async fn end(role: &str, way: &str, dir: &Path, gib: u64) {
+async fn run_role(role: &str, way: &str, dir: &Path, gib: u64) {
     let pieces = (gib * GIB / u64::from(PIECE)) as u32;
     if role == "serve" {
         let serving = ServerKind::begin(way, dir, pieces).await;
@@ -252,8 +258,9 @@ async fn end(role: &str, way: &str, dir: &Path, gib: u64) {
     }
 }
 
-fn listen(end: u8) -> SocketAddr {
-    SocketAddr::from(([10, 77, 0, end], PORT))
+/// Returns the address of the server (1) or the client (2).
+fn address(number: u8) -> SocketAddr {
+    SocketAddr::from(([10, 77, 0, number], PORT))
 }
 
 fn piece() -> Bytes {
@@ -267,20 +274,20 @@ fn piece() -> Bytes {
     std::iter::repeat_with(next).take(PIECE as usize).collect()
 }
 
-fn member(seed: u8) -> (Arc<ClusterKeys>, NodeKey) {
+fn member(number: u8) -> (Arc<ClusterKeys>, NodeKey) {
     let keys = Arc::new(ClusterKeys::new("bench", &[[1; 32]]).unwrap());
-    let node = NodeKey::new(&keys, &[seed; 32], 1).unwrap();
+    let node = NodeKey::new(&keys, &[number; 32], 1).unwrap();
     (keys, node)
 }
 
-fn transport(seed: u8, way: &str) -> Transport {
+fn transport(number: u8, way: &str) -> Transport {
     let mode = if way.ends_with("quic") {
         TransportMode::Quic
     } else {
         TransportMode::Tcp
     };
-    let (keys, node) = member(seed);
-    Transport::bind(listen(seed), mode, keys, &node, Arc::default()).unwrap()
+    let (keys, node) = member(number);
+    Transport::bind(address(number), mode, keys, &node, Arc::default()).unwrap()
 }
 
 fn store(dir: &Path, end: &str) -> Arc<Store> {
@@ -323,13 +330,13 @@ enum ServerKind {
         tokio_rustls::TlsAcceptor,
         Option<Arc<std::fs::File>>,
     ),
-    Ours(Transport, Option<(Arc<Store>, TaskId)>),
+    Darter(Transport, Option<(Arc<Store>, TaskId)>),
 }
 
 impl ServerKind {
     async fn begin(way: &str, dir: &Path, pieces: u32) -> Self {
         match way {
-            "plain" => Self::Plain(TcpListener::bind(listen(1)).await.unwrap()),
+            "plain" => Self::Plain(TcpListener::bind(address(1)).await.unwrap()),
             "rustls" | "file-rustls" => {
                 let made = rcgen::generate_simple_self_signed(vec!["bench".to_owned()]).unwrap();
                 std::fs::write(dir.join("cert"), made.cert.der()).unwrap();
@@ -346,18 +353,18 @@ impl ServerKind {
                     Arc::new(std::fs::File::open(dir.join("held")).unwrap())
                 });
                 Self::Rustls(
-                    TcpListener::bind(listen(1)).await.unwrap(),
+                    TcpListener::bind(address(1)).await.unwrap(),
                     Arc::new(config).into(),
                     file,
                 )
             }
             _ => {
-                let held = if way.starts_with("file") {
+                let cached = if way.starts_with("file") {
                     Some(fill(dir, pieces).await)
                 } else {
                     None
                 };
-                Self::Ours(transport(1, way), held)
+                Self::Darter(transport(1, way), cached)
             }
         }
     }
@@ -366,35 +373,36 @@ impl ServerKind {
         let mut streams = JoinSet::new();
         match self {
             Self::Plain(listener) => loop {
-                streams.spawn(give(listener.accept().await.unwrap().0, None));
+                streams.spawn(serve_pieces(listener.accept().await.unwrap().0, None));
             },
             Self::Rustls(listener, acceptor, file) => loop {
                 let stream = listener.accept().await.unwrap().0;
                 stream.set_nodelay(true).unwrap();
                 let acceptor = acceptor.clone();
                 let file = file.clone();
-                streams
-                    .spawn(async move { give(acceptor.accept(stream).await.unwrap(), file).await });
+                streams.spawn(async move {
+                    serve_pieces(acceptor.accept(stream).await.unwrap(), file).await
+                });
             },
-            Self::Ours(transport, held) => {
-                let ready = piece();
+            Self::Darter(transport, cached) => {
+                let in_memory = piece();
                 let node = member(1).1;
                 let geometry =
                     Geometry::new(u64::from(PIECE), PieceSize::new(PIECE).unwrap()).unwrap();
                 let any = TaskId::blob(Digest::Sha256([0; 32]));
-                let digest = darter_tracker::PieceDigest::of(&ready);
+                let digest = darter_tracker::PieceDigest::of(&in_memory);
                 let proof = node.sign_piece(&any, &geometry, PieceIndex(0), digest);
                 while let Some(mut incoming) = transport.accept().await {
-                    let ready = ready.clone();
-                    let held = held.clone();
+                    let in_memory = in_memory.clone();
+                    let cached = cached.clone();
                     streams.spawn(async move {
                         let index = incoming.stream.receive::<u32>().await.unwrap().unwrap();
-                        let (proof, bytes) = match held {
+                        let (proof, bytes) = match cached {
                             Some((store, task)) => {
                                 let blob = store.find(&task).unwrap();
                                 blob.read_piece(PieceIndex(index)).await.unwrap()
                             }
-                            None => (proof, ready),
+                            None => (proof, in_memory),
                         };
                         incoming.stream.send(&proof).await.unwrap();
                         incoming.stream.send_bytes(bytes).await.unwrap();
@@ -428,7 +436,10 @@ async fn fill(dir: &Path, pieces: u32) -> (Arc<Store>, TaskId) {
 }
 
 /// Serves requested pieces until the stream ends.
-async fn give(mut stream: impl AsyncRead + AsyncWrite + Unpin, file: Option<Arc<std::fs::File>>) {
+async fn serve_pieces(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    file: Option<Arc<std::fs::File>>,
+) {
     let mut piece = piece().to_vec();
     while let Ok(index) = stream.read_u32().await {
         if let Some(file) = file.clone() {
@@ -457,10 +468,10 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
     match way {
         "plain" | "rustls" | "file-rustls" => {
             for job in 0..PARALLEL {
-                let stream = TcpStream::connect(listen(1)).await.unwrap();
+                let stream = TcpStream::connect(address(1)).await.unwrap();
                 stream.set_nodelay(true).unwrap();
                 if way == "plain" {
-                    jobs.spawn(take(stream, job, pieces / PARALLEL, None));
+                    jobs.spawn(fetch_pieces(stream, job, pieces / PARALLEL, None));
                 } else {
                     let mut roots = rustls::RootCertStore::empty();
                     roots
@@ -476,7 +487,7 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
                     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
                     let name = ServerName::try_from("bench").unwrap();
                     let stream = connector.connect(name, stream).await.unwrap();
-                    jobs.spawn(take(stream, job, pieces / PARALLEL, file.clone()));
+                    jobs.spawn(fetch_pieces(stream, job, pieces / PARALLEL, file.clone()));
                 }
             }
         }
@@ -484,7 +495,7 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
             let transport = transport(2, way);
             let peer = Peer {
                 id: member(1).1.id(),
-                addr: listen(1),
+                addr: address(1),
             };
             for job in 0..PARALLEL {
                 let transport = transport.clone();
@@ -519,9 +530,9 @@ async fn get(way: &str, dir: &Path, pieces: u32, into: Option<Arc<Blob>>) {
     jobs.join_all().await;
 }
 
-/// Fetches pieces. With a `file`, also computes both digests and writes the pieces, as a download
-/// does.
-async fn take(
+/// Fetches pieces. With a `file`, also hashes them with BLAKE3 and SHA-256 and writes them, as a
+/// download does.
+async fn fetch_pieces(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     job: u32,
     pieces: u32,

@@ -7,13 +7,15 @@ use crate::headers::list_elements;
 
 /// darter's own directive for requests. It says that if a pull-through cache fails, the client does
 /// not ask the registry behind that cache itself. It is a directive because caches and earlier
-/// releases ignore an unknown one. An agent treats an unknown header as a possible credential.
+/// releases ignore an unknown one. A header of its own would not do, because an agent that does not
+/// know a header treats it as a possible credential.
 pub const NO_FALLBACK: &str = "darter-no-fallback";
 
 /// What a request or a response allows a shared cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheControl {
-    /// A stored response must not be used, not even after revalidation.
+    /// A stored response must not be used, not even after revalidation. That is stricter than
+    /// RFC 9111, so that a client can replace a damaged copy.
     pub no_cache: bool,
     /// A stored response may only be used after the upstream has revalidated it.
     pub needs_revalidation: bool,
@@ -61,7 +63,7 @@ mod tests {
 
     #[test]
     fn only_no_cache_distrusts_stored_bytes() {
-        for (name, value, no_cache, needs_check) in [
+        for (name, value, no_cache, needs_revalidation) in [
             (CACHE_CONTROL, "max-age=0, No-Cache", true, true),
             (CACHE_CONTROL, "max-age=0", false, true),
             (CACHE_CONTROL, "no-store", false, true),
@@ -73,7 +75,7 @@ mod tests {
                 CacheControl::from_headers(&HeaderMap::from_iter([(name, value.parse().unwrap())]));
             assert_eq!(
                 (control.no_cache, control.needs_revalidation),
-                (no_cache, needs_check),
+                (no_cache, needs_revalidation),
                 "{value}"
             );
         }

@@ -75,7 +75,7 @@ impl<K: Hash + Eq> Expiring<K> {
     }
 
     /// Inserts a key unless it is present, and returns whether it was inserted. For one key, that
-    /// happens at most once per lifetime.
+    /// happens at most once per lifetime, unless the key is evicted or removed.
     pub fn insert_new(&self, key: K) -> bool {
         let mut entries = lock(&self.entries);
         let is_new = entries

@@ -2,10 +2,10 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-/// Asks the agent to serve a request from the swarm, whatever the `rules` say. `darter get` sends
-/// it, with the file's digest and the options `--identifier` and `--filter` as the value. The first
-/// option distinguishes files with the same URL, and the second lists query parameters to ignore.
-/// The agent does not forward this header.
+/// Asks the agent to serve a request from the swarm, whatever the configuration's `rules` say.
+/// `darter get` sends it, as does a preheat of a file. The value is a URL-encoded form with
+/// optional fields: the file's `digest`, an `identifier` that distinguishes files with the same
+/// URL, and a `filter` that lists query parameters to ignore. The agent does not forward it.
 pub const FILE_MARK: HeaderName = HeaderName::from_static("darter-file");
 
 /// The URL at which a client that has sent [`FILE_MARK`] can poll the progress of its download.
@@ -41,11 +41,12 @@ pub fn detach(headers: &mut HeaderMap) {
     }
 }
 
-/// The maximum size of one entry in a cache of responses. A larger response is not cached.
+/// The maximum size of one entry in the proxy's in-memory caches of grants and refusals. A larger
+/// response is not cached there.
 const ENTRY_BYTES_MAX: usize = 4096;
 
 /// Returns whether these headers, together with `other_bytes` of other data, are small enough to be
-/// cached.
+/// cached with a grant or a refusal.
 #[must_use]
 pub fn fit_in_cache_entry(headers: &HeaderMap, other_bytes: usize) -> bool {
     let fields = headers

@@ -15,10 +15,10 @@ pub const DOCKER_HUB: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.d
 
 /// Returns `host`, followed by the other names of the same registry.
 pub fn host_aliases(host: &str) -> impl Iterator<Item = &str> {
-    let is_hub = DOCKER_HUB.contains(&host);
+    let is_docker_hub = DOCKER_HUB.contains(&host);
     let others = DOCKER_HUB
         .into_iter()
-        .filter(move |name| is_hub && *name != host);
+        .filter(move |name| is_docker_hub && *name != host);
     std::iter::once(host).chain(others)
 }
 

@@ -1,4 +1,4 @@
-//! Images: their names, their manifests and the media types of their parts.
+//! Images: their names, their manifests and the media types of their content.
 
 mod manifest;
 mod name;

@@ -13,7 +13,8 @@ const SELECTOR_BYTES_MAX: usize = 512;
 /// A node's labels.
 pub type Labels = BTreeMap<String, String>;
 
-/// Conditions such as `zone!=b,gpu in (a100,h100)`, all of which must hold. `all` has none.
+/// Conditions such as `zone!=b,gpu in (a100,h100)`, all of which must hold. The selector that is
+/// written `all` has no conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector(Vec<Condition>);
 

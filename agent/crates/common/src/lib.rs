@@ -2,7 +2,7 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! - Runtime support: [`metrics`], [`rate`] limits, the [`clock`], an [`expiring`] cache, a
+//! - General tools: [`metrics`], [`rate`] limits, the [`clock`], an [`expiring`] cache, a
 //!   [`single_flight`], a bounded [`table`], and a [`lock`] that ignores poisoning.
 //! - Output: [`readable`] text, the [`terminal`], a rotating [`log_file`], a [`url`] without its
 //!   secrets and the program's [`version`].

@@ -1,4 +1,4 @@
-//! Locking for state that stays consistent if its holder panics.
+//! Locking for state that stays consistent even if a thread panics while it holds the lock.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

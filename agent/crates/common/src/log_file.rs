@@ -69,7 +69,8 @@ impl Write for LogFile {
             let _ = self.reopen();
         }
         if self.bytes > BYTES_MAX && self.rotate().is_err() {
-            // An oversized log is better than none. Retry the rotation after another full log.
+            // An oversized log is better than none. The next attempt follows after `BYTES_MAX` more
+            // bytes.
             self.bytes = 0;
         }
         let written = self.file.write(line)?;

@@ -1,7 +1,8 @@
 //! The agent's metrics. The program creates one [`Metrics`] at startup, and passes it to each
 //! component.
 //!
-//! Label values come from fixed sets, so clients cannot increase the number of series.
+//! Label values come from fixed sets or from the configuration, so clients cannot increase the
+//! number of series.
 //! `docs/operations.md` explains each metric, and a test checks that none is missing.
 
 mod challenges;
@@ -48,6 +49,7 @@ use crate::lock::lock;
 #[allow(missing_docs)]
 #[derive(Debug)]
 pub struct Metrics {
+    /// In this field and the next, "registry" stands for any upstream.
     pub registry_bytes: Counter,
     pub registry_requests: Counter,
     pub fallbacks: Family<FallbackLabel, Counter>,
@@ -66,6 +68,7 @@ pub struct Metrics {
     pub peers_refused: Counter,
     pub client_bytes: Counter,
     pub client_refusals: Counter,
+    /// This includes the bytes received through blind tunnels.
     pub forwarded_bytes: Counter,
     pub tunnels: TunnelMetrics,
     pub misses: MissLog,
@@ -89,6 +92,7 @@ pub struct Metrics {
     pub members: Gauge,
     pub members_lost: Counter,
     pub members_over_tcp: Gauge,
+    /// The bootstrap addresses, which discovery calls seeds. It does not count seed agents.
     pub seeds: Gauge,
     pub isolations: Counter,
     pub gossip_dropped: Family<DropLabel, Counter>,
@@ -319,7 +323,8 @@ impl Default for Metrics {
                 "gossip_events_dropped",
                 "Gossip events that this node could not send",
             ),
-            // The following gauges are sampled, not live.
+            // The admin server sets all remaining gauges at each scrape, so they are outdated in
+            // between.
             cache_usable: register(
                 metric_registry,
                 "cache_usable",

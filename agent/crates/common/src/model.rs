@@ -62,7 +62,7 @@ impl FromStr for Model {
         let (organisation, rest) = rest.split_once('/').ok_or_else(syntax_error)?;
         let (name, rest) = rest.split_at(rest.find(['@', '/']).unwrap_or(rest.len()));
         let (revision, path) = match rest.strip_prefix('@') {
-            Some(after_mark) => split_revision(after_mark),
+            Some(after_at_sign) => split_revision(after_at_sign),
             None => ("main", rest),
         };
         let revision = percent_decode_str(revision).decode_utf8_lossy();
@@ -111,7 +111,7 @@ impl fmt::Display for Model {
 }
 
 impl Model {
-    /// Returns a name that all revisions of these files have in common.
+    /// Returns the kind, the repository and the path as one name, which all revisions share.
     #[must_use]
     pub fn without_revision(&self) -> String {
         format!("{}/{}/{}", self.kind, self.repository, self.path)
@@ -136,7 +136,8 @@ impl Model {
         self.kind == KINDS[0]
     }
 
-    /// Returns the path if it may name one file. A path that ends in a slash names a folder.
+    /// Returns the path, unless it surely names a folder because it is empty or ends in a slash.
+    /// Any other path can name a file or a folder.
     #[must_use]
     pub fn file(&self) -> Option<&str> {
         let is_folder = self.path.is_empty() || self.path.ends_with('/');
@@ -157,7 +158,8 @@ impl Model {
         // A hub may have a path prefix, so the pattern can begin at any segment.
         (0..segments.len()).any(|start| {
             let (kind, organisation, name, file) = match segments[start..] {
-                // The hub redirects small files here.
+                // The hub redirects small files to this path. In both patterns, `_` is the
+                // revision.
                 ["resolve-cache", kind, organisation, name, _, ref file @ ..] => {
                     (kind, organisation, name, file)
                 }

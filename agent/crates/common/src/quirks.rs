@@ -57,7 +57,8 @@ pub enum Quirk {
     /// the registry's challenge names. It cannot use the token service that the agent offers in the
     /// realm's place.
     NeedsRegistryRealm,
-    /// The client needs the registry's realm only if it uses the agent as its HTTP proxy.
+    /// The client has `NeedsRegistryRealm` when it uses the agent as its HTTP proxy, but not when
+    /// it uses the agent as its mirror.
     NeedsRegistryRealmByProxy,
     /// The client does not trust the CAs in `certs.d` when it fetches tokens.
     IgnoresCertsD,
@@ -144,7 +145,8 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     // <https://github.com/boto/s3transfer/blob/0.10.4/s3transfer/download.py>
     ("aws-cli", &[SpeaksS3, AppendsOnRetry]),
     ("Boto", &[SpeaksS3, AppendsOnRetry]),
-    // Since March 2023, the S3 client of the AWS Common Runtime requires one byte per second.
+    // Since March 2023, the S3 client of the AWS Common Runtime closes a connection that delivers
+    // less than one byte per second.
     // <https://github.com/awslabs/aws-c-s3/pull/265>
     ("CRTS3", &[SpeaksS3, NeedsHeartbeats]),
 ];
@@ -164,8 +166,9 @@ const REGISTRY_REALM_CLIENTS: [&str; 6] = [
     // regclient 0.8 expects one realm for all repositories of a registry.
     // <https://github.com/regclient/regclient/blob/v0.8.2/internal/auth/auth.go>
     "regclient/",
-    // The last three may refuse a realm on loopback, such as the agent's. go-containerregistry
-    // requests the challenge under the default name of Go's HTTP client.
+    // The last three may refuse a realm on loopback, such as the agent's. `Go-http-client/` is
+    // Go's default `User-Agent`, which go-containerregistry sends when it requests the challenge.
+    // `model-runner` is Docker Model Runner.
     "go-containerregistry",
     "Go-http-client/",
     "model-runner",
@@ -222,7 +225,8 @@ impl Quirks {
         {
             quirks.insert(NeedsRegistryRealm);
         }
-        // Old versions of BuildKit send the default name of containerd's library, with this suffix.
+        // Old versions of BuildKit send the default `User-Agent` of containerd's library, which has
+        // this suffix.
         // <https://github.com/containerd/containerd/blob/v1.7.27/version/version.go>
         if name.ends_with("+unknown") {
             quirks.insert(NeedsRegistryRealmByProxy);

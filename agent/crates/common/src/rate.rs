@@ -1,8 +1,9 @@
 //! Rate limits for this node's swarm traffic, in bytes per second.
 //!
 //! Bytes are counted after they are transferred, and the next transfer waits until they fit the
-//! limit. A limit therefore holds over a second or more, whatever the chunk size. A transfer in
-//! progress is never paused, so a receiver does not stall in the middle of a piece.
+//! limit. A limit therefore holds on average over a second or more, whatever the chunk size. A
+//! transfer is one read from an upstream, or whole pieces between peers. It is never paused once it
+//! has begun, so a peer does not stall in the middle of a piece.
 //!
 //! The limits do not apply to requests that bypass the swarm, or to clients that read the cache.
 
@@ -15,8 +16,8 @@ use tokio::time::{Instant, sleep};
 use crate::lock::lock;
 
 /// A transfer may start this long before the previous bytes fit the limit. A timer can fire this
-/// late, and at a high rate a chunk takes less time, so exact waits would keep the rate below its
-/// limit.
+/// late, which at a high rate is longer than a whole transfer takes. Without the slack, those
+/// delays would keep the rate below its limit.
 const TIMER_SLACK: Duration = Duration::from_millis(50);
 
 /// A changed limit reaches existing waiters within this time.
@@ -51,7 +52,7 @@ impl RateLimit {
         }
     }
 
-    /// Returns whether the limit applies.
+    /// Returns whether there is a limit, whether or not it is reached.
     pub fn is_set(&self) -> bool {
         self.rate().is_some()
     }
@@ -110,7 +111,7 @@ impl RateLimit {
 /// The limits of a node.
 #[derive(Debug)]
 pub struct RateLimits {
-    /// Limits downloads from members and registries.
+    /// Limits downloads from members and upstreams.
     download: RateLimit,
     /// Limits uploads to members.
     pub upload: RateLimit,
@@ -137,7 +138,7 @@ impl RateLimits {
         })
     }
 
-    /// Changes the limits, including for transfers in progress.
+    /// Changes the limits, including for downloads and uploads in progress.
     pub fn set(&self, download: u64, upload: u64, per_task: u64) {
         self.download.rate.store(download, Ordering::Relaxed);
         self.upload.rate.store(upload, Ordering::Relaxed);
@@ -154,7 +155,7 @@ impl RateLimits {
 }
 
 impl TaskLimit {
-    /// Returns whether any limit applies.
+    /// Returns whether the task or the node has a download limit, whether or not it is reached.
     pub fn is_set(&self) -> bool {
         self.own.is_set() || self.node.download.is_set()
     }

@@ -2,9 +2,9 @@
 //!
 //! Most registries are written in Go, whose JSON parser ignores case and so reads the key `URLs` as
 //! `urls`. Somebody who pushes an image could use that to make the agent see a blob in a manifest
-//! where the registry sees none. The agent lets a manifest's readers have its blobs, so the pusher
-//! would gain access to a private blob. So a manifest is refused if it has a key twice, or spells
-//! one in a different case from the specification.
+//! where the registry sees none. The agent lets whoever may read a manifest have its blobs, so the
+//! pusher would gain access to a private blob. So a manifest is refused if a key that decides its
+//! content (`CONTENT_KEYS`) appears twice, or in a different case from the specification.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -16,8 +16,8 @@ use serde::{Deserialize, Deserializer};
 
 use crate::CONTENT_BYTES_MAX;
 
-/// Maximum size of a manifest to parse (S26). Registries have this limit too. A larger one still
-/// passes through.
+/// Maximum size of a manifest to parse (S26). Registries have this limit too. A larger manifest
+/// still reaches the client, unparsed.
 pub const MANIFEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The keys that decide which content a manifest lists.
@@ -93,7 +93,8 @@ pub struct Schema1Layer {
 }
 
 impl Manifest {
-    /// Returns the digests of its manifests, config and layers.
+    /// Returns the digests of its `manifests`, `config` and `layers`, except those that cannot be
+    /// parsed.
     pub fn listed_digests(self) -> impl Iterator<Item = Digest> {
         let entries = self
             .manifests
@@ -218,8 +219,8 @@ mod tests {
         let old = parse(r#"{"schemaVersion": 1, "fsLayers": [{"blobSum": "c"}]}"#);
         assert_eq!(old.fs_layers[0].blob_sum, "c");
         // Annotations may have any key.
-        let noted = parse(r#"{"layers": [{"digest": "d", "annotations": {"Size": "1"}}]}"#);
-        assert_eq!(noted.layers[0].digest, "d");
+        let annotated = parse(r#"{"layers": [{"digest": "d", "annotations": {"Size": "1"}}]}"#);
+        assert_eq!(annotated.layers[0].digest, "d");
     }
 
     #[test]

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::host::{DOCKER_HUB, HostPort};
 use crate::registry::{RegistryPath, Resource};
 
-/// Maximum length of a name: a repository of 255 bytes (per the distribution specification), a host
-/// and a SHA-512.
+/// Maximum length of a name. It leaves room for a repository of 255 bytes (per the distribution
+/// specification), a host and a SHA-512.
 const NAME_BYTES_MAX: usize = 700;
 
 /// The namespace of Docker Hub's official images.
@@ -118,9 +118,9 @@ fn is_valid_component(word: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// Splits a text at the first `mark`, if it has one.
-fn split_suffix(text: &str, mark: char) -> (&str, Option<&str>) {
-    match text.split_once(mark) {
+/// Splits a text at the first `separator`, if it has one.
+fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
+    match text.split_once(separator) {
         Some((before, after)) => (before, Some(after)),
         None => (text, None),
     }
@@ -131,7 +131,8 @@ fn parse_part<T: FromStr>(text: &str) -> Result<T, NameError> {
 }
 
 /// A full name as containerd writes it: `docker.io/library/alpine:3`, or the same with `@` and a
-/// digest. Members send it to each other, so its parser fills in no defaults.
+/// digest. Its parser fills in no defaults, so that a member parses exactly the name that another
+/// has sent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageName {
@@ -154,6 +155,7 @@ impl ImageName {
     #[must_use]
     pub fn from_registry_path(registry: &str, path: &RegistryPath) -> Option<Self> {
         let reference = match &path.resource {
+            // An image name cannot express a path before `/v2/`.
             _ if !path.prefix.is_empty() => return None,
             Resource::Blob(digest) | Resource::Manifest(digest) => digest.to_string(),
             Resource::Tag(tag) => tag.clone(),
@@ -207,6 +209,7 @@ impl ImageName {
     #[must_use]
     pub fn manifest_url(&self) -> String {
         let server = match self.registry() {
+            // Docker Hub serves its API under another name than the one in image names.
             registry if registry == DOCKER_HUB[0] => DOCKER_HUB[1],
             registry => registry,
         };

@@ -61,7 +61,8 @@ impl ChallengeLog {
         });
     }
 
-    /// Records that `host` has accepted a client's credentials for the image `name`.
+    /// Records that `host` has served a request for the image `name`, or has answered it with 404.
+    /// Either shows that the client has got past the challenge.
     pub fn record_accepted(&self, host: &str, name: &str) {
         let mut challenges = lock(&self.0);
         for challenge in challenges.iter_mut().filter(|known| known.host == host) {
@@ -70,7 +71,8 @@ impl ChallengeLog {
         }
     }
 
-    /// Forgets the challenge of `host` that names no image.
+    /// Forgets the challenge of `host` that names no image. The connection test of
+    /// `darter node configure` causes such a challenge, which is no sign of a failed pull.
     pub fn close_nameless(&self, host: &str) {
         lock(&self.0).retain(|known| known.host != host || !known.name.is_empty());
     }
@@ -85,7 +87,8 @@ impl ChallengeLog {
         unanswered.rev().cloned().collect()
     }
 
-    /// Returns the host of the latest challenge, unless that host has accepted a client since.
+    /// Returns the host of the latest challenge, unless the challenge has expired or that host has
+    /// accepted a client since.
     pub(super) fn last_host(&self) -> Option<String> {
         let challenges = lock(&self.0);
         let last = challenges

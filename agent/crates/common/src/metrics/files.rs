@@ -28,13 +28,14 @@ pub struct FileMetrics {
 /// The variants' names are the values of a metric's label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FileFailure {
-    /// The agent refused the request, or could not reach the upstream.
+    /// The agent refused the request or could not reach the upstream, or the client disconnected
+    /// before the response began.
     Refused,
     /// The upstream answered with an error.
     Source,
     /// The body was truncated.
     Cut,
-    /// The client disconnected before the end.
+    /// The client disconnected during the response.
     Left,
 }
 

@@ -8,26 +8,26 @@ use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 /// Where a piece came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum PieceOrigin {
-    /// The registry.
+    /// The upstream, whether or not it is a registry.
     Registry,
     /// Another member.
     Peer,
-    /// The disk, after a restart.
+    /// The disk, where an incomplete blob was found after a restart.
     Disk,
 }
 
-/// The reason for a fallback from the swarm to the registry.
+/// The reason for a fallback from the swarm to the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FallbackReason {
     /// No home answered in time, and no peer offered the piece.
     HomeSilent,
     /// No home answered in time, and peers that offered the piece did not deliver it.
     PeersSlow,
-    /// All of this node's requests to members failed, so it uses only the registry for a while.
+    /// All of this node's requests to members failed, so it uses only the upstream for a while.
     Isolated,
     /// The blob failed its digest check and is fetched again.
     Poisoned,
-    /// No pull could start (no cache space, a blob that cannot be shared, a registry without
+    /// No pull could start (no cache space, a blob that cannot be shared, an upstream without
     /// ranges, or a refusal), or the cache could not deliver the rest of a response. The client
     /// received the bytes straight from the upstream.
     NoCache,
@@ -83,7 +83,7 @@ impl fmt::Display for TransportKind {
 /// The reason a gossip datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum DatagramDropReason {
-    /// Too short, another version, or an unknown kind.
+    /// Its size, protocol version or kind is invalid, or its body does not match its kind.
     Malformed,
     /// The ID of its encryption key, which it carries in clear text, is unknown. So its sender has
     /// another secret or cluster name.
@@ -92,7 +92,8 @@ pub enum DatagramDropReason {
     Forged,
     /// It was seen before, or is too old to tell.
     Replayed,
-    /// A limit was reached.
+    /// Too many datagrams were waiting for their sender to be verified, or the sender was new and
+    /// the limit on members was reached.
     Full,
 }
 

@@ -135,13 +135,15 @@ pub struct RequestedItem {
     pub host: String,
     /// The image or file with its host; empty if it is neither.
     pub name: String,
-    /// Whether the request was for a registry's API.
+    /// Whether the request was for a registry's API or its token service. A failed TLS handshake
+    /// counts too.
     pub is_image: bool,
-    /// Whether the host is missing from the configuration. A client may then have made it up.
+    /// Whether the host is known to be missing from the configuration. A client may then have made
+    /// it up. It is `false` if the request has failed before the host was looked up.
     pub is_unconfigured_host: bool,
 }
 
-/// The misses for one host and reason.
+/// The misses for one host and reason. Images and files have separate records.
 #[derive(Clone, Debug)]
 pub struct MissRecord {
     /// The latest request.
@@ -234,9 +236,9 @@ impl MissRecord {
     /// Returns whether the operator needs to fix something. The misses of files never count,
     /// because it is normal for a file to bypass the swarm unless one of the `rules` matches it.
     ///
-    /// `fits_any_blob` says that the cache has room for a blob of any size. Otherwise a bypass
-    /// stays a problem even after the swarm has served a layer, because a larger layer may still
-    /// not fit.
+    /// `fits_any_blob` says that a blob of any size can pass through the cache, in parts if need
+    /// be. Otherwise a bypass stays a problem even after the swarm has served a layer, because a
+    /// larger layer may still not fit.
     #[must_use]
     pub fn is_problem(&self, fits_any_blob: bool) -> bool {
         let is_over = self.is_resolved && (fits_any_blob || !self.reason.is_bypass());
@@ -303,8 +305,8 @@ impl MissLog {
         self.record(item, reason, detail, Circumstance::Withheld);
     }
 
-    /// Records whether other members have confirmed the outage in which images of `host` were
-    /// withheld.
+    /// Records whether `host` is down for other members too. If it is not, the misses from
+    /// [`Self::record_stale_refused`] for that host count as a problem of this node.
     pub fn record_outage_extent(&self, host: &str, is_confirmed: bool) {
         for record in lock(&self.records).iter_mut() {
             if record.item.host == host && record.circumstance == Circumstance::Withheld {
@@ -398,8 +400,8 @@ impl MissLog {
     /// host's bypasses.
     pub fn record_success(&self, host: &str, is_shared_layer: bool) {
         let mut records = lock(&self.records);
-        // A refusal that names no image or file belongs to no real host, so any success resolves
-        // it.
+        // If the agent has refused a request that names no image or file, the record's host may be
+        // a placeholder, for which no request can succeed. So any success resolves that record.
         let is_affected = |record: &MissRecord| {
             let is_nameless_refusal =
                 record.reason == MissReason::Refused && record.names.is_empty();

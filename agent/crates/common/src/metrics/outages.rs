@@ -72,7 +72,7 @@ pub struct StaleRecord {
     /// The time of the latest request.
     pub last_at: WallTime,
     /// The greatest age that one of these responses had when it was served. The age is the time
-    /// since the upstream last confirmed the response.
+    /// since the upstream last confirmed the response. A challenge or a token has none.
     pub max_age: Option<Duration>,
 }
 
@@ -108,8 +108,8 @@ impl OutageLog {
         log
     }
 
-    /// Records a stale response. Its upstream either `is_down`, or limits this client's rate. A
-    /// challenge or a token has no `age`.
+    /// Records a stale response. Its upstream either `is_down`, or limits this client's rate. `age`
+    /// is the time since the upstream last confirmed the response. A challenge or a token has none.
     pub fn record_stale_response(
         &self,
         item: &RequestedItem,

@@ -17,10 +17,11 @@ const DIGESTS_MAX: usize = 8192;
 /// Smaller blobs may be manifests or other records that the runtime has written itself.
 const BLOB_BYTES_MIN: u64 = 1 << 20;
 
-/// Two bypasses within this time point to a lasting cause, rather than to one imported image.
+/// Two bypasses within this time point to a lasting cause, rather than to one image that was loaded
+/// from an archive.
 const RECURRENCE_WINDOW: Duration = Duration::from_secs(3600);
 
-/// Blobs that are stored within this time of each other count as one pull.
+/// Blobs that are stored within this time of each other count as one image pull.
 const PULL_GAP: Duration = Duration::from_secs(30);
 
 /// Compares the blobs that clients have received with those that the runtime stores.
@@ -38,7 +39,8 @@ struct SeenBlobs {
     served_at: Option<SystemTime>,
     /// When the runtime last stored a blob that this agent had not served.
     bypassed_at: Option<SystemTime>,
-    /// Whether several pulls have bypassed the agent.
+    /// Whether several image pulls have bypassed the agent, each within [`RECURRENCE_WINDOW`] of
+    /// the one before.
     is_recurring: bool,
 }
 
@@ -61,7 +63,7 @@ impl RuntimeBypassLog {
     }
 
     /// Records a blob that the runtime has stored while this agent ran. It counts as a bypass
-    /// unless this agent has served it.
+    /// unless this agent has served it, or it is too small to be told from a manifest.
     pub fn record_stored(&self, digest: Digest, length: u64, stored_at: SystemTime) {
         let mut seen = lock(&self.seen);
         if length >= BLOB_BYTES_MIN && seen.insert(digest) {

@@ -42,8 +42,8 @@ impl RuntimeRequest {
 pub struct RuntimeRequests {
     times_ms: Mutex<LruCache<(Runtime, String), u64>>,
     /// The agent's mirror addresses to which CRI-O has sent credentials at its latest sign-in, by
-    /// port. `darter status` warns of them, because every pod on the node can then pull private
-    /// images without a pull secret.
+    /// port. CRI-O sends a mirror no pull secret, so these credentials are the node's.
+    /// `darter status` warns of them, because every pod on the node can then pull private images.
     mirrors_with_credentials: Mutex<BTreeMap<u16, SocketAddr>>,
 }
 
@@ -69,10 +69,9 @@ impl RuntimeRequests {
     }
 
     /// Records that CRI-O signs in at `mirror`, an address at which the agent mirrors a registry.
-    /// `has_login` says whether CRI-O has sent credentials, or signs in anonymously.
-    pub fn record_sign_in(&self, mirror: SocketAddr, has_login: bool) {
+    pub fn record_sign_in(&self, mirror: SocketAddr, has_credentials: bool) {
         let mut mirrors = lock(&self.mirrors_with_credentials);
-        if has_login {
+        if has_credentials {
             let address = SocketAddr::new(mirror.ip().to_canonical(), mirror.port());
             mirrors.insert(mirror.port(), address);
         } else {

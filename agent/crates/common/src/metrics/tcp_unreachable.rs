@@ -9,12 +9,13 @@ use crate::lock::lock;
 /// Maximum number of addresses, which is enough for a diagnosis. Further ones are not reported.
 const ADDRESSES_MAX: usize = 1024;
 
-/// The peer addresses at which the latest attempt to connect over TCP has failed.
+/// The addresses of the peers that are alive, but have failed the latest probe of their TCP port.
 #[derive(Debug, Default)]
 pub struct TcpUnreachable(Mutex<BTreeSet<SocketAddr>>);
 
 impl TcpUnreachable {
-    /// Records whether the latest connection attempt to a member succeeded.
+    /// Records whether a probe has connected to a peer. The transport also passes `true` when it
+    /// stops probing the peer, to take it off the list.
     pub fn record_attempt(&self, peer: SocketAddr, has_connected: bool) {
         let mut unreachable = lock(&self.0);
         if has_connected {
@@ -24,7 +25,7 @@ impl TcpUnreachable {
         }
     }
 
-    /// Returns the addresses whose latest attempt failed.
+    /// Returns the addresses whose latest probe has failed.
     #[must_use]
     pub fn addresses(&self) -> BTreeSet<SocketAddr> {
         lock(&self.0).clone()

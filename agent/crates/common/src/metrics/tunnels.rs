@@ -11,7 +11,8 @@ use prometheus_client::metrics::counter::Counter;
 use crate::lock::lock;
 
 /// The number of hosts that are counted separately. It needs a bound because clients choose the
-/// hosts, and it exceeds the registries of any node. Further hosts are counted together.
+/// hosts, and it exceeds the number of registries that any node uses. Further hosts are counted
+/// together.
 const HOSTS_MAX: usize = 128;
 
 /// The name under which further hosts are counted.
@@ -28,7 +29,7 @@ pub struct TunnelMetrics {
 /// One open tunnel.
 #[derive(Debug)]
 pub struct TunnelGuard {
-    /// The totals of all bytes that bypass the swarm, and of tunnelled bytes.
+    /// Two totals: the bytes that the agent forwards or tunnels, and the tunnelled bytes alone.
     counters: [Counter; 2],
     /// The bytes received from this tunnel's host.
     host: Arc<AtomicU64>,

@@ -10,7 +10,8 @@ use std::str::FromStr;
 /// The longest pattern.
 const PATTERN_BYTES_MAX: usize = 1024;
 
-/// The most patterns in both lists together. Each is tried on every file of a repository.
+/// The most patterns in `include` and `exclude` together. Each is tried on every file of a
+/// repository.
 const PATTERNS_MAX: usize = 256;
 
 /// A pattern with the wildcards `*`, `?`, `[abc]` and `[!abc]`. One that ends in a slash matches
