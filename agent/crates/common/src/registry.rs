@@ -26,7 +26,7 @@ const TAG_BYTES_MAX: usize = 128;
 pub struct RegistryPath {
     /// The path before `/v2/`. Repository managers serve several registries on one host.
     pub prefix: String,
-    /// The repository's name. It is empty unless the path names a blob, a manifest or referrers.
+    /// The repository's name. It is empty if `resource` is `Root`, `Listing` or `Other`.
     pub name: String,
     /// The item that the path names.
     pub resource: Resource,
@@ -56,8 +56,8 @@ pub enum Resource {
 impl RegistryPath {
     /// Parses a path, or returns `None` if it is not in a registry's API.
     ///
-    /// Other servers also have `/v2/` inside their paths. So after a prefix, only the root, a blob
-    /// or a manifest counts as evidence of a registry.
+    /// Other servers also have `/v2/` inside their paths. So after a prefix, only `/v2/` alone, a
+    /// blob or a manifest counts as evidence of a registry.
     #[must_use]
     pub fn parse(path: &str) -> Option<Self> {
         // If the path has no `/v2/`, `rest` is the placeholder `?`, which matches no kind of
@@ -98,7 +98,7 @@ impl RegistryPath {
         })
     }
 
-    /// Returns the repository's name within its host, which includes the prefix.
+    /// Returns a name that is unique on the repository's host: `<name>`, or `<prefix>/v2/<name>`.
     #[must_use]
     pub fn repository(&self) -> String {
         if self.prefix.is_empty() {
@@ -109,7 +109,8 @@ impl RegistryPath {
     }
 
     /// Returns the repository's name with its `host`, for display. A token in the prefix is
-    /// redacted.
+    /// redacted. The form is `<host>/` and then [`Self::repository`], so a prefix, which begins
+    /// with a slash itself, follows two slashes.
     #[must_use]
     pub fn display_repository(&self, host: &str) -> String {
         let root = redact(format_args!("{host}{}", self.prefix));
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_below_a_prefix_alone_proves_no_registry() {
+    fn an_unknown_resource_below_a_prefix_proves_no_registry() {
         for (path, expected) in [
             ("/v2", Some(Resource::Other)),
             ("/v2/", Some(Resource::Root)),
@@ -387,6 +388,7 @@ mod tests {
     }
 
     proptest! {
+        /// A path is odd if it has an escape, an empty segment or a dot segment.
         #[test]
         fn nothing_odd_is_ever_a_blob(path in "/v2/[a-z/.%_-]{0,12}/blobs/sha256:[a-f0-9]{64}") {
             if let Some(name) = repository(&path) {

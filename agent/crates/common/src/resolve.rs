@@ -78,11 +78,12 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn ipv4_stands_in_for_a_lookup_that_fails_or_stalls() {
+    async fn a_lookup_that_fails_or_stalls_falls_back_to_ipv4() {
         let after = async |(seconds, result): (u64, Result<&'static str, &str>)| {
             sleep(Duration::from_secs(seconds)).await;
             result.map_err(io::Error::other)
         };
+        // Each pair has the seconds until a result, and that result.
         for (all, ipv4, expected) in [
             ((0, Ok("all")), (0, Ok("ipv4")), (0, Ok("all"))),
             ((0, Err("refused")), (0, Ok("ipv4")), (0, Ok("ipv4"))),

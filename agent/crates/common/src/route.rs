@@ -1,11 +1,11 @@
 //! Finds this host's source addresses. No packets are sent: connecting a UDP socket only looks up a
-//! route.
+//! route in the kernel's routing table. A *local* address is one that is assigned to this host.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-/// Destinations that stand for other networks. They are documentation addresses (RFC 5737, RFC
-/// 3849), so even a stray packet reaches no host.
-const REMOTE_PROBES: [IpAddr; 2] = [
+/// Destinations that stand for the networks to which this host is not attached. They are
+/// documentation addresses (RFC 5737, RFC 3849), so even a stray packet reaches no host.
+const REMOTE_TARGETS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
@@ -27,7 +27,7 @@ pub fn source_address(destination: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-/// Returns this host's address on the network of `target`, if other hosts can reply to it.
+/// Returns the source address for `target`, if other hosts can reply to that address.
 ///
 /// If `target` is a local address, it may be a floating or service address. The routes to the
 /// addresses adjacent to `target` are then used instead, because those routes have the host's own
@@ -60,7 +60,7 @@ pub fn is_routable(ip: IpAddr) -> bool {
 #[must_use]
 pub fn outward_address(v4: bool, v6: bool) -> Option<IpAddr> {
     let wanted = |ip: &IpAddr| if ip.is_ipv4() { v4 } else { v6 };
-    let mut sources = REMOTE_PROBES
+    let mut sources = REMOTE_TARGETS
         .into_iter()
         .chain(attached_networks())
         .filter(wanted)
@@ -71,7 +71,7 @@ pub fn outward_address(v4: bool, v6: bool) -> Option<IpAddr> {
 /// Returns whether this host has a route to other networks, for IPv4 and for IPv6.
 #[must_use]
 pub fn has_route_out() -> [bool; 2] {
-    REMOTE_PROBES.map(|target| source_address(target).is_some_and(is_routable))
+    REMOTE_TARGETS.map(|target| source_address(target).is_some_and(is_routable))
 }
 
 /// Returns an address on each directly attached network, for hosts without a default route.
@@ -86,7 +86,7 @@ fn attached_networks() -> Vec<IpAddr> {
 }
 
 /// Parses a line of the kernel's routing table (see proc(5)) and returns its network's first
-/// address.
+/// host address.
 fn parse_network_v4(line: &str) -> Option<Ipv4Addr> {
     let destination = u32::from_str_radix(line.split_whitespace().nth(1)?, 16).ok()?;
     // The kernel prints the network-order bytes as a native integer.
@@ -102,7 +102,8 @@ fn parse_address_v6(line: &str) -> Option<Ipv6Addr> {
         .map(Ipv6Addr::from)
 }
 
-/// Returns two adjacent addresses. At least one is neither the network nor the broadcast address.
+/// Returns the two addresses that differ from `ip` in one of its two lowest bits. At least one is
+/// neither the network nor the broadcast address.
 fn adjacent_addresses(ip: IpAddr) -> [IpAddr; 2] {
     [1, 2].map(|bit| match ip {
         IpAddr::V4(ip) => Ipv4Addr::from(u32::from(ip) ^ bit).into(),

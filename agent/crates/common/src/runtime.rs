@@ -38,7 +38,7 @@ impl fmt::Display for Runtime {
     }
 }
 
-/// Returns whether a request's path lies in the test image's repository.
+/// Returns whether a request's path names [`TEST_DIGEST`] in the test image's repository.
 #[must_use]
 pub fn is_test_path(path: &str) -> bool {
     path.strip_prefix("/v2/")

@@ -34,7 +34,7 @@ pub enum ServerError {
     /// Not a URL with scheme http or https.
     #[error("the URL must have the form https://host[:port]")]
     Url,
-    /// The URL has more than a scheme and a host.
+    /// The URL has more than a scheme, a host and a port.
     #[error("the URL has a path, a query or a user")]
     ExtraComponents,
     /// Not a DNS name, an IPv4 address or an IPv6 address in brackets.
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn servers_have_one_canonical_form() {
-        for (text, host, port, https) in [
+        for (text, host, port, authority) in [
             (
                 "Registry.Example.ORG:443",
                 "registry.example.org",
@@ -236,7 +236,7 @@ mod tests {
         ] {
             let address = server(text);
             assert_eq!((address.host(), address.port()), (host, port), "{text}");
-            assert_eq!(address.authority(), https, "{text}");
+            assert_eq!(address.authority(), authority, "{text}");
         }
         for (text, error) in [
             ("", ServerError::Host),

@@ -28,13 +28,14 @@ pub enum JoinOutcome<T, R> {
     Private(R),
 }
 
-/// The pending requests. There is at most one per waiting client.
+/// The pending requests. Each has a caller that waits for it, which bounds their number.
 pub struct SingleFlight<K, T> {
     requests: Mutex<HashMap<K, Arc<SharedRequest<T>>>>,
+    /// How long a caller waits for another caller's request before it sends its own.
     wait_max: Duration,
 }
 
-/// A pending request. The lock holder sends it and stores the result.
+/// A pending request. The caller that holds the lock on `state` sends it and stores the result.
 struct SharedRequest<T> {
     started_at: Instant,
     state: tokio::sync::Mutex<SharedState<T>>,
@@ -42,7 +43,7 @@ struct SharedRequest<T> {
 
 #[derive(Default)]
 enum SharedState<T> {
-    /// No client has completed the request.
+    /// No caller has completed the request.
     #[default]
     Pending,
     /// All waiters get this response.
@@ -138,8 +139,8 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
     }
 }
 
-/// A client's handle on a pending request. The request is removed once it completes or its last
-/// client leaves.
+/// A caller's handle on a pending request. The request is removed once it completes or its last
+/// caller leaves.
 struct JoinGuard<'a, K: Eq + Hash, T> {
     flights: &'a SingleFlight<K, T>,
     key: K,
@@ -183,6 +184,8 @@ mod tests {
 
     const WAIT_MAX: Duration = Duration::from_secs(10);
 
+    /// Joins the request `name`. If this caller sends it, that is counted in `sent`, and `outcome`
+    /// arrives after a second.
     async fn joined(
         joins: &SingleFlight<&'static str, usize>,
         name: &'static str,
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_next_waiter_takes_over_a_cancelled_request() {
+    async fn a_cancelled_request_does_not_block_the_next_caller() {
         let joins = SingleFlight::new(WAIT_MAX);
         let sent = AtomicUsize::new(0);
         let never = async { std::future::pending::<JoinOutcome<usize, usize>>().await };

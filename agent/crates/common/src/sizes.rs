@@ -25,7 +25,8 @@ pub struct Sizes {
     pub segment_bytes: u64,
     /// A range that extends to the end of a blob and is longer than this counts as a resumed
     /// download. A shorter one may be a read of an archive's table of contents, which is also at
-    /// the end.
+    /// the end. Up to this length, a range may also be read from an excerpt that a member already
+    /// has, even if the blob's own pieces would be cheap to fetch.
     pub tail_bytes_max: u64,
     /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
     /// pieces, which fetches several ranges with one request.
@@ -33,7 +34,7 @@ pub struct Sizes {
     /// The number of bytes at the end of a download that are withheld until the whole is verified.
     /// They cover the footers of zip and Parquet files, so a client with a corrupt download resumes
     /// before the footer. A client that only reads the footer is therefore not mistaken for one
-    /// that resumes.
+    /// that resumes. A read of one whole task has its last piece withheld instead.
     pub withheld_bytes: u64,
     /// The smallest blob that goes through the write buffer, the memory in which new blobs wait for
     /// the disk. Smaller ones cost the disk little, so they are written at once, and every node
@@ -49,7 +50,7 @@ pub struct Sizes {
     pub facts_bytes_max: usize,
     /// The number of grants that are stored as facts for each repository, so that a flood in one
     /// repository displaces none of another. Grants for single images are not counted, and are
-    /// evicted with their credentials.
+    /// evicted together with the repository's grant to the same credentials.
     pub repository_grants_max: usize,
     /// The memory in KiB for Argon2id, the slow hash under which credentials are stored. A new
     /// value invalidates the stored hashes.
@@ -66,7 +67,8 @@ impl Sizes {
         excerpt_bytes_max: 64 << 20,
         withheld_bytes: 128 << 10,
         buffered_bytes_min: 1 << 20,
-        // Enough for 1000 images of 8 blobs within a minute, in 32 MiB at most.
+        // Enough for 1000 images of 8 blobs in the minute that a grant is cached, in 32 MiB at
+        // most.
         access_results_max: NonZeroUsize::new(8192).unwrap(),
         // Enough for the files of several models.
         hub_grants_max: NonZeroUsize::new(4096).unwrap(),

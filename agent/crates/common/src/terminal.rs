@@ -23,7 +23,8 @@ pub fn print(text: &str) -> ExitCode {
 /// Writes `text` to standard output and flushes it.
 ///
 /// # Errors
-/// Any I/O error, including [`io::ErrorKind::BrokenPipe`] if the reader has exited.
+/// Any I/O error, including [`io::ErrorKind::BrokenPipe`] if the next program in a pipeline has
+/// exited.
 pub fn write(text: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush())
@@ -36,7 +37,7 @@ pub fn fail(message: &str) -> ExitCode {
     ExitCode::from(EXIT_FAILED)
 }
 
-/// Prints a usage error and returns its exit code.
+/// Prints `message` and returns [`EXIT_USAGE`]. No help text is printed.
 #[must_use]
 pub fn fail_with_usage(message: &str) -> ExitCode {
     print_error(message);

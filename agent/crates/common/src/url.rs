@@ -55,14 +55,15 @@ pub fn redact_urls_in(text: &str) -> String {
 fn is_token(before: &[&str], segment: &str, after: &[&str]) -> bool {
     let is_repository = before.contains(&"v2") && matches!(after, [.., "blobs" | "manifests", _]);
     match before {
-        // The name of an image repository may have any of the segments below.
+        // An image repository's name may have any of the segments that the other arms look for.
         _ if is_repository => false,
-        // Debian sorts packages by their first letter, so this `t` is not conda's.
+        // Debian sorts packages by their first letter, so no token follows this `t`.
         [.., "pool", _, "t"] => false,
         // The token follows `t` for conda, `priv` for packagecloud, and `auth` for MyGet.
         [.., "t" | "priv"] | [.., "F", _, "auth"] => true,
         // A pre-authenticated request of Oracle's object storage.
         [.., "p"] if after.first() == Some(&"n") => true,
+        // Cloudsmith's token is the first segment. URLs without one have `public` or `basic` there.
         [.., "dl.cloudsmith.io" | "dl.cloudsmith.io:443"] => !matches!(segment, "public" | "basic"),
         // A JSON Web Token begins with `{"` in base64.
         _ => segment.starts_with("eyJ"),
@@ -75,6 +76,7 @@ mod tests {
 
     #[test]
     fn secrets_are_hidden_and_nothing_else() {
+        // Each `{}` stands for a secret.
         for form in [
             "/t/{}/channel/linux-64/a.conda",
             "conda.example:8080/api/t/{}",

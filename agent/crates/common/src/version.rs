@@ -9,7 +9,7 @@ static COMMIT: OnceLock<&str> = OnceLock::new();
 /// so the libraries cannot embed it.
 pub fn set_commit(commit: Option<&'static str>) {
     if let Some(commit) = commit {
-        // Only `main` calls this, and only once.
+        // The program calls this only once, so the value cannot be set already.
         let _ = COMMIT.set(commit);
     }
 }

@@ -2,7 +2,11 @@
 //! each other.
 //!
 //! Each invalid key records a problem in the [`TreeReader`]. A configuration is only built if there
-//! are none.
+//! are none. The reader's methods return `None` for an invalid value, and `nullable` and `field`
+//! also for a null or unset one. `given` only tests whether a key is present and not null.
+//!
+//! With `reader.offline`, the configuration is checked for another machine, so the files and
+//! addresses that it names are skipped.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -48,6 +52,7 @@ const ALL_DIRECT_WARNING: &str = "every one of the rules is direct, and proxy cl
 /// Builds the configuration from the reader's tree, or returns `None` if there are problems.
 pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let mut warnings = Vec::new();
+    // This reports unknown and duplicate keys.
     reader.sections();
     let mirrors = reader.each(
         reader.node("registry_mirror.listeners"),
@@ -129,6 +134,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
             ..host.clone()
         };
         let inherited = registries.get(&without_port).cloned();
+        // Spellings of one registry count as equal here, such as `host` and `host:443`.
         let has_entry = registries
             .keys()
             .any(|listed| listed.image_name_host() == host.image_name_host());
@@ -151,7 +157,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let log = reader.nullable("log", scalar::log);
     let log_file = reader.nullable("log_file", scalar::absolute);
     let traces = reader.nullable("traces", scalar::collector);
-    // No key above returns early, so that one run reports all problems.
+    // No key above returns early, so that all problems are reported together.
     if !reader.problems.is_empty() {
         return None;
     }
@@ -189,6 +195,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         rules,
         hijack,
         registries,
+        // `Config::with_node_state` loads these.
         imported_cas: ImportedCas::default(),
         repositories,
         hold,
@@ -205,6 +212,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         log_file,
         traces,
         warnings,
+        // The caller fills this in.
         document: super::ConfigDocument::default(),
     })
 }
@@ -508,8 +516,9 @@ fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Hijac
     let checked = identity
         .as_ref()
         .map(|identity| interception::check(identity, &hosts));
-    let (findings, uncovered) = checked.unwrap_or_default();
-    warnings.extend(findings);
+    // `uncovered` has the hosts that the CA's name constraints exclude. They are not intercepted.
+    let (certificate_warnings, uncovered) = checked.unwrap_or_default();
+    warnings.extend(certificate_warnings);
     HijackConfig {
         identity,
         hosts,
@@ -532,7 +541,8 @@ fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryCo
             continue;
         };
         let is_duplicate = registries.insert(host.clone(), registry).is_some();
-        // A key that is repeated in its canonical spelling is left to the check for duplicate keys.
+        // A key in its canonical spelling is left to `named_entries`, which reports keys that are
+        // repeated letter for letter.
         if is_duplicate && host.to_string() != entry.key {
             reader.problem_at(
                 &entry.location,

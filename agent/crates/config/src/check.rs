@@ -1,4 +1,7 @@
 //! Checks that values are consistent with each other and with this host.
+//!
+//! With `reader.offline`, the configuration is checked for another machine, so this host's
+//! addresses do not count. The *listeners for members* are `peer.listen` and `gossip.listen`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -20,6 +23,7 @@ pub(super) struct ListenAddresses {
     pub(super) admin: Option<SocketAddr>,
     /// The additional mirror ports.
     pub(super) mirrors: Vec<SocketAddr>,
+    /// Also `None` if `endpoints.listen` is not set.
     pub(super) endpoints: Option<SocketAddr>,
 }
 
@@ -55,7 +59,8 @@ impl ListenAddresses {
             .collect()
     }
 
-    /// Returns whether the four main listeners are all on loopback, or `None` if one is invalid.
+    /// Returns whether `proxy`, `peer`, `gossip` and `admin` are all on loopback, or `None` if one
+    /// is invalid.
     fn all_loopback(&self) -> Option<bool> {
         let all = [self.proxy?, self.peer?, self.gossip?, self.admin?];
         Some(all.iter().all(|listen| listen.ip().is_loopback()))
@@ -131,7 +136,7 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 }
 
 /// Returns the address to advertise, configured or detected. `has_peers` is false for an agent
-/// without `secret_file`, which is only a proxy.
+/// without `secret_file`, which is only a proxy. `None` means that a problem has been reported.
 pub(super) fn advertise(
     reader: &mut TreeReader<'_>,
     listeners: &ListenAddresses,
@@ -177,7 +182,7 @@ pub(super) fn advertise(
 }
 
 /// Returns whether the agent is free to detect its advertised address: none is configured, and the
-/// listeners for members accept any address of this host.
+/// listeners for members are bound to the same wildcard address.
 pub(super) fn is_advertise_detected(reader: &TreeReader<'_>, listeners: &ListenAddresses) -> bool {
     let wildcard_ip = |listen: Option<SocketAddr>| {
         listen
@@ -203,6 +208,7 @@ fn default_advertise(
         .iter()
         .map(|(_, listen)| listen.ip())
         .find(|ip| !ip.is_unspecified());
+    // `v6` and `v4` say whether both listeners accept that family. `[::]` accepts IPv4 too.
     let v6 = member_listeners.iter().all(|(_, listen)| listen.is_ipv6());
     let v4 = member_listeners
         .iter()
@@ -213,7 +219,7 @@ fn default_advertise(
         None => host::outward_address(v4, v6),
     };
     if !has_peers || (reader.offline && ip.is_none()) {
-        // The address is never advertised, so any value works.
+        // Neither an agent without peers nor an offline check advertises, so any value works.
         return Some(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()));
     }
     if ip.is_none() && is_ipv6_only() {

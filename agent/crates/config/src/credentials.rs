@@ -75,24 +75,24 @@ impl Config {
                 periods.extend(Validity::of_bundle(&setting, &ca.file, &ca.certificates));
             }
         }
-        // A server may have several CA files that were imported from the runtime. The one that
-        // expires last is kept.
+        // A server may have several CA files that were imported from the runtime. Only the period
+        // that ends last is returned.
         periods.sort_by_key(|period| (period.setting.clone(), Reverse(period.expires_at())));
         periods.dedup_by_key(|period| period.setting.clone());
         periods
     }
 
-    /// Returns each certificate that the agent presents, with the name of the setting that
-    /// configures it.
+    /// Returns each certificate that the agent presents or signs with, and the name of the setting
+    /// that configures it.
     fn identities(&self) -> impl Iterator<Item = (String, &TlsIdentity)> {
-        let own = [
+        let servers = [
             ("proxy.tls.cert".to_owned(), &self.proxy.tls),
             ("hijack.cert".to_owned(), &self.hijack.identity),
         ];
         let registries = self.registries.iter();
         let clients = registries
             .map(|(host, registry)| (format!("registries.{host}.client.cert"), &registry.client));
-        let all = own.into_iter().chain(clients);
+        let all = servers.into_iter().chain(clients);
         all.filter_map(|(setting, identity)| Some((setting, identity.as_deref()?)))
     }
 }

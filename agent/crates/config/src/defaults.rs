@@ -1,7 +1,7 @@
 //! The table of all keys, with their defaults and the reasons for them.
 //!
 //! Defaults are written as an operator would write them and go through the same parsers. `darter
-//! config default` prints this table, so the two cannot drift apart.
+//! config default` prints this table, so the printed defaults are always those in effect.
 
 /// A key that has a default.
 pub(super) struct DefaultKey {
@@ -11,7 +11,7 @@ pub(super) struct DefaultKey {
     pub(super) default: &'static str,
     /// The key's meaning and the reason for its default.
     pub(super) description: &'static str,
-    /// A sample value, for keys with an empty default.
+    /// The lines of a sample value in YAML. Only lists and mappings have one.
     pub(super) example: &'static [&'static str],
     /// Whether the value is a scalar. The environment can only override scalars.
     pub(super) scalar: bool,

@@ -182,7 +182,7 @@ impl Importer<'_> {
             key,
             location,
             node,
-        } in map.entries().iter().filter(|entry| !is_empty(&entry.node))
+        } in map.entries().iter().filter(|entry| !is_unset(&entry.node))
         {
             match key.as_str() {
                 // These keys were imported above.
@@ -202,7 +202,7 @@ impl Importer<'_> {
         }
         if rules.is_empty() {
             // Without rules, v1 sent nothing through the swarm, whereas this agent would send every
-            // blob.
+            // blob. The empty expression matches every URL.
             rules.push(json!({"regex": "", "direct": true}));
             let message = "without proxies, v1 passed every proxied request through; an equivalent rule was \
                  added";
@@ -217,7 +217,8 @@ impl Importer<'_> {
         self.out["rules"] = rules.into();
     }
 
-    /// Imports the `proxy` and `peer` sections. `dfget_flags` can override `peer`.
+    /// Imports the keys that become `proxy`, `peer` and `node.advertise`. `dfget_flags` is imported
+    /// later, and can override the last two.
     fn import_listeners(&mut self, map: &YamlNode) {
         let port = self.field(map, "", "port", "proxy.listen", port);
         let ip = self.field(map, "", "hostIp", "proxy.listen", scalar::ip);
@@ -225,6 +226,7 @@ impl Importer<'_> {
         if let Some(entry) = entry
             && (port.is_some() || ip.is_some())
         {
+            // The half that v1's file omits is taken from the default of `proxy.listen`.
             let ip = ip.unwrap_or_else(|| std::net::IpAddr::from([127, 0, 0, 1]));
             let listen = std::net::SocketAddr::new(ip, port.unwrap_or(65001)).to_string();
             self.set("proxy.listen", &entry.key, &entry.node, listen);
@@ -238,7 +240,7 @@ impl Importer<'_> {
         // If only the certificate or only the key is set, the problem is reported at the one that
         // is set.
         for key in ["keypem", "certpem"] {
-            if let Some(node) = map.at(key).filter(|node| !is_empty(node)) {
+            if let Some(node) = map.at(key).filter(|node| !is_unset(node)) {
                 self.record_origin("proxy.tls", key, node);
             }
         }
@@ -364,7 +366,7 @@ impl Importer<'_> {
         if self.field(map, path, "insecure", "", scalar::boolean) == Some(true) {
             self.note_for_key(map, path, "insecure", keys::INSECURE);
         }
-        let Some(node) = map.at("certs").filter(|node| !is_empty(node)) else {
+        let Some(node) = map.at("certs").filter(|node| !is_unset(node)) else {
             return;
         };
         let certs = join(path, "certs");
@@ -392,8 +394,9 @@ impl Importer<'_> {
         }
     }
 
-    /// Reads `key` of the v1 mapping at `path`. `target` is the key that it becomes, so that a
-    /// problem with that key can be traced back. It is empty if no such problem can occur.
+    /// Reads `key` of the v1 mapping at `path`, which is empty for the top level. `target` is the
+    /// key that it becomes, so that a problem with that key can be traced back. `target` is empty
+    /// if no such problem can occur.
     fn field<T>(
         &mut self,
         map: &YamlNode,
@@ -402,7 +405,7 @@ impl Importer<'_> {
         target: &str,
         parse: impl Fn(&str) -> scalar::ParseResult<T>,
     ) -> Option<T> {
-        let node = map.at(key).filter(|node| !is_empty(node))?;
+        let node = map.at(key).filter(|node| !is_unset(node))?;
         let path = join(path, key);
         if !target.is_empty() {
             self.record_origin(target, &path, node);
@@ -410,7 +413,7 @@ impl Importer<'_> {
         self.reader.scalar(node, &path, parse)
     }
 
-    /// Copies a value unchanged.
+    /// Copies `key` of the v1 mapping at `path` to the key `target` of the result, unchanged.
     fn copy(&mut self, map: &YamlNode, path: &str, key: &str, target: &str) {
         if let Some((node, text)) = map.at(key).zip(self.field(map, path, key, target, text)) {
             self.set(target, &join(path, key), node, text);
@@ -465,7 +468,7 @@ fn is_default_mirror(remote: &str) -> bool {
 }
 
 /// Returns whether a value is unset, which v1 writes as null, an empty string or an empty list.
-fn is_empty(node: &YamlNode) -> bool {
+fn is_unset(node: &YamlNode) -> bool {
     match &node.value {
         YamlValue::Null => true,
         YamlValue::Scalar(text) => text.is_empty(),

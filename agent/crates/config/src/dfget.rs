@@ -1,5 +1,5 @@
 //! The configuration of `dfget`, the downloader of Dragonfly v1: `dfget.yml` and the older INI
-//! file.
+//! file. darter reads it in its `dfget` mode, which replaces that program in scripts.
 //!
 //! As in v1, an unreadable file is not fatal. Its problems are returned as *notes*: messages for
 //! the user that stop nothing.
@@ -37,9 +37,9 @@ pub struct DfgetConfig {
     pub local_limit: Option<u64>,
     /// The minimum acceptable rate from the agent, in bytes per second.
     pub min_rate: Option<u64>,
-    /// The rate limit that concurrent runs of `dfget` share, in bytes per second.
+    /// The rate limit that `dfget` processes with the same `work_home` share, in bytes per second.
     pub total_limit: Option<u64>,
-    /// The default for `--home`.
+    /// The directory for `dfget`'s state, unless the flag `--home` names one.
     pub work_home: Option<PathBuf>,
 }
 
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_existing_file_wins() {
+    fn the_ini_file_gets_a_note_only_without_the_yaml_file() {
         let folder = tempfile::tempdir().unwrap();
         let yaml = folder.path().join("dfget.yml");
         let ini = folder.path().join("dragonfly.conf");

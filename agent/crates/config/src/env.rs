@@ -12,8 +12,8 @@ use super::tree::{YamlEntry, YamlNode, YamlValue};
 /// The prefix of darter's variables.
 const PREFIX: &str = "DARTER_";
 
-/// The variables that configure darter's other commands, and stand for no configuration key. A
-/// shell or a container may export them to the agent too, so they are not reported as unknown.
+/// The variables that stand for command-line options, and for no configuration key. A shell or a
+/// container may export any of them to the agent, so they are not reported as unknown.
 const CLI_VARIABLES: &[&str] = &["DARTER_ADMIN", "DARTER_AGENT", "DARTER_CONFIG"];
 
 /// The variables by which the Helm chart gives keys a default. They lack [`PREFIX`], because the
@@ -78,6 +78,7 @@ pub(super) fn overlay(
                 };
                 problems.push(Problem::new(
                     ConfigLocation::Environment(variable),
+                    // The problem belongs to no key.
                     "",
                     format!("no such setting{hint}"),
                 ));

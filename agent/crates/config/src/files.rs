@@ -17,7 +17,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use super::text;
 use super::types::{Redacted, TlsIdentity};
 
-/// The size limit for a secret file, which has room for all secrets that a rotation needs.
+/// The size limit for a file with the cluster's secrets or the admin token. It has room for all
+/// secrets that a rotation needs.
 const SECRET_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The minimum token length, long enough to resist guessing.
@@ -107,7 +108,7 @@ pub(super) fn check_credentials(path: &Path, via: &http::Uri) -> Result<(), Stri
 }
 
 /// Explains why docker's `config.json` yields no password. Returns `None` for another kind of file,
-/// or if the file merely has no entry for the host.
+/// or if the file is valid JSON and names no credential helper.
 fn docker_config_problem(text: &str) -> Option<String> {
     let text = text.trim_start_matches('\u{feff}');
     if !text.trim_start().starts_with('{') {
@@ -200,7 +201,8 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-/// Reads the private key of a PEM file that other users can neither read nor replace.
+/// Reads the private key of a PEM file. Only the file's owner may be able to write it, and only its
+/// owner and group to read it.
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     let (bytes, mode) = read(path, PEM_FILE_BYTES_MAX)?;
     if let Some(problem) = permission_problem(path, mode, WORLD_READ_WRITE | GROUP_WRITE) {
@@ -210,7 +212,8 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
     key.map_err(|_| missing_pem_message(path, "private key", &bytes))
 }
 
-/// Returns the message for a file without the wanted PEM block.
+/// Returns the message for a file without the wanted PEM block. It names the file's actual format,
+/// such as DER, if that is recognised.
 fn missing_pem_message(path: &Path, wanted: &str, bytes: &[u8]) -> String {
     let instead = text::kind(bytes).map_or(String::new(), |kind| format!("; it is {kind}"));
     format!("{} holds no PEM {wanted}{instead}", path.display())
@@ -219,8 +222,8 @@ fn missing_pem_message(path: &Path, wanted: &str, bytes: &[u8]) -> String {
 /// Returns a message if `mode` has any of the `forbidden` bits.
 fn permission_problem(path: &Path, mode: u32, forbidden: u32) -> Option<String> {
     let who = match mode & forbidden {
-        open if open & WORLD_READ_WRITE != 0 => "read or written by everybody",
-        open if open & GROUP_WRITE != 0 => "written by its group",
+        bits if bits & WORLD_READ_WRITE != 0 => "read or written by everybody",
+        bits if bits & GROUP_WRITE != 0 => "written by its group",
         _ => return None,
     };
     let shown = path.display();

@@ -1,6 +1,7 @@
 //! Section `hold`: the images, models and files that selected nodes must always have.
 //!
-//! An invalid `source` or `nodes` disables only its own entry, and leaves the configuration valid.
+//! A `source` or `nodes` that does not parse disables only its own entry, and leaves the
+//! configuration valid. A missing `source`, or a value that is too long, makes it invalid.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use super::{quantity, scalar};
 /// message between members.
 pub const ENTRIES_MAX: usize = 64;
 
-/// The maximum length of an entry's name. With a prefix, the name must fit into a Kubernetes label.
+/// The maximum length of an entry's name. The Helm chart names the entry's volume claim
+/// `darter-NAME`, which then fits into the 63 bytes of a Kubernetes label.
 const NAME_BYTES_MAX: usize = 56;
 
 /// The longest name of a namespace in Kubernetes.
@@ -70,8 +72,8 @@ pub struct HoldEntry {
     /// How often the upstream is asked for a new revision.
     pub refresh: Duration,
     /// How long an old revision of the folder stays if no pod is known to have it mounted. With
-    /// `None`, that is 2 minutes if `cache.mount_table` shows the agent the mounts, and otherwise
-    /// until the node reboots.
+    /// `None`, that is 2 minutes if the entry has `namespaces`, and `cache.mount_table` shows the
+    /// agent the mounts of their claims. Otherwise it is until the node reboots.
     pub keep_old: Option<Duration>,
 }
 
@@ -173,6 +175,7 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
         let entry = HoldEntry {
             patterns,
             name: item.key.clone(),
+            // Without a source, a problem has been reported, and no configuration is built.
             source: source.unwrap_or_default(),
             nodes: reader
                 .field(map, &path, "nodes", text)

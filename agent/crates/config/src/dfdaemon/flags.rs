@@ -1,4 +1,5 @@
-//! `dfget_flags`: the flags that dfdaemon v1 passes to every `dfget`.
+//! `dfget_flags`: the flags that dfdaemon, the proxy of Dragonfly v1, passes to its downloader
+//! `dfget` for each download.
 //!
 //! <https://github.com/dragonflyoss/Dragonfly/blob/v1.0.6/cmd/dfget/app/root.go>
 
@@ -32,7 +33,8 @@ const SWITCHES: [&str; 7] = [
 const SILENTLY_DROPPED: [&str; 4] = ["--dfdaemon", "--showbar", "-b", "--console"];
 
 impl Importer<'_> {
-    /// Imports the supported flags and adds a note for each other one.
+    /// Imports the supported flags. The user gets a note for each other one that is not in
+    /// `SILENTLY_DROPPED`.
     pub(super) fn dfget_flags(&mut self, node: &YamlNode) {
         const PATH: &str = "dfget_flags";
         let items = self.reader.list(node, PATH).iter();
@@ -87,6 +89,7 @@ impl Importer<'_> {
             }
             "--ip" => self.set("node.advertise", &key, value_node, value),
             "--port" => match port_or_zero(&value) {
+                // With 0, v1 chooses a port by itself, so `peer.listen` is left as it is.
                 Ok(0) => {}
                 Ok(port) => self.set("peer.listen", &key, value_node, format!("0.0.0.0:{port}")),
                 Err(message) => self.reader.problem_at(&value_node.location, key, message),

@@ -1,5 +1,6 @@
-//! The keys of dfdaemon v1, and the detection of other formats. Importing another format would drop
-//! every key and yield a configuration that bypasses the swarm.
+//! The keys of `dfdaemon.yml` in Dragonfly v1 ("v1" below), and the detection of other formats,
+//! such as that of Dragonfly v2. Importing another format would drop every key and yield a
+//! configuration that bypasses the swarm.
 
 use super::{Problem, YamlNode};
 use crate::defaults;
@@ -89,7 +90,7 @@ const UNSUPPORTED: [(&[&str], &str); 18] = [
 /// The note for an unknown key.
 pub(super) const UNKNOWN: &str = "left out: not a known key of dfdaemon v1";
 
-/// The keys of v2's Go and Rust clients that neither v1 nor this agent has.
+/// The keys of v2's dfdaemon, in its Go or its Rust version, that neither v1 nor this agent has.
 const V2_KEYS: [&str; 13] = [
     "scheduler",
     "server",
@@ -114,7 +115,7 @@ pub(super) fn unsupported_note(name: &str) -> Option<&'static str> {
         .map(|(_, why)| *why)
 }
 
-/// Returns advice for a file in another format, or `None` for a v1 file.
+/// Returns advice for a file that is empty or in another format, or `None` for a v1 file.
 pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     let keys: Vec<&str> = map
         .entries()
@@ -128,12 +129,13 @@ pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
             "the file is empty: there is nothing to import",
         ));
     }
-    // v2 has these keys too, so they do not tell the two formats apart.
-    let is_shared = |key: &&str| matches!(*key, "workHome" | "verbose");
+    // Both v1 and v2 have these two keys. A file that has no others counts as v1.
+    let is_in_both = |key: &&str| matches!(*key, "workHome" | "verbose");
     let is_v1_key = |key: &&str| SUPPORTED.contains(key) || unsupported_note(key).is_some();
-    if keys.iter().all(is_shared) || keys.iter().any(|key| is_v1_key(key) && !is_shared(key)) {
+    if keys.iter().all(is_in_both) || keys.iter().any(|key| is_v1_key(key) && !is_in_both(key)) {
         return None;
     }
+    // This agent has a key `proxy` too, but no `proxy.registryMirror`.
     let is_v2_key = |key: &str| {
         V2_KEYS.contains(&key) || (key == "proxy" && map.at("proxy.registryMirror").is_some())
     };
