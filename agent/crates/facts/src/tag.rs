@@ -33,7 +33,8 @@ pub fn resolve_tag(
     // the image of one platform. A client that accepts the list may run on another platform.
     // <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
     let may_be_one_platform = match tag.manifest() {
-        Some(earlier) => earlier.media_type.is_index(),
+        Some(for_index_clients) => for_index_clients.media_type.is_index(),
+        // No fact says whether the tag has a list, so any Docker image may stand in for one.
         None => manifest.media_type == ManifestType::DockerImage,
     };
     if is_narrow && may_be_one_platform && accepts_index_for(manifest.media_type) {

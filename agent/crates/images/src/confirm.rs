@@ -32,10 +32,12 @@ const PAUSE_PER_MEMBER: Duration = Duration::from_millis(20);
 /// doubles up to [`INTERVAL_MAX`].
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// The longest interval between rounds. A registry that fails gets one request per round.
+/// The longest interval between rounds. After a failure, a registry gets no further request in that
+/// round.
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
-/// The time after which a name that the registry has not confirmed is requested again.
+/// The time after which a name that the registry has not confirmed is requested again. It also caps
+/// the pause that a failing registry asks for.
 const RETRY_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Access to the registries, which the proxy provides.
@@ -51,11 +53,12 @@ pub trait Registries: Sync {
 /// The result of [`Registries::head`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadResult {
-    /// The registry has confirmed the name, or has said that it has no such image.
+    /// Asking again soon would change nothing: the registry has confirmed the name, or has refused
+    /// it without a challenge, or its response is of no use to the agent.
     Responded,
     /// The repository needs credentials that the agent lacks.
     Private,
-    /// The registry has failed, and gets no request for at least this long.
+    /// The registry has failed. The duration is the pause that it has asked for, or zero.
     Failed(Duration),
 }
 
@@ -78,7 +81,8 @@ impl Confirmer {
         }
     }
 
-    /// Returns those manifests of an image index for which containerd has all blobs.
+    /// Returns those manifests of an image index whose blobs are all on this node. Returns none
+    /// unless containerd has the index.
     pub async fn platforms(&self, index: ImageContent) -> Vec<Digest> {
         let content = &self.inventory.content;
         if content.stored_at(index).await.is_none() {
@@ -95,7 +99,8 @@ impl Confirmer {
         manifests.map(|item| item.digest).collect()
     }
 
-    /// Returns a blob of an image that this node has.
+    /// Returns one blob of the image whose manifest or index is `root`, if a platform of that image
+    /// is complete on this node.
     pub async fn any_blob(&self, root: ImageContent) -> Option<Digest> {
         let contents = self
             .inventory
@@ -120,7 +125,7 @@ impl Confirmer {
         inventory.unseen.update(&images, &confirmed);
         images.retain(|image| names(image).any(|name| self.is_due(&name, &confirmed)));
         failed.retain(|name, _| images.iter().any(|image| image.name == *name));
-        // An image that always fails must not hold up the others.
+        // Images that have failed come last, so that one that always fails holds up no other.
         images.sort_by_key(|image| failed.get(&image.name).copied());
         let paused = failed.iter().filter(|(_, until)| Instant::now() < **until);
         let mut paused = BTreeSet::from_iter(paused.map(|(name, _)| name.registry().to_owned()));

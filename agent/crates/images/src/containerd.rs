@@ -1,5 +1,5 @@
-//! A client for containerd's gRPC API. This file lists its images, which changes nothing. `client`
-//! has the calls that unpack layers.
+//! A client for containerd's gRPC API. This file has the read-only calls that list its images.
+//! `client` has the calls that unpack layers.
 //!
 //! The messages have the fields of `containerd.services.namespaces.v1` and
 //! `containerd.services.images.v1` that are needed here.
@@ -50,7 +50,7 @@ pub(crate) async fn images(socket: &Path) -> io::Result<Vec<RuntimeImage>> {
 }
 
 /// Converts a message, skipping names that no client can pull, such as the bare image ID that
-/// Kubernetes adds.
+/// Kubernetes adds, and manifests of unsupported types.
 fn record(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
     let target = image.target?;
     let manifest = Some(manifest::type_from_name(&target.media_type)?);

@@ -45,8 +45,8 @@ impl ContentStore {
     }
 
     /// Returns the manifests and blobs of each platform that is complete on this node, or `None` if
-    /// no platform is. `root` is the manifest or index that the image's name points to, and comes
-    /// first.
+    /// no platform is or if the image reaches [`CONTENTS_MAX`]. `root` is the manifest or index
+    /// that the image's name points to, and comes first.
     ///
     /// Whoever pushes an index can list any digest as any type, and an artifact can list any blob,
     /// even one of another repository. Such an entry counts only if `in_repository` accepts it.
@@ -112,7 +112,7 @@ impl ContentStore {
         Some(needed.map(|blob| (blob.into(), None)).collect())
     }
 
-    /// Returns the tasks that are complete in the cache, and that a digest verifies.
+    /// Returns the tasks that are complete in the cache, except files that have no digest.
     pub(crate) fn complete_tasks(&self) -> Vec<TaskId> {
         let tasks = self.store.tasks().into_iter();
         let complete = tasks.filter(|(task, _, held)| held.is_full() && task.content().is_some());
@@ -184,8 +184,8 @@ impl ContentStore {
     }
 
     /// Asks the cache to import the manifests and blobs that only the runtime has, ahead of the
-    /// runtime's other blobs, so that peers can get them. Returns whether all of `contents` are
-    /// shared already.
+    /// runtime's other blobs, so that peers can get them. Returns `true` if nothing is left to
+    /// import. Content that this node lacks is ignored.
     pub(crate) async fn request_sharing(&self, contents: &[ImageContent]) -> bool {
         let mut is_shared = true;
         for item in contents {
@@ -262,6 +262,7 @@ pub(crate) async fn open(
     let deadline = Instant::now() + IMPORT_TIMEOUT;
     loop {
         match open_once(pulls, task, length, range.clone()).await {
+            // These errors mean that no peer has delivered the blob yet.
             Err(PullError::Unavailable { .. } | PullError::Refused | PullError::Abandoned)
                 if Instant::now() < deadline => {}
             result => return result,
@@ -282,7 +283,8 @@ pub(crate) async fn open_once(
     Ok(stream::iter(first.map(Ok)).chain(bytes).boxed())
 }
 
-/// Returns the manifests that an index lists, with their platforms.
+/// Returns the manifests that an index lists, each with its platform's name if it has one. Entries
+/// of unknown types, and those whose `urls` say that they are stored elsewhere, are left out.
 pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option<String>)> + use<> {
     Manifest::parse(index)
         .unwrap_or_default()

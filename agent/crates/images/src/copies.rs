@@ -21,8 +21,9 @@ use crate::image::{ImageContent, ImageName};
 pub struct OtherCopy {
     /// The task.
     pub task: TaskId,
-    /// Whether the task belongs to another repository of the same registry. Until the task's digest
-    /// has matched, the task may have any bytes that this registry has sent.
+    /// Whether the task belongs to another repository of the same registry as the repository that
+    /// was passed to [`BlobCopies::others`]. Until the task's digest has matched, the task may have
+    /// any bytes that this registry has sent.
     pub is_from_same_registry: bool,
     /// Whether it is complete on this node. Otherwise a peer may have it.
     pub is_local: bool,
@@ -52,12 +53,13 @@ impl BlobCopies<'_> {
     /// have pulled through the agent, from anywhere but `repository`. Those from the same registry
     /// come first, and among them the local ones.
     pub async fn others(&self, repository: &Scope, content: ImageContent) -> Vec<OtherCopy> {
-        let shared = content.task();
-        let is_shared_here = self.content.has_all(&[content]).await;
+        // Trusted registries and the runtime's blobs use the task that the digest alone names.
+        let plain_task = content.task();
+        let has_plain_task = self.content.has_all(&[content]).await;
         let mut copies = Vec::new();
         let mut add = |task: TaskId, is_from_same_registry: bool| {
-            let is_local = if task == shared {
-                is_shared_here
+            let is_local = if task == plain_task {
+                has_plain_task
             } else {
                 self.content.is_complete(task, content.length)
             };
@@ -75,8 +77,8 @@ impl BlobCopies<'_> {
                 add(task, is_same_registry(&other, repository));
             }
         }
-        if is_shared_here {
-            add(shared, false);
+        if has_plain_task {
+            add(plain_task, false);
         }
         copies.sort_by_key(|copy| (!copy.is_from_same_registry, !copy.is_local));
         copies
@@ -103,6 +105,8 @@ impl BlobCopies<'_> {
                 if !facts.get(&listed).is_some_and(has_same_length) {
                     continue;
                 }
+                // Only the repository of a trusted registry has its name among its facts. All such
+                // repositories use the same task for a digest.
                 if image_repository(facts).is_some() {
                     found.push((scope.clone(), content.task()));
                     continue;
@@ -117,8 +121,8 @@ impl BlobCopies<'_> {
     }
 
     /// Returns the tasks and lengths of an image's manifests that this node has got from
-    /// `repository`.
-    pub(crate) async fn own_manifests(
+    /// `repository`, whose registry is untrusted.
+    pub(crate) async fn manifests_from(
         &self,
         repository: &Scope,
         name: &ImageName,
@@ -183,6 +187,7 @@ impl BlobCopies<'_> {
                 return Some((task, bytes));
             }
         }
+        // Only the last task is retried, for as long as a peer may need to import the blob.
         let bytes = content::open(self.pulls, *last, length, range).await.ok()?;
         Some((*last, bytes))
     }

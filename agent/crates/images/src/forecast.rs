@@ -81,7 +81,8 @@ pub struct OutageForecast {
     pub by_name: Audience,
     /// Who gets it by its digest.
     pub by_digest: Audience,
-    /// The platforms that nodes have, but that fewer clients get.
+    /// The platforms that nodes have, but that fewer clients get than the image's best platform,
+    /// which the two fields above describe.
     pub except_platforms: Vec<String>,
     /// Why it is not available offline under its name.
     pub gap: Option<OfflineGap>,
@@ -102,7 +103,7 @@ pub(crate) struct LocatedImage {
     /// The manifests whose blobs the nodes have between them, each with the repository whose
     /// clients could read those blobs.
     pub(crate) complete: BTreeSet<(Scope, Digest)>,
-    /// Whether a member has not said which blobs it has.
+    /// Whether a member has not said which blobs it has, and so may have one that seems missing.
     pub(crate) may_be_elsewhere: bool,
     /// Whether its repository is `shared`, and a search of the nodes by digest finds it. A search
     /// leaves out the images that are known only from the list of containerd's images that the
@@ -112,14 +113,17 @@ pub(crate) struct LocatedImage {
     /// `shared`.
     pub(crate) found_by_name: Option<Digest>,
     /// Whether it is on a member whose release cannot send its facts for a forecast.
-    pub(crate) has_earlier_holder: bool,
+    pub(crate) is_on_earlier_release: bool,
 }
 
 /// The clients that have a grant, fewest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GrantedClients {
+    /// Only clients with a cloud's short-lived password, which a new node would not have.
     ShortLivedPassword,
+    /// Clients with lasting credentials.
     Credentials,
+    /// Every client on a node that has the node identity.
     Node,
     Anybody,
 }
@@ -265,8 +269,9 @@ impl OutagePull<'_> {
     /// Makes the forecast uncertain if a member of an earlier release may have the missing fact.
     fn allow_for_earlier_release(&self, availability: Availability) -> Availability {
         match availability {
+            // `Unconfirmed` lacks a fact about the content, and `NoReader` lacks a grant.
             Err(OfflineGap::Unconfirmed | OfflineGap::NoReader)
-                if self.image.has_earlier_holder =>
+                if self.image.is_on_earlier_release =>
             {
                 Err(OfflineGap::EarlierRelease)
             }
@@ -279,6 +284,8 @@ impl OutagePull<'_> {
         let LocatedImage { name, root, .. } = self.image;
         let resolved = match (name.tag(), self.image.found_by_name) {
             (None, _) => *root,
+            // `keep` has made this tag up for an untagged signature or the like, which clients
+            // request by its digest.
             _ if is_attachment_name(name, *root) => *root,
             (_, Some(found)) if self.is_shared => found,
             (Some(tag), _) => resolve(self.facts, &self.route.scope, tag)?,
@@ -306,6 +313,7 @@ impl OutagePull<'_> {
             Err(NotServed::Unconfirmed) if !self.route.is_trusted => {
                 return Err(OfflineGap::Unnamed);
             }
+            // The operator has set `login_ttl` to zero, so no grant to credentials is valid.
             Err(NotServed::NoGrant) if self.facts.credentials_ttl() == Some(Duration::ZERO) => {
                 return Err(OfflineGap::LoginsOff);
             }
@@ -325,6 +333,7 @@ impl OutagePull<'_> {
         if is_complete {
             Ok(())
         } else if image.may_be_elsewhere {
+            // The member that has not replied may have the missing blobs.
             Err(OfflineGap::Untracked)
         } else {
             Err(OfflineGap::Incomplete)
@@ -423,7 +432,7 @@ mod tests {
             has_node_identity: false,
             node_identity: Vec::new(),
         };
-        let forecast = |has_earlier_holder| {
+        let forecast = |is_on_earlier_release| {
             let image = LocatedImage {
                 name: "r.example/a:1".parse().unwrap(),
                 root: index,
@@ -433,7 +442,7 @@ mod tests {
                 may_be_elsewhere: false,
                 is_found_by_digest: false,
                 found_by_name: None,
-                has_earlier_holder,
+                is_on_earlier_release,
             };
             OutagePull {
                 facts: &facts,

@@ -22,7 +22,8 @@ use crate::members::{ImageRequest, request_items};
 /// How long members may take to reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most fingerprints, which are short hashes of task IDs, in one frame.
+/// The most fingerprints, which are short hashes of task IDs, in one *frame*, which is the unit of
+/// a message between members.
 const FRAME_FINGERPRINTS: usize = 8192;
 
 /// The most frames of fingerprints that a node sends, which is a quarter of a million tasks. Its
@@ -97,8 +98,8 @@ impl Holdings {
         manifests: BTreeMap<TaskId, ImageContent>,
     ) -> BTreeMap<TaskId, ManifestEntries> {
         let mut by_holder: BTreeMap<Option<NodeId>, Vec<(TaskId, ImageContent)>> = BTreeMap::new();
-        for (turn, (task, manifest)) in manifests.into_iter().enumerate() {
-            if let Some(holder) = self.choose_reader(&task, turn) {
+        for (rotation, (task, manifest)) in manifests.into_iter().enumerate() {
+            if let Some(holder) = self.choose_holder(&task, rotation) {
                 by_holder.entry(holder).or_default().push((task, manifest));
             }
         }
@@ -107,8 +108,8 @@ impl Holdings {
         let shared = &found;
         let by_member = &by_holder;
         let ask = |member: Member| async move {
-            for batch in by_member.get(&Some(member.id))?.chunks(REQUEST_MANIFESTS) {
-                let request = ImageRequest::ReadManifests(batch.to_vec());
+            for group in by_member.get(&Some(member.id))?.chunks(REQUEST_MANIFESTS) {
+                let request = ImageRequest::ReadManifests(group.to_vec());
                 let entries: Vec<(TaskId, ManifestEntries)> =
                     request_items(members, member, request).await?;
                 lock(shared).extend(entries);
@@ -126,15 +127,15 @@ impl Holdings {
     }
 
     /// Returns the node that reads a manifest: this one if it can, which is `Some(None)`, and
-    /// otherwise one of the holders, among which `turn` rotates. Returns `None` if no node has the
-    /// manifest.
-    fn choose_reader(&self, task: &TaskId, turn: usize) -> Option<Option<NodeId>> {
+    /// otherwise one of the holders, which successive values of `rotation` choose one after
+    /// another. Returns `None` if no node has the manifest.
+    fn choose_holder(&self, task: &TaskId, rotation: usize) -> Option<Option<NodeId>> {
         let positions = self.positions(task);
         let node = |position: u32| self.nodes[position as usize];
-        // This node was added first.
+        // This node was added first, so it is the first holder if it is one at all.
         match node(*positions.first()?) {
             None => Some(None),
-            Some(_) => Some(node(positions[turn % positions.len()])),
+            Some(_) => Some(node(positions[rotation % positions.len()])),
         }
     }
 }

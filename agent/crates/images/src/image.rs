@@ -1,5 +1,5 @@
 //! Images, and the manifests and blobs that they consist of. Members send these types to each
-//! other, so their fields never change.
+//! other, so their fields must not change between releases.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -25,7 +25,8 @@ pub struct ImageContent {
 }
 
 impl ImageContent {
-    /// Returns its task in the swarm.
+    /// Returns the task that its digest alone names. The repositories of an untrusted registry use
+    /// tasks of their own instead.
     #[must_use]
     pub fn task(&self) -> TaskId {
         TaskId::blob(self.digest)
@@ -56,7 +57,7 @@ impl From<ResolvedTag> for ImageContent {
 /// platforms.
 pub(crate) type ManifestEntries = Vec<(ImageContent, Option<String>)>;
 
-/// A short hash of a task's ID. With these, a node names all its tasks in a few kilobytes.
+/// A short hash of a task's ID. With these, a node names a thousand tasks in 8 kB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Fingerprint([u8; 8]);
 
@@ -77,7 +78,9 @@ impl Fingerprint {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Image {
     pub(crate) name: ImageName,
-    /// When the name was assigned. Of two images with the same name, the later one wins.
+    /// When containerd assigned the name, or when the registry last confirmed it. In an order from
+    /// a command, it is the time of the command. Of two images with the same name, the later one
+    /// wins.
     pub(crate) named_at: SystemTime,
     /// Its manifests and blobs, starting with the root manifest.
     pub(crate) contents: Vec<ImageContent>,
@@ -143,14 +146,15 @@ pub(crate) type Platforms = BTreeMap<String, bool>;
 pub(crate) struct ImageCopy {
     pub(crate) summary: ImageSummary,
     pub(crate) platforms: Platforms,
-    /// `None` for a member of an earlier release.
+    /// `None` if the copy is on a member whose release is too old to send them.
     pub(crate) details: Option<CopyDetails>,
 }
 
 /// The properties of a copy that the forecast of an outage needs.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CopyDetails {
-    /// The digest of each platform's manifest, with the platform's name.
+    /// The digest of each platform's manifest, with the platform's name. A manifest without a
+    /// platform has its digest as that name.
     pub(crate) manifests: BTreeMap<Digest, String>,
     /// When the image got its name, if the repository is configured as `shared` and the node serves
     /// the image to others.

@@ -32,8 +32,8 @@ const RUNTIME_INTERVAL: Duration = Duration::from_secs(1);
 /// How long containerd has to list its images. A busy one with thousands takes seconds.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a caller waits for a running query before it uses the last list. The wait is short,
-/// because the caller may be answering another member's request.
+/// How long after the start of a query callers wait for it. Then they use the last list. The wait
+/// is short, because the caller may be answering another member's request.
 const RUNTIME_WAIT: Duration = Duration::from_secs(1);
 
 /// How long this node waits for an image's blobs to be hashed, before it asks other nodes to keep
@@ -54,9 +54,10 @@ struct RuntimeListing {
     /// A query whose result has not been taken, and its start.
     query: Option<(AbortOnDropHandle<ListingResult>, Instant)>,
     records: Vec<ImageRecord>,
+    /// When each of containerd's names got its present manifest.
     times: NamingTimes,
     /// Whether the agent is stopping, and sends no more queries.
-    is_final: bool,
+    is_closed: bool,
 }
 
 /// The images of this node.
@@ -96,7 +97,7 @@ impl Inventory {
                 query: None,
                 records: Vec::new(),
                 times,
-                is_final: false,
+                is_closed: false,
             }),
             problem: Mutex::default(),
             facts,
@@ -129,8 +130,8 @@ impl Inventory {
 
     /// Returns the latest image with exactly this name.
     pub(crate) async fn named(&self, name: &ImageName) -> Option<Image> {
-        let is_own = |repository: &str| repository == name.repository();
-        self.images(is_own, |candidate| candidate == name)
+        let is_same_repository = |repository: &str| repository == name.repository();
+        self.images(is_same_repository, |candidate| candidate == name)
             .await
             .into_iter()
             .next()
@@ -139,14 +140,16 @@ impl Inventory {
     /// Returns the latest image with this tag, or with a manifest or blob that has this digest.
     pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
         let by_digest = name.digest().is_some();
-        let is_own = |repository: &str| repository == name.repository();
+        let is_same_repository = |repository: &str| repository == name.repository();
         let images = self
-            .images(is_own, |candidate| by_digest || candidate == name)
+            .images(is_same_repository, |candidate| {
+                by_digest || candidate == name
+            })
             .await;
         let image = images
             .into_iter()
             .find(|image| image.resolve(name).is_some())?;
-        // A pull of the image follows, so its blobs are about to be requested.
+        // A pull of the image usually follows, so its blobs are about to be requested.
         self.content.request_sharing(&image.contents).await;
         Some(image)
     }
@@ -193,7 +196,8 @@ impl Inventory {
     }
 
     /// Returns the images of the repositories that pass `in_repository`, latest first. Repeated
-    /// names, and digests that are part of another image, are left out.
+    /// names are left out, and so is an image named by a digest whose manifest is part of another
+    /// image.
     pub(crate) async fn distinct_images(&self, in_repository: impl Fn(&str) -> bool) -> Vec<Image> {
         distinct(self.images(in_repository, |_| true).await)
     }
@@ -258,11 +262,13 @@ impl Inventory {
                 Some(by_runtime) if !in_runtime => by_runtime,
                 _ => named_at,
             };
-            // An *entry* is a manifest or a blob that a manifest lists. All entries of containerd's
-            // own images count. In any other image, an entry counts only if the registry has served
-            // it, and with the same media type. The type matters because a registry checks that
-            // layers are in the repository only if it treats their manifest as an image. Any other
-            // manifest could list another repository's private blob.
+            // `is_served` judges the entries whose presence the registry may not have checked on
+            // push: the manifests of an index, and the blobs of an artifact. All entries of
+            // containerd's own images count. In any other image, such an entry counts only if the
+            // registry has served it, and a manifest only with the same media type. The type
+            // matters because a registry checks that layers are in the repository only if it treats
+            // their manifest as an image. Any other manifest could list another repository's
+            // private blob.
             let is_served = |item: ImageContent| match served.get(&name.with_digest(item.digest)) {
                 _ if in_runtime => true,
                 _ if item.manifest.is_none() => {
@@ -292,11 +298,12 @@ impl Inventory {
         images
     }
 
-    /// Stops querying containerd, so that no file is written after this call.
+    /// Saves the unseen names, and stops querying containerd, because a query's result would
+    /// rewrite the file of naming times.
     pub(crate) async fn close(&self) {
         let listing = &mut *self.runtime.lock().await;
         listing.query = None;
-        listing.is_final = true;
+        listing.is_closed = true;
         self.unseen.save().await;
     }
 
@@ -307,7 +314,7 @@ impl Inventory {
         };
         let listing = &mut *self.runtime.lock().await;
         self.take_listing(listing, socket).await;
-        if !listing.is_final && listing.query.is_none() && Instant::now() >= listing.due_at {
+        if !listing.is_closed && listing.query.is_none() && Instant::now() >= listing.due_at {
             let socket = socket.clone();
             let began = Instant::now();
             let query = tokio::spawn(async move {
@@ -362,7 +369,8 @@ impl Inventory {
     }
 }
 
-/// Removes repeated names, and digests that are part of another image.
+/// Removes repeated names, and each image named by a digest whose manifest is part of another
+/// image.
 fn distinct(mut images: Vec<Image>) -> Vec<Image> {
     let mut taken = BTreeSet::new();
     for image in &images {

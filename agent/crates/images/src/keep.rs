@@ -40,22 +40,23 @@ use offered::Offered;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a node sends its orders again while the members stay the same.
-const CONFIRM_INTERVAL: Duration = Duration::from_secs(60);
+const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The number of nodes that may refuse an order before it is deferred to the next round.
+/// The number of nodes that may refuse an order or not reply, before the order is deferred to the
+/// next round (see [`Keeper::run`]).
 const REFUSALS_MAX: usize = 16;
 
 /// The number of attempts to pull one blob, a second apart. A node that has the blob only in its
 /// runtime may still be hashing it, and cannot share it until then.
 const FETCH_ATTEMPTS: usize = 10;
 
-/// How long members may take to accept an order.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long members may take to accept a release.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason an image is not kept as ordered.
 #[derive(Debug, thiserror::Error)]
 pub enum KeepError {
-    /// The image is not complete on this node, so no node keeps it.
+    /// The image is not complete on this node, so no order was sent.
     #[error(
         "{0} cannot be kept: it has to fit into this node's cache, and `registries` has to name \
          its registry"
@@ -171,16 +172,17 @@ impl Keeper {
         };
         tokio::join!(
             self.execute(order.clone()),
-            self.members.query_all(ORDER_TIMEOUT, |member| request_keep(
-                &self.members,
-                member,
-                &order
-            ))
+            self.members
+                .query_all(RELEASE_TIMEOUT, |member| request_keep(
+                    &self.members,
+                    member,
+                    &order
+                ))
         );
     }
 
     /// Sends the orders that rules require to their keepers. In each *round*, which follows a
-    /// change of members or [`CONFIRM_INTERVAL`], it sends all of this node's orders again. Never
+    /// change of members or [`ROUND_INTERVAL`], it sends all of this node's orders again. Never
     /// returns.
     pub(crate) async fn run(&self) {
         let mut offered = Offered::default();
@@ -192,10 +194,11 @@ impl Keeper {
             sleep(POLL_INTERVAL).await;
             let mut orders = self.new_orders(&mut offered).await;
             let roster = self.members.roster();
-            let is_round = roster != last_roster || last_round_at.elapsed() >= CONFIRM_INTERVAL;
+            let is_round = roster != last_roster || last_round_at.elapsed() >= ROUND_INTERVAL;
             if is_round {
                 last_round_at = Instant::now();
                 last_roster = roster;
+                // `offered` has only the images that are still on this node.
                 orders.extend(
                     unplaced
                         .drain(..)
@@ -216,7 +219,7 @@ impl Keeper {
                 }
             }
             if is_round {
-                problem = self.confirm().await.or(problem);
+                problem = self.resend_orders().await.or(problem);
             }
             if is_round || problem.is_some() {
                 *lock(&self.problem) = problem.map(|error| error.to_string());
@@ -231,6 +234,8 @@ impl Keeper {
     async fn new_orders(&self, offered: &mut Offered) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
         let mut images = self.inventory.distinct_images(is_kept).await;
+        // An untagged signature or the like gets a made-up tag, from which the keepers can tell the
+        // image that it belongs to.
         for image in &mut images {
             if let Some(root) = image.root()
                 && image.name.tag().is_none()
@@ -249,7 +254,7 @@ impl Keeper {
     }
 
     /// Sends this node's orders to their keepers again. Returns an error if one has too few nodes.
-    async fn confirm(&self) -> Option<KeepError> {
+    async fn resend_orders(&self) -> Option<KeepError> {
         let orders: Vec<KeepOrder> = self.ledger.lock().await.active().cloned().collect();
         let mut problem = None;
         for order in orders {
@@ -274,8 +279,8 @@ impl Keeper {
         let mut keepers = Vec::new();
         let mut silent = Vec::new();
         while keepers.len() < copies {
-            let batch: Vec<_> = candidates.by_ref().take(copies - keepers.len()).collect();
-            if batch.is_empty() {
+            let asked: Vec<_> = candidates.by_ref().take(copies - keepers.len()).collect();
+            if asked.is_empty() {
                 let kept = keepers.len();
                 let copies = order.copies;
                 return Err(if silent.is_empty() {
@@ -289,12 +294,12 @@ impl Keeper {
                     }
                 });
             }
-            let replies = join_all(batch.iter().map(|node| self.send_order(*node, order))).await;
+            let replies = join_all(asked.iter().map(|node| self.send_order(*node, order))).await;
             if replies.contains(&Some(KeepReply::Superseded)) {
                 self.drop_order(order).await;
                 return Err(KeepError::Superseded(name));
             }
-            for (node, reply) in batch.into_iter().zip(replies) {
+            for (node, reply) in asked.into_iter().zip(replies) {
                 match reply {
                     Some(KeepReply::Done) => keepers.push(node),
                     Some(_) => {}
@@ -302,7 +307,7 @@ impl Keeper {
                 }
             }
         }
-        // This node is not among the keepers, so it need not keep a copy.
+        // If this node, which is `None`, is not among the keepers, it need not keep a copy.
         if keepers.iter().all(Option::is_some) {
             self.drop_order(order).await;
         }
@@ -324,6 +329,8 @@ impl Keeper {
             .collect()
     }
 
+    /// Has `node` carry out an order, or this node if that is `None`. Returns `None` if the node
+    /// does not reply.
     async fn send_order(&self, node: Option<Member>, order: &KeepOrder) -> Option<KeepReply> {
         match node {
             Some(member) => {
@@ -358,6 +365,7 @@ impl Keeper {
         if order.copies > 0 && !self.store.may_pin(bytes) {
             return KeepReply::Failed;
         }
+        // The blobs of both ledgers stay pinned until the new order is complete.
         self.store.pin_kept_images(
             blobs
                 .into_keys()

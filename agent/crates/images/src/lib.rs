@@ -103,7 +103,9 @@ pub struct Images {
     members: MemberClient,
     peer_probes: Arc<PeerProbes>,
     unpacker: Unpacker,
+    /// Tracks the rolling updates of pods, whose images are unpacked ahead of their pulls.
     rollouts: Rollouts,
+    /// The image that the agent itself runs from.
     agent_image: Option<ImageName>,
     /// The reason that a kept image could not be served during an outage, if there is one.
     offline_problem: Mutex<Option<String>>,
@@ -111,7 +113,7 @@ pub struct Images {
 
 impl Images {
     /// Creates the service, blocking briefly to load the kept images. `peers` is `None` for an
-    /// agent without a secret.
+    /// agent without the cluster's secret.
     pub async fn new(
         config: &Config,
         store: Arc<Store>,
@@ -210,7 +212,7 @@ impl Images {
         // operator has listed. A manifest from any other registry is cached under a task of its
         // repository's own, so it is looked up separately.
         for route in proxy.routes(name).iter().filter(|route| !route.is_trusted) {
-            found.extend(self.copies().own_manifests(&route.scope, name).await);
+            found.extend(self.copies().manifests_from(&route.scope, name).await);
         }
         found
     }
@@ -225,8 +227,8 @@ impl Images {
         }
     }
 
-    /// Returns whether any node has the manifest with the digest in `name`, and all blobs that it
-    /// lists.
+    /// Returns whether any node has an image that contains the digest in `name`, with all blobs of
+    /// at least one platform.
     pub async fn is_complete(&self, name: &ImageName) -> bool {
         self.search.latest(name).await.is_some()
     }
@@ -257,7 +259,8 @@ impl Images {
     /// Opens a manifest or a blob of an image without its registry, and waits for the first bytes.
     ///
     /// # Errors
-    /// If no node serves it, or the cache has no space for it.
+    /// If no node serves it, the cache cannot store it, or the pull fails for another
+    /// [`PullError`].
     pub async fn open(
         &self,
         item: ImageContent,
@@ -293,8 +296,8 @@ impl Images {
         }
     }
 
-    /// Keeps checking that the images which this node keeps could be served during an outage. Never
-    /// returns.
+    /// Keeps checking that the images which this node keeps could be served during an outage.
+    /// [`Self::problem`] reports those that could not. Never returns.
     pub async fn watch_offline_availability(&self, proxy: &dyn PullRoutes) {
         let watch = KeptWatch {
             repositories: &self.repositories,
@@ -354,7 +357,7 @@ impl Images {
         self.inventory.close().await;
     }
 
-    /// Handles a request from another member.
+    /// Handles a request from another member. `ImageRequest` describes each one and its reply.
     pub fn serve(
         self: Arc<Self>,
         sender: NodeId,
@@ -406,12 +409,15 @@ impl Images {
                     members::send_when_done(stream, self.keeper.execute(order)).await
                 }
                 Some(ImageRequest::Unpack(plan)) => {
-                    let (sender, states) = watch::channel(UnpackState::Waiting);
-                    let work = self.unpacker.unpack(&plan, |state| _ = sender.send(state));
+                    let (progress, states) = watch::channel(UnpackState::Waiting);
+                    let report = |state| _ = progress.send(state);
+                    let work = self.unpacker.unpack(&plan, report);
                     members::send_progress(stream, states, work).await
                 }
                 Some(ImageRequest::Announce(plan)) => {
                     let sent = stream.send_last(&self.rollouts.is_enabled_for(&plan)).await;
+                    // If the rolling update is news to this node, it tells all members with
+                    // `Ahead`.
                     if self.rollouts.receive(&plan) {
                         self.rollouts.broadcast(&plan).await;
                     }
@@ -424,6 +430,8 @@ impl Images {
                 }
                 Some(ImageRequest::Probe(request)) => {
                     let is_up = self.peer_probes.serve(request).await;
+                    // A node that cannot tell replies `false`, as if the upstream had not
+                    // responded.
                     stream.send_last(&is_up.unwrap_or_default()).await
                 }
                 Some(ImageRequest::Ahead(plan)) => {

@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Asks containerd for its images, and returns the file's text with the wanted ones.
 ///
 /// # Errors
-/// If containerd does not answer.
+/// If containerd does not respond in time, or responds with an error.
 pub async fn query(socket: &Path, is_wanted: impl Fn(&ImageName) -> bool) -> io::Result<String> {
     let images = timeout(TIMEOUT, containerd::images(socket)).await??;
     let wanted = images.into_iter().filter(|image| is_wanted(&image.name));

@@ -1,7 +1,7 @@
 //! Lists the images of all nodes, each with its `forecast`: the prediction of what an outage would
 //! do to it. The list has two sources: each node's inventory of its own images, and the images that
-//! `pulled` finds among the facts. Each member gets four requests, and a further one for every 512
-//! manifests that it reads for this node.
+//! `pulled` finds among the facts. Each member is asked for its images, its tasks and its facts,
+//! and gets a further request for every 512 manifests that it reads for this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -52,7 +52,8 @@ pub struct ListedImage {
     pub name: ImageName,
     /// The digest of its manifest or index.
     pub digest: String,
-    /// Its size.
+    /// The size of its manifests and blobs. If the nodes have different platforms of it, the
+    /// largest sum counts.
     pub bytes: u64,
     /// The number of members, of any role, that have all of it. Even if that is zero, several
     /// members may have its blobs between them.
@@ -83,10 +84,11 @@ struct CopyTotals {
     platform_keepers: BTreeMap<String, usize>,
     details: CopyDetails,
     /// Whether a member of an earlier release has a copy, and so has sent no details.
-    has_earlier_holder: bool,
+    is_on_earlier_release: bool,
 }
 
 impl CopyTotals {
+    /// Adds the copy in the inventory of `node`, or of this node if that is `None`.
     fn add(&mut self, node: Option<NodeId>, copy: ImageCopy) {
         self.bytes = self.bytes.max(copy.summary.bytes);
         self.nodes.insert(node);
@@ -95,9 +97,10 @@ impl CopyTotals {
         for (platform, is_kept) in copy.platforms {
             *self.platform_keepers.entry(platform).or_default() += usize::from(is_kept);
         }
-        self.has_earlier_holder |= copy.details.is_none();
+        self.is_on_earlier_release |= copy.details.is_none();
         // A member of an earlier release serves every image that it lists, but does not say when
-        // the image got its name.
+        // the image got its name. With the earliest possible time, its image loses to any other of
+        // that name.
         let details = copy.details.unwrap_or(CopyDetails {
             manifests: BTreeMap::new(),
             shared_at: Some(SystemTime::UNIX_EPOCH),
@@ -113,6 +116,7 @@ impl CopyTotals {
             let is_complete = image.complete.contains(&manifest);
             // A manifest without a platform has its digest in place of the platform's name.
             if is_complete && platform != manifest.to_string() {
+                // This lists the platform, and counts no keeper for it.
                 self.platform_keepers.entry(platform.clone()).or_default();
             }
             // A client may have fetched a platform's manifest without its layers. If an inventory
@@ -127,6 +131,7 @@ impl CopyTotals {
     }
 }
 
+/// The totals of each image, by its name and the digest of its manifest or index.
 type Totals = BTreeMap<(ImageName, Digest), CopyTotals>;
 
 /// Lists images.
@@ -267,9 +272,11 @@ impl Lister<'_> {
 /// tag's target, or a platform of an index.
 fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     // A tag may have moved to an image that no node has. That image gets no line if an inventory
-    // still lists the tag, because the forecast on the line of the earlier image covers the move.
+    // still lists the tag, because the forecast on the line of the tag's previous image covers the
+    // move.
     let names: BTreeSet<&ImageName> = totals.keys().map(|(name, _)| name).collect();
     pulled.retain(|image| image.has_root || !names.contains(&image.name));
+    // The names by digest that another line already covers.
     let mut included = BTreeSet::new();
     let mut include = |name: &ImageName, root: Digest, platforms: &BTreeMap<Digest, String>| {
         let digests = platforms.keys().copied().chain(name.tag().map(|_| root));
@@ -295,6 +302,7 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
     }
     for ((name, root), total) in totals.iter_mut() {
         let digest_name = name.with_digest(*root);
+        // The empty scope sorts before all others.
         let first = (digest_name.clone(), Scope::for_server(""));
         let in_all_scopes = by_digest.range(first..).map(|(_, image)| image);
         for image in in_all_scopes.take_while(|image| image.name == digest_name) {
@@ -321,7 +329,7 @@ fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
         may_be_elsewhere: holdings.is_partial,
         is_found_by_digest: total.details.shared_at.is_some(),
         found_by_name: latest[name].map(|(_, digest)| digest),
-        has_earlier_holder: total.has_earlier_holder,
+        is_on_earlier_release: total.is_on_earlier_release,
     };
     totals.iter().map(image).collect()
 }

@@ -133,7 +133,8 @@ impl ImageManifest {
     }
 }
 
-/// Returns the usable entries: those in the repository, with a known digest and a size, each once.
+/// Returns the usable entries: those in the repository, with a digest of a known algorithm and a
+/// size, each once.
 fn entries(listed: impl IntoIterator<Item = ManifestEntry>) -> Vec<Descriptor> {
     let mut seen = BTreeSet::new();
     listed
@@ -152,8 +153,8 @@ fn entries(listed: impl IntoIterator<Item = ManifestEntry>) -> Vec<Descriptor> {
         .collect()
 }
 
-/// Returns whether the registry has checked that the blob is in the manifest's repository.
-/// Registries do so on push, except for *foreign* layers, which a manifest says are stored
+/// Returns whether the entry says that its blob is in the manifest's repository. Registries check
+/// that when an image is pushed. They skip *foreign* layers, which a manifest says are stored
 /// elsewhere. Trusting those would let any pusher name another repository's private blob and read
 /// it from the cache.
 pub(crate) fn is_in_repository(entry: &ManifestEntry) -> bool {
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_artifact_opens_only_an_empty_config() {
+    fn an_artifact_has_no_checked_blob_but_an_empty_config() {
         for (config, checked) in [("{}", 1), ("[]", 0)] {
             let config = format!(r#"{{"digest":"{}","size":2}}"#, sha256(config));
             let body = format!(r#"{{"config":{config},"layers":[{}]}}"#, entry('a', 1));
@@ -282,9 +283,9 @@ mod tests {
         ] {
             assert_eq!(ImageManifest::parse(content_type, schema1.as_bytes()), None);
         }
-        // A Go registry sees a foreign blob in the first, and does not see the second's blob at
-        // all.
-        let other_letters = [
+        // Go matches JSON keys in any case. So a registry in Go sees a foreign blob in the first
+        // manifest, and does not see the blob under `layers` in the second.
+        let keys_in_other_case = [
             format!(
                 r#"{{"layers":[{{"digest":"{}","size":1,"URLs":["https://x/"]}}]}}"#,
                 digest('a')
@@ -295,7 +296,7 @@ mod tests {
                 entry('b', 1)
             ),
         ];
-        for body in other_letters {
+        for body in keys_in_other_case {
             assert_eq!(ImageManifest::parse(IMAGE, body.as_bytes()), None, "{body}");
         }
         // One odd entry does not spoil the others.

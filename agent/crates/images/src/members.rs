@@ -37,6 +37,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// longer for a member's report either.
 const UPSTREAMS_DOWN_TIMEOUT: Duration = Duration::from_millis(1500);
 
+/// The longest time between two reports of an unpack's state. They serve as a keepalive.
+const PROGRESS_INTERVAL: Duration = times::BACKOFF;
+
 /// The request that follows `Open::Images`, the first frame of a stream about images. Variants are
 /// only ever added at the end. The crate `darter_facts` sends four of them with an enum of its own,
 /// whose variants must have the same positions.
@@ -64,8 +67,8 @@ pub(crate) enum ImageRequest {
     /// reply is `false` if the home's configuration does not set `unpack` for the repository.
     Announce(UnpackPlan),
     /// Tells the receiver that a rolling update of pods to this image has begun, so that it can
-    /// unpack the image ahead of its own pull. The reply is whether the update is news to the
-    /// receiver.
+    /// unpack the image ahead of its own pull. The reply is whether the receiver's configuration
+    /// sets `unpack` for the repository, and the update is news to it.
     Ahead(UnpackPlan),
     /// Requests the upstreams that are down for the receiver. The reply is a `Vec<DownUpstream>`.
     SourcesDown,
@@ -74,7 +77,8 @@ pub(crate) enum ImageRequest {
     /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
     /// for each group of them, then `None`.
     SelectFacts(FactFilter),
-    /// Has the receiver probe an upstream. The reply is whether the upstream has responded.
+    /// Has the receiver probe an upstream. The reply is whether the upstream has responded, and
+    /// `false` if the receiver cannot tell.
     Probe(ProbeRequest),
     /// Gives the receiver the keys with which credentials were hashed under the cluster's former
     /// secrets (see `darter_facts::store::keys`). The reply is `true`.
@@ -92,9 +96,11 @@ pub(crate) enum ImageRequest {
 pub(crate) enum KeepReply {
     /// The member has carried it out.
     Done,
-    /// The member knows of a later order, so this one is void.
+    /// This order is void. The member has a later order for the name, or a command that outranks
+    /// this rule's order, or as many later images as the rule keeps.
     Superseded,
-    /// The member has no space, or could not fetch the blobs.
+    /// The member has no space, has reached a limit of its list of orders, could not fetch the
+    /// blobs, or has another `keep` setting than the rule that the order comes from.
     Failed,
 }
 
@@ -140,13 +146,13 @@ pub(crate) async fn request_items<T: DeserializeOwned>(
     request: ImageRequest,
 ) -> Option<Vec<T>> {
     let mut stream = client.send(member, request).await?;
-    let mut images = Vec::new();
-    while images.len() < LISTED_MAX
-        && let Some(image) = stream.receive().await.ok()??
+    let mut items = Vec::new();
+    while items.len() < LISTED_MAX
+        && let Some(item) = stream.receive().await.ok()??
     {
-        images.push(image);
+        items.push(item);
     }
-    Some(images)
+    Some(items)
 }
 
 /// Sends an order, and waits for the result for as long as the member reports that it is working.
@@ -212,10 +218,10 @@ pub(crate) async fn request_unpack(
 /// Answers a request whose reply is a list, such as [`ImageRequest::List`].
 pub(crate) async fn send_list<T: Serialize + Sync>(
     mut stream: PeerStream,
-    images: Vec<T>,
+    items: Vec<T>,
 ) -> Result<(), NetError> {
-    for image in images {
-        stream.send(&Some(image)).await?;
+    for item in items {
+        stream.send(&Some(item)).await?;
     }
     stream.send_last(&None::<T>).await
 }
@@ -259,7 +265,7 @@ pub(crate) async fn send_progress(
             tokio::select! {
                 _ = states.changed() => {}
                 _ = end.changed() => {}
-                () = sleep(times::BACKOFF) => {}
+                () = sleep(PROGRESS_INTERVAL) => {}
             }
         }
     };

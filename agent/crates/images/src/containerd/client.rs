@@ -1,5 +1,7 @@
 //! The calls with which the agent unpacks layers in containerd's namespace for Kubernetes. The
 //! messages have only those fields of containerd's API that are needed here.
+//!
+//! A `Digest` that names a snapshot is the OCI chain ID of the layers in it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -65,7 +67,8 @@ impl RuntimeClient {
         Ok(first.unwrap_or_default().text.into())
     }
 
-    /// Returns the images of the containers whose image name has this path.
+    /// Returns the image names of the containers that use a repository whose path ends in `path`,
+    /// such as `team/app`, on any registry.
     pub(crate) async fn container_images(&self, path: &str) -> io::Result<Vec<String>> {
         let text = format!("image~=\"/{path}[:@]\"");
         let method = "containers.v1.Containers/List";
@@ -361,7 +364,8 @@ struct SnapshotRequest {
     snapshotter: String,
     #[prost(string, tag = "2")]
     name: String,
-    /// The parent of a prepared snapshot, or the key that is committed.
+    /// The parent of a prepared snapshot, or the key that is committed. It is empty for `Stat`, and
+    /// for a bottom layer.
     #[prost(string, tag = "3")]
     source: String,
 }

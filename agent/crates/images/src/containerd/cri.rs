@@ -1,4 +1,5 @@
-//! The image service of Kubernetes' container runtime interface (CRI), which CRI-O has too.
+//! The image service of Kubernetes' container runtime interface (CRI), which both containerd and
+//! CRI-O implement.
 
 use std::io;
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! The health check that the images which this node keeps (see `keep`) could be served during an
 //! outage. A *gap* is a reason that an image could not.
 //!
-//! A node that keeps an image gets a copy of its facts, and hears whenever the registry deletes the
-//! image or refuses a client that it has served. The node therefore asks the other members only
-//! about images for which its own facts are not enough.
+//! A node that keeps an image gets a copy of its facts, and hears when a member finds that the
+//! registry has deleted the image or refuses a client that had a grant. The node therefore asks the
+//! other members only about images for which its own facts are not enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -91,6 +91,9 @@ impl KeptWatch<'_> {
     }
 }
 
+/// Describes a kept image for the forecast. This node has all of it, so nothing is missing, and a
+/// search is assumed to find it. The platforms' names stay empty, because the health check does not
+/// show them.
 fn to_located_image(image: Image) -> Option<LocatedImage> {
     let root = image.root()?.digest;
     Some(LocatedImage {
@@ -105,7 +108,7 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
         may_be_elsewhere: false,
         is_found_by_digest: true,
         found_by_name: Some(root),
-        has_earlier_holder: false,
+        is_on_earlier_release: false,
     })
 }
 

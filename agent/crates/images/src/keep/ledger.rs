@@ -19,7 +19,8 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// The number of images that a rule keeps per repository: the latest, and four to roll back to.
+/// The number of images that a rule keeps per repository: the latest, and four to roll back to. It
+/// also limits the signatures and the like that are kept without their image.
 pub(super) const BY_RULE_MAX: usize = 5;
 
 /// The number of signatures and other attachments that a rule keeps per repository.
@@ -53,7 +54,8 @@ impl KeepLedger {
         saved::write(FILE, directory, &self.orders.values().collect::<Vec<_>>()).await
     }
 
-    /// Updates rule-based orders to the number of `copies` that the rules now require.
+    /// Updates rule-based orders to the number of `copies` that the rules now require, and removes
+    /// them where that is zero.
     pub(super) fn apply_rules(&mut self, copies: impl Fn(&ImageName) -> u8) {
         self.orders
             .retain(|name, order| !order.is_by_rule || copies(name) > 0);
@@ -79,6 +81,7 @@ impl KeepLedger {
             self.remove_oldest(|order| order.copies == 0);
         }
         match self.orders.get(&name) {
+            // The order was the oldest, and one of the limits above has removed it.
             None => KeepReply::Superseded,
             Some(order)
                 if self.orders.len() > ORDERS_MAX || order.image.contents.len() > CONTENTS_MAX =>
@@ -118,22 +121,22 @@ impl KeepLedger {
     /// A few attachments may be kept without their image, because clients check a signature before
     /// they pull, so the signature arrives first.
     fn trim(&mut self, repository: &str) {
-        let is_own = |order: &KeepOrder| order.image.name.repository() == repository;
+        let is_in_repository = |order: &KeepOrder| order.image.name.repository() == repository;
         let subject = |order: &KeepOrder| subject_of(&order.image.name);
-        let is_by_rule_here = |order: &KeepOrder| order.is_by_rule && is_own(order);
+        let is_by_this_rule = |order: &KeepOrder| order.is_by_rule && is_in_repository(order);
         self.limit(BY_RULE_MAX, |order| {
-            is_by_rule_here(order) && subject(order).is_none()
+            is_by_this_rule(order) && subject(order).is_none()
         });
-        let contents = self.active().filter(|order| is_own(order));
+        let contents = self.active().filter(|order| is_in_repository(order));
         let contents = contents.flat_map(|order| &order.image.contents);
         let kept: BTreeSet<Digest> = contents.map(|item| item.digest).collect();
         let is_orphan =
             |order: &KeepOrder| subject(order).is_some_and(|digest| !kept.contains(&digest));
         self.limit(BY_RULE_MAX, |order| {
-            is_by_rule_here(order) && is_orphan(order)
+            is_by_this_rule(order) && is_orphan(order)
         });
         self.limit(ATTACHMENTS_MAX, |order| {
-            is_by_rule_here(order) && subject(order).is_some()
+            is_by_this_rule(order) && subject(order).is_some()
         });
     }
 
@@ -164,24 +167,29 @@ pub(super) fn subject_of(name: &ImageName) -> Option<Digest> {
 }
 
 /// Makes up a tag in the form that [`subject_of`] parses, for the untagged manifest with the digest
-/// `own`. `subject` is the digest of the image that the manifest's field of that name refers to.
-pub(super) fn attachment_name(name: &ImageName, subject: Digest, own: Digest) -> Option<ImageName> {
+/// `attachment`. `subject` is the digest of the image that the manifest's field of that name refers
+/// to.
+pub(super) fn attachment_name(
+    name: &ImageName,
+    subject: Digest,
+    attachment: Digest,
+) -> Option<ImageName> {
     let algorithm = subject.algorithm();
     let hex = subject.hex();
-    let own = own.hex();
-    let tag = format!("{algorithm}-{hex}.{}", &own[..12]);
+    let attachment = attachment.hex();
+    let tag = format!("{algorithm}-{hex}.{}", &attachment[..12]);
     ImageName::new(name.registry(), name.path(), &tag)
 }
 
-/// Returns whether [`attachment_name`] has made up this name for the manifest `own`.
-pub(crate) fn is_attachment_name(name: &ImageName, own: Digest) -> bool {
+/// Returns whether [`attachment_name`] has made up this name for the manifest `attachment`.
+pub(crate) fn is_attachment_name(name: &ImageName, attachment: Digest) -> bool {
     let Some((prefix, _)) = name.tag().and_then(|tag| tag.split_once('.')) else {
         return false;
     };
     let Ok(subject) = prefix.replacen('-', ":", 1).parse() else {
         return false;
     };
-    attachment_name(name, subject, own).as_ref() == Some(name)
+    attachment_name(name, subject, attachment).as_ref() == Some(name)
 }
 
 /// Merges `new` into `existing`. Returns `None` if `existing` supersedes `new`.
@@ -296,7 +304,7 @@ mod tests {
 
     #[tokio::test]
     #[allow(clippy::unwrap_used)]
-    async fn an_earlier_release_reads_the_file_and_a_damaged_one_is_set_aside() {
+    async fn an_older_agent_reads_the_file_and_a_damaged_one_is_set_aside() {
         let directory = tempfile::tempdir().unwrap();
         let order = by_rule("r/a:1", 5, &[1]);
         let directory = directory.path();
@@ -307,7 +315,8 @@ mod tests {
         assert_eq!(KeepLedger::read(directory), ledger);
         let bytes = std::fs::read(&file).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(vec![order]));
-        // Without its last line, a file could pass for one of version 0.
+        // A file ends in a line with its version and checksum, which version 0 lacks. A truncated
+        // file must not pass for one of version 0.
         for length in [bytes.len() - 1, bytes.len() - 25, 3] {
             std::fs::write(&file, &bytes[..length]).unwrap();
             assert_eq!(KeepLedger::read(directory), KeepLedger::default());

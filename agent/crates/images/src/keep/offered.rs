@@ -10,8 +10,8 @@ use darter_tracker::Digest;
 use super::ledger::{BY_RULE_MAX, subject_of};
 use crate::image::{Image, ImageName};
 
-/// How often the keepers hear that the latest image is still in use. A *use* is anything that
-/// advances the image's `named_at`, such as a pull in which the registry confirms its tag again.
+/// How often the keepers hear that an image is still in use. A *use* is anything that advances the
+/// image's `named_at`, such as a pull in which the registry confirms its tag again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The images that have been offered, by name and root manifest.
@@ -24,7 +24,8 @@ pub(super) struct Offered {
 #[derive(Clone, Copy)]
 struct LastOffer {
     named_at: SystemTime,
-    contents: usize,
+    /// The number of its manifests and blobs, which grows when it gains a platform.
+    content_count: usize,
 }
 
 impl Offered {
@@ -34,7 +35,7 @@ impl Offered {
 
     /// Takes this node's images, latest first. Returns those that are new, have gained a platform
     /// or have been used again. Attachments, such as signatures, come last, so that their images
-    /// are kept before them.
+    /// are kept before them. `subject_of` returns `Some` only for an attachment.
     pub(super) fn update(&mut self, mut images: Vec<Image>) -> Vec<Image> {
         images.sort_by_key(|image| subject_of(&image.name).is_some());
         let before = std::mem::take(&mut self.images);
@@ -50,6 +51,7 @@ impl Offered {
         images.retain(|image| {
             let times = times.get(image.name.repository());
             let times = times.map_or(&[][..], Vec::as_slice);
+            // A rule keeps only a repository's latest images, so older ones are not offered.
             let is_too_old = times
                 .get(BY_RULE_MAX)
                 .is_some_and(|time| image.named_at < *time);
@@ -58,7 +60,7 @@ impl Offered {
             }
             let current = LastOffer {
                 named_at: image.named_at,
-                contents: image.contents.len(),
+                content_count: image.contents.len(),
             };
             let is_up_to_date = |last: &LastOffer| {
                 // The keepers drop the oldest images first, so they must hear when a new use makes
@@ -66,7 +68,7 @@ impl Offered {
                 let has_overtaken = times
                     .iter()
                     .any(|time| last.named_at < *time && *time < current.named_at);
-                last.contents >= current.contents
+                last.content_count >= current.content_count
                     && current.named_at < last.named_at + REFRESH_INTERVAL
                     && !has_overtaken
             };

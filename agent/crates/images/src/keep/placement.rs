@@ -8,8 +8,8 @@ use darter_tracker::Role;
 /// Ranks *seeds* first, which are the agents whose role is to store blobs for the others. Takes one
 /// node from each zone before a second from any.
 ///
-/// The rank depends on the address, because a member's ID changes with each restart. All images of
-/// a repository get the same ranking of nodes, because they share layers.
+/// The rank depends on the member's address (`peer`), because a member's ID changes with each
+/// restart. All images of a repository get the same ranking of nodes, because they share layers.
 pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let weight = |member: &Member| {
@@ -37,12 +37,13 @@ mod tests {
 
     use super::*;
 
-    /// Twelve members in three zones; the first one is a seed.
-    fn members(run: u8) -> impl DoubleEndedIterator<Item = Member> {
+    /// Twelve members in three zones; the first one is a seed. Another `id_offset` gives them new
+    /// IDs, as a restart does.
+    fn members(id_offset: u8) -> impl DoubleEndedIterator<Item = Member> {
         (0..12).map(move |number: u8| {
             let address = SocketAddr::from(([10, 0, 0, number], 1));
             let role = if number == 0 { Role::Seed } else { Role::Node };
-            let id = NodeId::from_bytes([number + run; 16]);
+            let id = NodeId::from_bytes([number + id_offset; 16]);
             Member {
                 id,
                 gossip: address,
