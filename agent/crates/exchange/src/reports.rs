@@ -39,7 +39,7 @@ const PROBED_MEMBERS_MAX: usize = 3;
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How many rounds must fail before this node counts as cut off. Gossip removes a dead member
-/// sooner, so dead peers alone do not cause that.
+/// sooner, so dead peers alone do not make this node count as cut off.
 const PROBE_ROUNDS_MIN: usize = 4;
 
 /// How long an operator's command waits for members that restart.
@@ -52,7 +52,7 @@ type Replies = Arc<[(Member, ReportReply)]>;
 pub struct MemberReports {
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
-    /// When the last round of requests ended, and its replies. It is locked during a round.
+    /// When the last round of requests ended, and its replies. The lock is held while a round runs.
     last_round: Mutex<Option<(Instant, Replies)>>,
     is_cut_off: AtomicBool,
     departures: std::sync::Mutex<Departures>,
@@ -80,15 +80,16 @@ impl MemberReports {
         if let Some((_, replies)) = last_round.as_ref().filter(|(ended, _)| *ended > called_at) {
             return replies.clone();
         }
-        let slots = self.departures().by_address().into_values();
-        let requests = slots.map(|(member, due)| self.ask_member_or_successor(member, due));
+        let latest = self.departures().by_address().into_values();
+        let requests = latest.map(|(member, due)| self.ask_member_or_successor(member, due));
         let replies: Vec<_> = members::ask_many(requests).collect().await;
         let replies: Replies = replies.into_iter().flatten().collect();
         *last_round = Some((Instant::now(), replies.clone()));
         replies
     }
 
-    /// Asks all peers what they have recorded about `what`; see [`Open::Why`].
+    /// Asks all peers what they have recorded about `what`, which names an image, a file or a
+    /// model. Each reply is JSON; see [`Open::Why`].
     pub async fn ask_why(&self, what: &str) -> Vec<(Member, MemberResponse<String>)> {
         let roster = self.roster.borrow().clone();
         let ask = |member: Member| async move {
@@ -100,8 +101,8 @@ impl MemberReports {
         members::ask_many(requests).collect().await
     }
 
-    /// Asks all peers how many bytes they have received from other zones. Earlier releases do not
-    /// count them, and are missing from the result.
+    /// Asks all peers how many bytes they have received from other zones. A peer is missing from
+    /// the result if it does not reply, or if its release does not count them.
     pub async fn cross_zone_bytes(&self) -> BTreeMap<NodeId, u64> {
         let roster = self.roster.borrow().clone();
         let ask = |member: Member| async move {
@@ -136,7 +137,8 @@ impl MemberReports {
         self.departures().is_hot_restart_in_progress()
     }
 
-    /// Waits until no successor is expected, and returns the members.
+    /// Waits until no successor is expected, but at most for `RESTART_MAX`, and returns the
+    /// members.
     pub async fn wait_for_successors(&self) -> Arc<Roster> {
         let next_replaced = || {
             self.departures()
@@ -153,8 +155,8 @@ impl MemberReports {
         self.roster.borrow().clone()
     }
 
-    /// Waits for the successor of a member that has failed a command. Returns `None` if the member
-    /// is still running, or if no successor joins in time.
+    /// Waits for the successor of a member at which an operator's command has failed. Returns
+    /// `None` if the member is still running, or if no successor joins in time.
     pub async fn wait_for_successor(&self, member: Member) -> Option<Member> {
         let called_at = Instant::now();
         let has_left = self.has_left_by(member, called_at + REPLY_TIMEOUT).await;
@@ -181,6 +183,7 @@ impl MemberReports {
     pub async fn monitor_reachability(&self, tracker: &GossipTracker) {
         let mut reachability = tracker.reachability.clone();
         while reachability.changed().await.is_ok() {
+            // In the default state, no member has failed since the last response from any member.
             if reachability.borrow_and_update().isolation == Isolation::default() {
                 continue;
             }
@@ -218,6 +221,7 @@ impl MemberReports {
     /// Asks a member for its report, or asks its successor if the member leaves meanwhile.
     ///
     /// `due` is set if the member has already left, and says until when its successor is expected.
+    /// Returns `None` if the member has left and no successor joins in time.
     async fn ask_member_or_successor(
         &self,
         member: Member,
@@ -227,7 +231,8 @@ impl MemberReports {
             let asked_at = Instant::now();
             let reply = self.ask(member).await;
             // A member that sends no report may be restarting. Gossip has until this deadline to
-            // show that the member has left.
+            // show that the member has left. A member that has closed the stream without a reply
+            // gets no extra time.
             let deadline = match reply {
                 MemberResponse::Replied(_) => return Some((member, reply)),
                 MemberResponse::Unsupported => asked_at,

@@ -42,6 +42,7 @@ struct Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct TraceIds {
     trace: [u8; 16],
+    /// The id of the root span, which covers the whole pull.
     pull: [u8; 8],
 }
 

@@ -7,8 +7,8 @@ use std::sync::Mutex;
 use darter_common::lock::lock;
 use serde::{Deserialize, Serialize};
 
-/// The limit on the peers that are counted separately. Bytes from further peers are not attributed.
-/// Clusters are smaller than this.
+/// The limit on the peers that are counted. Bytes from further peers are left out. Clusters are
+/// smaller than this.
 const PEERS_MAX: usize = 16_384;
 
 /// The bytes of pieces received from each peer, keyed by the address on which it serves pieces.

@@ -1,5 +1,5 @@
-//! Serves the streams that other members open: pieces, sessions, and calls to this node in its role
-//! as a home.
+//! Serves the streams that other members open: turns, pieces, sessions, calls to this node in its
+//! role as a home, and other requests, such as an operator's commands.
 //!
 //! `serve` accepts the streams, `turns` offers turns, and `piece` sends pieces. [`requests`] passes
 //! the peers' requests to the node's loop, which makes the decisions.

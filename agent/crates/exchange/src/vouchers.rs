@@ -5,8 +5,8 @@
 //! *midstate*. Midstates are internal states of SHA-256 within a piece, with which a receiver
 //! hashes the piece's sections in parallel.
 //!
-//! This node sends a piece only with the voucher that the piece came with, or after it has checked
-//! the piece's proof itself. The sender of an invalid piece is therefore always to blame.
+//! This node sends a piece only with a valid voucher that covers it, or after it has checked the
+//! piece's proof itself. The sender of an invalid piece is therefore always to blame.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -26,15 +26,15 @@ const CLAIMS_MAX: usize = 8192;
 /// The valid vouchers that this node has lately received or signed.
 pub(crate) struct Vouchers {
     keys: Arc<ClusterKeys>,
-    node: Arc<NodeKey>,
+    node_key: Arc<NodeKey>,
     by_claim: LruTable<Claim, Arc<Voucher>, CLAIMS_MAX>,
 }
 
 impl Vouchers {
-    pub(crate) fn new(keys: Arc<ClusterKeys>, node: Arc<NodeKey>) -> Self {
+    pub(crate) fn new(keys: Arc<ClusterKeys>, node_key: Arc<NodeKey>) -> Self {
         Self {
             keys,
-            node,
+            node_key,
             by_claim: LruTable::default(),
         }
     }
@@ -48,27 +48,27 @@ impl Vouchers {
         mut headers: Vec<(PieceIndex, PieceProof, Shortcuts)>,
         mut bytes: Bytes,
     ) -> Result<Vec<(PieceIndex, PieceProof, HashedBytes)>, &'static str> {
-        let mut sent = Vec::new();
+        let mut received = Vec::new();
         for (_, _, shortcuts) in &mut headers {
-            sent.extend(take(&mut shortcuts.vouchers).into_iter().map(Arc::new));
+            received.extend(take(&mut shortcuts.vouchers).into_iter().map(Arc::new));
         }
-        if sent.len() > headers.len() {
+        if received.len() > headers.len() {
             return Err("more vouchers than pieces");
         }
-        for voucher in &sent {
+        for voucher in &received {
             self.verify_and_remember(voucher)?;
         }
         let check = |(piece, proof, shortcuts): (PieceIndex, PieceProof, Shortcuts)| {
             let bytes = bytes.split_to(geometry.piece_length(piece) as usize);
             let guarantor = |boundary_states| {
                 let claim = Claim::new(task, geometry, piece, &proof, boundary_states);
-                let voucher = sent
+                let voucher = received
                     .iter()
                     .find(|voucher| voucher.claims.contains(&claim))?;
                 Some(voucher.signer.node())
             };
-            let starts = shortcuts.midstates.as_deref();
-            let bytes = HashedBytes::received(task, &proof, bytes, starts, guarantor);
+            let midstates = shortcuts.midstates.as_deref();
+            let bytes = HashedBytes::received(task, &proof, bytes, midstates, guarantor);
             if bytes.digest() != proof.digest {
                 return Err("the bytes do not match their digest");
             }
@@ -139,14 +139,15 @@ impl<'a> BatchVouchers<'a> {
         midstates: Option<&PieceMidstates>,
     ) -> Result<Option<Voucher>, StoreError> {
         let Self { known, blob, .. } = &*self;
-        let me = self.known.node.signer();
+        let me = self.known.node_key.signer();
         let task = blob.task();
         let geometry = blob.geometry();
-        let plain = Claim::new(task, geometry, piece, proof, None);
+        let without_midstates = Claim::new(task, geometry, piece, proof, None);
         let with_midstates = midstates
             .map(|states| Claim::new(task, geometry, piece, proof, Some(states.boundary_states())));
         let mut voucher = with_midstates.and_then(|claim| known.by_claim.get(&claim));
         if voucher.is_none() {
+            // A piece that was accepted by its midstates alone must now match its proof's digest.
             blob.confirm(piece, proof, bytes).await?;
             // A new claim that covers the midstates lets each receiver check the piece by its
             // midstates alone, without also computing the digest in its proof. If another member
@@ -155,9 +156,12 @@ impl<'a> BatchVouchers<'a> {
             // an existing voucher without midstates is used.
             let is_holder = blob.status() == BlobStatus::Complete;
             if with_midstates.is_none() || (!is_holder && proof.signer != me) {
-                voucher = known.by_claim.get(&plain);
+                voucher = known.by_claim.get(&without_midstates);
             }
         }
+        // If the receiver accepts no vouchers, another member's voucher cannot take the blame for
+        // the proof, so this node checks the proof below. Its own voucher shows that it has already
+        // done so.
         if let Some(voucher) = voucher.filter(|voucher| self.are_wanted || voucher.signer == me) {
             let is_new = self.previous.replace(voucher.clone()).as_ref() != Some(&voucher);
             return Ok(is_new.then(|| Voucher::clone(&voucher)));
@@ -166,7 +170,7 @@ impl<'a> BatchVouchers<'a> {
             verify_piece(&known.keys, task, geometry, piece, proof)
                 .map_err(|_| StoreError::NotHeld { piece })?;
         }
-        self.unsigned.push(with_midstates.unwrap_or(plain));
+        self.unsigned.push(with_midstates.unwrap_or(without_midstates));
         Ok(None)
     }
 
@@ -176,7 +180,7 @@ impl<'a> BatchVouchers<'a> {
         if claims.is_empty() {
             return None;
         }
-        let voucher = Voucher::sign(&self.known.node, claims);
+        let voucher = Voucher::sign(&self.known.node_key, claims);
         self.known.remember(&Arc::new(voucher.clone()));
         Some(voucher)
     }

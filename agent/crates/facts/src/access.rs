@@ -16,7 +16,8 @@
 //!
 //! A grant to credentials lasts for the setting `login_ttl` if the operator has set it, and
 //! otherwise for the other duration in its row. "Unknown credentials" are those that a client has
-//! exchanged for its token without the agent.
+//! exchanged for its token without the agent. A grant to a token is also limited like one to
+//! credentials for the repository, but lasts at least a minute.
 //!
 //! A refusal ends all earlier grants of the refused client.
 
@@ -75,17 +76,18 @@ pub struct CredentialName {
     pub at_server: Option<Grantee>,
 }
 
-/// The kinds of grant that cover some content.
+/// The kinds of grant that cover some content, besides the grants for [`AccessRequest::images`].
 #[derive(Clone, Debug)]
 pub enum RequiredGrant {
-    /// Only a grant for the whole repository covers it. Blobs and a model hub's listings of files
-    /// need this.
+    /// A grant for the whole repository covers it, and one for its manifests does not. Blobs and a
+    /// model hub's listings of files need this.
     Repository,
     /// A grant for the whole repository covers it, and so does one for its manifests.
     Manifests,
     /// Only a grant for one of these classes of a hub's files covers it. A class is a group of
     /// files that one grant covers. A grant for the repository is not enough, because a gated model
-    /// shows its listing to clients that may not read its weights.
+    /// shows its listing to clients that may not read its weights. The path of a single file counts
+    /// as a class too.
     FileClasses(Vec<String>),
 }
 
@@ -146,6 +148,7 @@ pub fn may_serve(
     {
         return Err(NotServed::for_missing(content));
     }
+    // A registry may block the GET of a manifest that a HEAD still confirms.
     if let Some(manifest) = content.and_then(Fact::manifest)
         && let get = facts.get(&request.scope, &Subject::manifest_get(manifest.digest))
         && get.is_withdrawn()
@@ -177,13 +180,13 @@ impl AccessRequest {
     /// Returns the subjects of all grants that [`may_serve`] may read in the repository's scope.
     #[must_use]
     pub fn grant_subjects(&self) -> Vec<Subject> {
-        let own_names = || self.names().map(|name| name.in_repository);
+        let client_names = || self.names().map(|name| name.in_repository);
         let mut subjects = Vec::new();
-        for grantee in Grantee::ANONYMOUS.into_iter().chain(own_names()) {
+        for grantee in Grantee::ANONYMOUS.into_iter().chain(client_names()) {
             subjects.push(Subject::Access(grantee));
             subjects.extend(self.needs.class_subjects(grantee));
         }
-        for grantee in own_names() {
+        for grantee in client_names() {
             subjects.extend(self.image_subjects(grantee));
         }
         subjects

@@ -41,7 +41,8 @@ pub(crate) const MANIFEST_GET: &str = "GET ";
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Scope {
-    /// `scheme://host:port`. It is empty for images that no registry has served.
+    /// `scheme://host:port`. It is empty for images that no registry has served, and for the texts
+    /// that this node keeps for itself without a server.
     pub server: String,
     /// The repository's name there. It is empty for the server itself.
     pub repository: String,
@@ -83,7 +84,7 @@ impl Grantee {
     /// Returns the value to store in a grant for an image. `self` must be the grantee that stands
     /// for the password in the server's scope, which differs from its grantee in each repository.
     /// The value links the two, and so lets a member end the grant when the password is rejected,
-    /// without knowing that password.
+    /// without knowing that password. Returns `None` unless `self` is a [`Self::Credentials`].
     #[must_use]
     pub fn as_grant_owner(self) -> Option<FactValue> {
         match self {
@@ -99,7 +100,8 @@ pub fn credentials_key(secret: &[u8]) -> [u8; 32] {
     blake3::derive_key("darter login v1", secret)
 }
 
-/// A result of [`credentials_key`], with the time at which a member last started with its secret.
+/// A result of [`credentials_key`], with a time at which a member started with its secret. The time
+/// decides which key is the oldest.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedCredentialsKey {
     pub(crate) key: [u8; 32],
@@ -115,7 +117,8 @@ impl std::fmt::Debug for UsedCredentialsKey {
 /// An authentication scheme with which clients sign in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SignInScheme {
-    /// They do not sign in.
+    /// They do not sign in. In a server's scope, this also stands for clients that have fetched
+    /// their token without the agent.
     Open,
     /// They send their password.
     Basic,
@@ -264,9 +267,9 @@ impl Subject {
         match self {
             Self::Name | Self::File(_) => false,
             // Nodes look for a hub's listing or description while another node is still fetching
-            // it. The home then asks all members, finds nothing, and reuses that result for a
-            // while. Unless the home is sent the fact, it would go on answering that nobody has the
-            // fact.
+            // it. The scope's first home then asks all members, finds nothing, and reuses that
+            // result for a while. Unless the home is sent the fact, it would go on answering that
+            // nobody has the fact.
             Self::Document(_) if self.is_hub_metadata() => true,
             Self::Document(_) => self.possessed_blob().is_some(),
             _ => !matches!(self.grantee(), Some(Grantee::Token(_))),
@@ -285,7 +288,8 @@ pub enum FactValue {
     Manifest(ResolvedTag),
     /// A blob and its length.
     Blob(Digest, u64),
-    /// A name or a commit.
+    /// A text whose meaning depends on the subject, such as a repository's name, a commit,
+    /// [`SHORT_LIVED`], or the result of [`Grantee::as_grant_owner`].
     Text(String),
     /// A response without its body.
     Response(Box<SavedResponse>),
@@ -412,8 +416,8 @@ impl Fact {
         }
     }
 
-    /// Moves any time that lies in the future to just before `now`. Such a fact would otherwise
-    /// override every later response.
+    /// Moves any time that lies more than [`CLOCK_TOLERANCE`] in the future to just before `now`.
+    /// Such a fact would otherwise override every later response.
     pub(crate) fn clamp_times(&mut self, now: WallTime) {
         self.map_times(|time| {
             if time.since(now) > CLOCK_TOLERANCE {
@@ -522,7 +526,8 @@ pub struct FactRequest {
     pub(crate) purpose: FactPurpose,
     pub(crate) scope: Scope,
     pub(crate) facts: SentFacts,
-    /// The number of other members that the sender knows.
+    /// The number of other members that the sender knows. A home that has just started waits
+    /// briefly until it knows as many, before it runs a survey.
     pub(crate) members: usize,
 }
 
@@ -531,7 +536,7 @@ pub struct FactRequest {
 pub struct FactReply {
     pub(crate) facts: SentFacts,
     /// Whether every member has replied, if the request was a [`FactPurpose::Survey`]. It is `true`
-    /// for other requests.
+    /// for other requests. This release sends the field, but does not read it.
     pub(crate) is_complete: bool,
 }
 

@@ -53,7 +53,7 @@ impl FactFilter {
     }
 
     /// Returns whether a fact about this subject may matter when `darter images` predicts what an
-    /// outage would do to the filter's images.
+    /// outage would do to the filter's images. The caller tests the name of the fact's repository.
     pub(crate) fn passes(&self, subject: &Subject) -> bool {
         match subject {
             // The prediction is for a new node, which would not have another node's token.
@@ -63,9 +63,11 @@ impl FactFilter {
             }
             Subject::Manifest(digest) => self.has(&digest.to_string()),
             Subject::Name => true,
+            // This is a `Subject::manifest_get`, which records whether the manifest is blocked.
             Subject::Realm(text) => text
                 .strip_prefix(MANIFEST_GET)
                 .is_some_and(|digest| self.has(digest)),
+            // The words include no digests of layers, so every proof of possession passes.
             _ => subject.possessed_blob().is_some(),
         }
     }

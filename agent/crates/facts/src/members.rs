@@ -118,7 +118,8 @@ impl MemberClient {
     }
 
     /// Returns all members, in the order in which they rank as the home of `name` by rendezvous
-    /// hashing. `name` is any text, such as a repository. `None` is this node.
+    /// hashing. `name` is any text, such as a repository. `None` is this node. The list is empty
+    /// for an agent without a secret.
     pub fn homes(&self, name: &str) -> Vec<Option<Member>> {
         let Some(roster) = self.roster() else {
             return Vec::new();
@@ -159,7 +160,7 @@ impl MemberClient {
         stream.receive().await.ok()?
     }
 
-    /// Sends a request whose reply is a `bool`.
+    /// Sends a request whose reply is a `bool`. Returns that reply, or `None` if there is none.
     pub async fn tell(&self, member: Member, request: impl Serialize + Sync) -> Option<bool> {
         self.send(member, request).await?.receive().await.ok()?
     }

@@ -16,14 +16,15 @@ use tokio::time::timeout;
 pub use crate::members::ProbeRequest;
 use crate::members::{MemberClient, MemberRequest};
 
-/// The number of members that are asked. One is not enough: it may be rate-limited too, or run a
-/// release without this request.
+/// The number of members that are asked. One is not enough: that member may be rate-limited too, or
+/// run a release without this request.
 const ASKED_MAX: usize = 5;
 
-/// How long they have for their probes.
+/// How long the members have for their probes.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Probes an upstream from this node, and returns whether it responds.
+/// Probes an upstream from this node, and returns whether it responds. `None` means that this node
+/// cannot tell.
 type Probe = dyn Fn(ProbeRequest) -> BoxFuture<'static, Option<bool>> + Send + Sync;
 
 /// Requests probes from other members, and serves their requests.
@@ -49,8 +50,8 @@ impl PeerProbes {
         self.probe.get_or_init(|| Box::new(probe));
     }
 
-    /// Returns whether the upstream responds to another member. A node that has left its cluster
-    /// cannot ask, and returns `true`. The outage then stays unconfirmed, so that
+    /// Returns whether the upstream responds to any of a few random members. A node that has left
+    /// its cluster cannot ask, and returns `true`. The outage then stays unconfirmed, so that
     /// `when_registry_down: allow`, which serves clients without a grant, does not apply.
     pub async fn is_up_for_any_member(&self, request: &ProbeRequest) -> bool {
         let members = self
@@ -66,7 +67,8 @@ impl PeerProbes {
         timeout(TIMEOUT, is_up).await.unwrap_or_default() || self.members.has_left()
     }
 
-    /// Returns whether there are other members, and the upstream responds to none that is asked.
+    /// Returns whether there are other members, and the upstream responds to none that is asked. A
+    /// member that does not reply counts as one to which the upstream does not respond.
     pub async fn is_down_for_members(&self, request: &ProbeRequest) -> bool {
         !self.members.others().is_empty() && !self.is_up_for_any_member(request).await
     }

@@ -3,9 +3,9 @@
 //!
 //! Any server can list a digest, so each repository of such a registry has a task of its own for a
 //! blob. But a runtime never requests a layer that it already has from another repository, and the
-//! second repository's task then stays empty. A *proof of possession* closes the gap: it is the
-//! fact that the repository has shown that it has the blob's bytes. In an outage, the repository's
-//! clients may then read the blob from other tasks with the same content.
+//! second repository's task then stays empty. A *proof of possession*, here a *proof* for short,
+//! closes the gap: it is the fact that the repository has shown that it has the blob's bytes. In an
+//! outage, the repository's clients may then read the blob from other tasks with the same content.
 //!
 //! `proxy::registry::possession` gets the proofs. This module does no IO.
 
@@ -14,7 +14,7 @@ use darter_tracker::{Digest, TaskId};
 use crate::fact::{Fact, FactValue, Scope};
 
 /// The domain separator of the tasks. It goes into the tasks' IDs, which name files in the cache,
-/// so it must not change.
+/// so it must not change. A registry "that nobody named" is an untrusted one.
 const CONTEXT: &str = "darter: a repository of a registry that nobody named";
 
 /// The most tasks of other repositories that one proof names. The oldest is dropped.
@@ -34,8 +34,8 @@ pub fn claimed_task(digest: Digest, hasher: &blake3::Hasher) -> Option<TaskId> {
     }
 }
 
-/// Returns a task for a digest that no other repository shares. `context` is the hash's domain
-/// separator.
+/// Returns a repository's task for a digest. No other repository shares that task. `context` is the
+/// hash's domain separator. Returns `None` for a SHA-512 digest.
 #[must_use]
 pub fn scoped_task(context: &str, repository: &Scope, digest: Digest) -> Option<TaskId> {
     let mut hasher = blake3::Hasher::new_derive_key(context);
@@ -43,14 +43,15 @@ pub fn scoped_task(context: &str, repository: &Scope, digest: Digest) -> Option<
     claimed_task(digest, &hasher)
 }
 
-/// Returns the repository's own task for a blob or manifest.
+/// Returns the repository's own task for a blob or manifest, or `None` for a SHA-512 digest.
 #[must_use]
 pub fn own_task(repository: &Scope, digest: Digest) -> Option<TaskId> {
     scoped_task(CONTEXT, repository, digest)
 }
 
-/// Returns the tasks from which a repository's clients may read a blob in an outage, the most
-/// likely first. `proof` is the fact about [`Subject::possession`], which may be empty.
+/// Returns the tasks from which a repository's clients may read a blob in an outage, beginning with
+/// the one that is most likely to have the bytes. `proof` is the fact about
+/// [`Subject::possession`], which may be empty.
 ///
 /// [`Subject::possession`]: crate::fact::Subject::possession
 #[must_use]
@@ -65,11 +66,13 @@ pub fn readable_tasks(repository: &Scope, digest: Digest, proof: &Fact) -> Vec<T
     tasks
 }
 
-/// Returns the value of a proof that names `other_task`, and the tasks of the `earlier` proof.
-/// Nodes may have got the blob from different repositories, and each copy should count.
+/// Returns the value for a new proof. It names `other_task`, which is another repository's task
+/// with the blob, and the tasks of `earlier`, the proof that it replaces. Nodes may have got the
+/// blob from different repositories, and each copy should count.
 #[must_use]
 pub fn proof_value(digest: Digest, earlier: &Fact, other_task: Option<TaskId>) -> FactValue {
     let mut tasks = other_tasks(digest, earlier).unwrap_or_default();
+    // `TaskId::blob(digest)` is not stored, because `readable_tasks` adds it for every proof.
     if let Some(task) = other_task
         && task != TaskId::blob(digest)
         && !tasks.contains(&task)
@@ -86,6 +89,7 @@ fn other_tasks(digest: Digest, proof: &Fact) -> Option<Vec<TaskId>> {
     let FactValue::Text(names) = proof.value()? else {
         return None;
     };
+    // Each name is a task's ID in the form of a digest, from which `TaskId::blob` restores the ID.
     let tasks = names
         .split(' ')
         .filter_map(|name| name.parse().ok())
@@ -121,12 +125,12 @@ mod tests {
     #[test]
     fn only_a_proof_opens_the_tasks_of_others() {
         let readable = |proof: &Fact| readable_tasks(&repository("web"), DIGEST, proof);
-        let shared = TaskId::blob(DIGEST);
+        let trusted = TaskId::blob(DIGEST);
         let none = Fact::default();
         assert_eq!(readable(&none), [task("web")]);
-        assert_eq!(readable(&prove(&none, None)), [task("web"), shared]);
+        assert_eq!(readable(&prove(&none, None)), [task("web"), trusted]);
         let proof = prove(&none, Some(task("api")));
-        assert_eq!(readable(&proof), [task("api"), task("web"), shared]);
+        assert_eq!(readable(&proof), [task("api"), task("web"), trusted]);
         assert_eq!(prove(&proof, Some(task("api"))).value(), proof.value());
     }
 
@@ -138,6 +142,7 @@ mod tests {
         }
         let other_content = own_task(&repository("api"), Digest::Sha256([8; 32]));
         let proof = prove(&proof, other_content);
+        // The task of the other content is ignored, but has taken one of the four places.
         assert_eq!(other_tasks(DIGEST, &proof).unwrap(), [5, 4, 3].map(task));
     }
 }

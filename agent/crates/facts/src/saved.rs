@@ -9,8 +9,8 @@ use darter_store::SavedFile;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// Reads a value, whose encoding all versions of the file share. A missing or unreadable file
-/// yields the default.
+/// Reads a value. The file's version is ignored, so all versions must encode the value alike. A
+/// missing or unreadable file yields the default.
 pub fn read<T: DeserializeOwned + Default>(file: SavedFile, directory: &Path) -> T {
     let parse = |_, body: &[u8]| {
         let (value, rest) = postcard::take_from_bytes(body).ok()?;

@@ -2,7 +2,7 @@
 //! only source of tags, digests, media types and grants.
 //!
 //! Each fact belongs to a *scope*, which is a repository or a whole server. Two members, the
-//! scope's *homes*, get a copy of it.
+//! scope's *homes*, get a copy of most facts (see [`Subject::is_replicated`]).
 //!
 //! `table` holds the facts in memory, and this file saves them. `exchange` replicates them, and
 //! finds the newest among the members. `collect` fetches those of many images at once. `keys` keeps
@@ -86,7 +86,7 @@ pub struct FactStore {
     has_unpublished: Notify,
     /// Announces manifests to the subscribers of [`Self::served`].
     served: broadcast::Sender<(Scope, ResolvedTag)>,
-    /// Receives every new fact, once a hot restart has begun.
+    /// Receives every fact that this agent learns first-hand, once a hot restart has begun.
     successor: OnceLock<mpsc::Sender<Vec<u8>>>,
 }
 
@@ -178,7 +178,8 @@ impl FactStore {
     }
 
     /// Fetches the cluster's newest facts about `content`, and those that `may_serve` needs for
-    /// `request`.
+    /// `request`. If the first subject of `content` is a manifest, that includes whether the
+    /// registry blocks it.
     pub async fn fetch_for_access(&self, request: &AccessRequest, mut content: Vec<Subject>) {
         if let Some(&Subject::Manifest(digest)) = content.first() {
             content.push(Subject::manifest_get(digest));
@@ -316,8 +317,8 @@ impl FactStore {
         lock(&self.unpublished).pop_first()
     }
 
-    /// Keeps the facts within their limits. `held` returns the digests of this node's content.
-    /// Never returns.
+    /// Keeps the facts within their limits. `held` returns the digests of the blobs and manifests
+    /// that this node has. Never returns.
     pub async fn trim<F: Future<Output = BTreeSet<Digest>>>(&self, held: impl Fn() -> F) {
         loop {
             let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.filled.notified()).await;
@@ -349,7 +350,8 @@ impl FactStore {
         }
     }
 
-    /// Writes the file, and returns its length.
+    /// Writes the file, and returns its length. A store without a directory writes nothing, and
+    /// returns 0.
     pub async fn save(&self) -> usize {
         let body = encode(lock(&self.exchange.table).scopes());
         let (Some(directory), Ok(body)) = (&self.directory, body) else {

@@ -1,4 +1,6 @@
-//! Reads a range from the upstream without storing it, when the cache cannot deliver it.
+//! Reads a range from the upstream without storing it, when the cache cannot deliver it. A client
+//! is waiting for these bytes, so they are fetched with `fetch_urgent`, which does not queue behind
+//! the runs of pulls.
 
 use std::ops::Range;
 use std::sync::Arc;

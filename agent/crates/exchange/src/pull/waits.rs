@@ -1,8 +1,8 @@
 //! What a pull has spent its time waiting for, so that `darter why` can say why it was slow.
 //!
 //! Peers and the upstream deliver at the same time, so their shares of the bytes do not show which
-//! of them has delayed the client. `task::waiting` therefore samples where the next piece that the
-//! client needs is to come from.
+//! of them has delayed the client. `pull::task::waiting` therefore samples where the next piece
+//! that the client needs is to come from.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -11,9 +11,9 @@ use futures_util::stream::{self, BoxStream, Fuse};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 
-/// The number of extra bytes, just before the withheld end, that are held back as keepalives. One
-/// of them is sent every [`times::GONE`] during the check, which keeps a client from timing out for
-/// over two hours.
+/// The number of extra bytes, just before the withheld end, that are held back as keepalives.
+/// During the check, one of them is sent every two seconds ([`times::GONE`]), so that the client
+/// does not time out. They last for over two hours.
 const TRICKLED_BYTES: u64 = 4096;
 
 type Chunks<E> = BoxStream<'static, Result<Bytes, E>>;
@@ -45,7 +45,8 @@ pub(super) fn withhold_last_chunk<E: Send + 'static>(chunks: Chunks<E>) -> Chunk
 }
 
 /// Passes on the end of `chunks` only once they have ended without an error. The end is the last
-/// `end_bytes` of `length`, or without a `length` the last chunk.
+/// `end_bytes` of `length`, or without a `length` the last chunk. With a `length`, the
+/// [`TRICKLED_BYTES`] before the end are held back too.
 pub(super) fn withhold_end<E: Send + 'static>(
     chunks: Chunks<E>,
     length: Option<u64>,
@@ -53,7 +54,7 @@ pub(super) fn withhold_end<E: Send + 'static>(
 ) -> Chunks<E> {
     let state = Withholding {
         chunks: chunks.fuse(),
-        free_bytes: length.map(|length| length.saturating_sub(end_bytes + TRICKLED_BYTES)),
+        passable_bytes: length.map(|length| length.saturating_sub(end_bytes + TRICKLED_BYTES)),
         end_bytes,
         withheld: Bytes::new(),
     };
@@ -65,8 +66,9 @@ pub(super) fn withhold_end<E: Send + 'static>(
 
 struct Withholding<E> {
     chunks: Fuse<Chunks<E>>,
-    /// The number of bytes that may still pass at once, if the length is known.
-    free_bytes: Option<u64>,
+    /// The number of bytes that may still pass without waiting for the check. It is `None` if the
+    /// length is unknown, and the latest chunk is then withheld.
+    passable_bytes: Option<u64>,
     end_bytes: u64,
     withheld: Bytes,
 }
@@ -76,7 +78,7 @@ impl<E> Withholding<E> {
         loop {
             let next = self.chunks.try_next();
             let can_trickle =
-                self.free_bytes.is_some() && self.withheld.len() as u64 > self.end_bytes;
+                self.passable_bytes.is_some() && self.withheld.len() as u64 > self.end_bytes;
             let next = if can_trickle {
                 match timeout(times::GONE, next).await {
                     Ok(next) => next?,
@@ -98,12 +100,12 @@ impl<E> Withholding<E> {
 
     /// Takes the next chunk, and returns the bytes that may pass now.
     fn add(&mut self, mut bytes: Bytes) -> Bytes {
-        match &mut self.free_bytes {
+        match &mut self.passable_bytes {
             _ if bytes.is_empty() => bytes,
             None => std::mem::replace(&mut self.withheld, bytes),
-            Some(free_bytes) => {
-                let released = bytes.split_to((*free_bytes).min(bytes.len() as u64) as usize);
-                *free_bytes -= released.len() as u64;
+            Some(passable_bytes) => {
+                let released = bytes.split_to((*passable_bytes).min(bytes.len() as u64) as usize);
+                *passable_bytes -= released.len() as u64;
                 if !bytes.is_empty() {
                     self.withheld = [&self.withheld[..], &bytes].concat().into();
                 }
@@ -117,8 +119,8 @@ impl<E> Withholding<E> {
 mod tests {
     use super::*;
 
-    const WITHHELD_BYTES: u64 = 128 << 10;
-    const END_BYTES: usize = (WITHHELD_BYTES + TRICKLED_BYTES) as usize;
+    const END_BYTES: u64 = 128 << 10;
+    const WITHHELD_BYTES: usize = (END_BYTES + TRICKLED_BYTES) as usize;
 
     /// Returns the chunks that pass and the error, if `check` follows `bytes`.
     async fn read(
@@ -129,19 +131,19 @@ mod tests {
         let chunks = Vec::from_iter(bytes.chunks(chunk_bytes).map(Bytes::copy_from_slice));
         let chunks = stream::iter(chunks).map(Ok).chain(stream::once(check));
         let length = Some(bytes.len() as u64);
-        withhold_end(chunks.boxed(), length, WITHHELD_BYTES)
+        withhold_end(chunks.boxed(), length, END_BYTES)
             .collect()
             .await
     }
 
     #[tokio::test]
     async fn the_end_passes_only_after_the_check() {
-        for length in [0, 1, END_BYTES, END_BYTES + 1, 3 * END_BYTES] {
+        for length in [0, 1, WITHHELD_BYTES, WITHHELD_BYTES + 1, 3 * WITHHELD_BYTES] {
             let bytes = Vec::from_iter((0..length).map(|at| (at % 251) as u8));
-            for chunk_bytes in [1000, END_BYTES, 1 << 20] {
+            for chunk_bytes in [1000, WITHHELD_BYTES, 1 << 20] {
                 for (check, expected) in [
                     (Ok(Bytes::new()), length),
-                    (Err(()), length.saturating_sub(END_BYTES)),
+                    (Err(()), length.saturating_sub(WITHHELD_BYTES)),
                 ] {
                     let read = read(&bytes, chunk_bytes, std::future::ready(check.clone())).await;
                     assert_eq!(read.contains(&Err(())), check.is_err());
@@ -155,10 +157,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_slow_check_lets_out_single_bytes_but_not_the_end() {
         let check = async {
+            // Any delay will do that outlasts the keepalives "c" and "d".
             tokio::time::sleep(times::LONGEST_WAIT).await;
             Err(())
         };
-        let bytes = [&b"cd"[..], &[0; WITHHELD_BYTES as usize]].concat();
+        let bytes = [&b"cd"[..], &[0; END_BYTES as usize]].concat();
         let expected = [Ok(Bytes::from("c")), Ok(Bytes::from("d")), Err(())];
         assert_eq!(read(&bytes, 1000, check).await, expected);
     }

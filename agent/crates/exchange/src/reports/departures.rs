@@ -26,7 +26,7 @@ pub(super) struct Departures {
     /// The members that have left, each with the time of its departure, oldest first.
     left: VecDeque<(Member, Instant)>,
     /// When the latest successor joined.
-    succeeded_at: Option<Instant>,
+    successor_joined_at: Option<Instant>,
 }
 
 impl Departures {
@@ -34,7 +34,7 @@ impl Departures {
         Self {
             roster,
             left: VecDeque::new(),
-            succeeded_at: None,
+            successor_joined_at: None,
         }
     }
 
@@ -54,7 +54,7 @@ impl Departures {
             self.recent()
                 .any(|(departed, _)| departed.gossip == new.gossip)
         }) {
-            self.succeeded_at = Some(Instant::now());
+            self.successor_joined_at = Some(Instant::now());
         }
         self.roster = roster;
     }
@@ -66,7 +66,7 @@ impl Departures {
     /// Returns whether a successor is expected, or has joined too recently to have announced its
     /// content.
     pub(super) fn is_hot_restart_in_progress(&self) -> bool {
-        self.succeeded_at
+        self.successor_joined_at
             .is_some_and(|joined| joined.elapsed() < ANNOUNCE_TIME)
             || self.by_address().values().any(|(_, due)| due.is_some())
     }

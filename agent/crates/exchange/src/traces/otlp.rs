@@ -164,10 +164,10 @@ pub(super) fn export(node: &TraceResource, spans: &[Span]) -> Value {
 fn span(span: &Span) -> Value {
     let operation = &span.operation;
     let started_at = span.ended_at.checked_sub(operation.duration);
-    let pull = hex(&span.ids.pull);
+    let root_id = hex(&span.ids.pull);
     let mut encoded = json!({
         "traceId": hex(&span.ids.trace),
-        "spanId": span.child_id.map_or_else(|| pull.clone(), |id| hex(&id)),
+        "spanId": span.child_id.map_or_else(|| root_id.clone(), |id| hex(&id)),
         "name": operation.name,
         "kind": match operation.kind {
             SpanKind::Internal => 1,
@@ -179,7 +179,7 @@ fn span(span: &Span) -> Value {
         "attributes": attributes(&operation.attributes),
     });
     if span.child_id.is_some() {
-        encoded["parentSpanId"] = pull.into();
+        encoded["parentSpanId"] = root_id.into();
     }
     if let Some(error) = &operation.error {
         encoded["status"] = json!({"code": 2, "message": error});

@@ -45,9 +45,10 @@ impl Uploader {
             // burst.
             pieces.count = 1;
         }
-        let take = |reply| PeerRequest::UseTurn(peer, task, ticket, pieces, reply);
-        // If the node's loop has ended, the peer is told that this node is busy.
-        let permit = match self.node.ask(take).await.unwrap_or(Err(None)) {
+        let use_turn = |reply| PeerRequest::UseTurn(peer, task, ticket, pieces, reply);
+        // A refusal of `None` means that this node is busy. The peer is told the same if the node's
+        // loop has ended.
+        let permit = match self.node.ask(use_turn).await.unwrap_or(Err(None)) {
             Ok(permit) => permit,
             Err(None) => return with_member_timeout(stream.send_last(&PieceReply::Busy)).await,
             Err(Some(_)) => {
@@ -69,8 +70,9 @@ impl Uploader {
         sent.map(drop)
     }
 
-    /// Waits for an upload slot, then sends the pieces. Returns how long their delivery took, or
-    /// `None` if the node cancelled the upload or a piece could not be read.
+    /// Waits until the limit on parallel uploads has a free *slot*, and `started` yields the
+    /// pieces. Then sends them. Returns how long their delivery took, or `None` if the node
+    /// cancelled the upload or a piece could not be read.
     async fn send_pieces(
         &self,
         peer: NodeId,
@@ -83,6 +85,7 @@ impl Uploader {
             match timeout(times::SIGN_OF_LIFE, &mut started).await {
                 Ok(Ok(pieces)) => break pieces,
                 Ok(Err(_)) => return Ok(None),
+                // This keepalive stops the peer from counting this node as silent.
                 Err(_) => stream.send(&PieceReply::Queued).await?,
             }
         };
@@ -155,6 +158,7 @@ impl Uploader {
     ) -> Result<(PieceProof, Shortcuts, Bytes), StoreError> {
         let (proof, bytes) = blob.read_piece(piece).await?;
         let keys = &self.pulls.context.keys;
+        // After a rotation of the cluster's secret, a stored proof may need a new signature.
         let proof = keys.renew_proof(blob.task(), blob.geometry(), piece, proof);
         let midstates = OptionFuture::from(with_midstates.then(|| blob.midstates(piece)));
         let midstates = midstates.await.flatten();

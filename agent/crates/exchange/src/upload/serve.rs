@@ -166,6 +166,7 @@ impl Uploader {
             }
             Open::Why(what) => stream.send_last(&(self.responders.why)(what).await).await,
             Open::Images => (self.responders.images)(peer, stream).await,
+            // The peer sends a notice about wrong bytes.
             Open::Damage(notice) => {
                 let reply = crate::pull::handle_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
@@ -178,6 +179,7 @@ impl Uploader {
                 piece,
                 ticket,
             } => {
+                // This request cannot ask for midstates or vouchers, hence the `None`.
                 let pieces = batch::single(piece);
                 self.serve_pieces(peer, task, TurnTicket(ticket), pieces, None, stream)
                     .await
@@ -201,8 +203,8 @@ impl Uploader {
         }
     }
 
-    /// Serves a session that a peer has opened. A running pull takes the stream over. Otherwise
-    /// this node only offers its stored pieces.
+    /// Serves a session that a peer has opened. A running pull takes the stream over, or declines
+    /// the session. Otherwise this node only offers its stored pieces.
     async fn session(
         &self,
         peer: NodeId,
@@ -216,14 +218,15 @@ impl Uploader {
         // This node is not pulling the task, so it gets no further pieces, and the list in its
         // offer is final.
         let (mut sender, mut receiver) = stream.split();
-        let serving = ours.have.is_some();
+        let has_pieces = ours.have.is_some();
         sender.send(&SessionFrame::Offer(ours)).await?;
-        if serving {
+        // `Finished` tells the peer that this node still serves the offered pieces.
+        if has_pieces {
             sender.send(&SessionFrame::Finished).await?;
         }
         sender.finish();
-        // The stream stays open until the peer finishes or falls silent. Its other frames are
-        // ignored.
+        // The stream stays open until the peer finishes, or sends no frame for 30 seconds
+        // (`FORGET_AFTER`). Its other frames are ignored.
         while let Ok(frame) =
             tokio::time::timeout(times::FORGET_AFTER, receiver.receive::<SessionFrame>()).await
         {

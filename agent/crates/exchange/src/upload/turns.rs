@@ -14,8 +14,8 @@ use super::Uploader;
 use super::requests::{PeerRequest, QueuedTurn};
 use crate::members::with_member_timeout;
 
-/// How many of a stream's latest turns are released when the stream ends. Older turns have been
-/// used or have expired.
+/// How many of a stream's latest turns are given back for other peers when the stream ends. Older
+/// turns have been used or have expired.
 const RECENT_TURNS: usize = 5;
 
 /// A stream on which a peer requests turns for one task. The stream is closed if the peer stops
@@ -33,6 +33,7 @@ struct TurnServer<'a> {
 
 impl Uploader {
     /// Serves a stream of requests for turns. When it ends, its unused turns go to other peers.
+    /// `holds` is the number of pieces that the peer has.
     pub(super) async fn serve_turns(
         &self,
         peer: NodeId,
@@ -60,7 +61,8 @@ impl Uploader {
 }
 
 impl TurnServer<'_> {
-    /// Offers one turn for each request. `holds` is the number of pieces that the peer has.
+    /// Offers one turn for each request. Each request updates `holds`, the number of pieces that
+    /// the peer has.
     async fn run(&mut self, mut holds: u32) -> Result<(), NetError> {
         let node = &self.uploader.node;
         loop {
@@ -69,7 +71,8 @@ impl TurnServer<'_> {
             let turn = match asked.await.unwrap_or(Err(None)) {
                 Ok(turn) => turn,
                 Err(refusal) => {
-                    // Earlier offers remain valid until they expire.
+                    // The turns that were already offered are not given back, so the peer may still
+                    // use them until they expire.
                     self.recent.clear();
                     // A refusal of `None` means that this node is busy.
                     let reply = match refusal {
@@ -89,7 +92,7 @@ impl TurnServer<'_> {
             };
             with_member_timeout(self.sender.send(&offer)).await?;
             holds = loop {
-                // Close the stream if the peer sends no further frame in time.
+                // Close the stream if the peer sends no further frame within two seconds (`GONE`).
                 match timeout(times::GONE, self.receiver.receive()).await {
                     Ok(Ok(Some(TurnFrame::Again { holds }))) => break holds,
                     Ok(Ok(Some(TurnFrame::Pass))) => {
@@ -109,7 +112,8 @@ impl TurnServer<'_> {
     async fn wait_for_turn(&mut self, turn: QueuedTurn) -> Result<Option<TurnReply>, NetError> {
         let TurnTicket(ticket) = turn.ticket;
         let mut offered = std::pin::pin!(wait_for_offer(self.uploader, turn));
-        // The transport's count of what it has sent to the peer, and when that last grew.
+        // The number of QUIC packets sent to the peer, and when the peer was last sent a packet or
+        // a keepalive.
         let mut last_traffic = None;
         loop {
             tokio::select! {
@@ -126,6 +130,7 @@ impl TurnServer<'_> {
             // there was none, so one keepalive covers all streams of that peer.
             let count = self.transport.sent(self.peer);
             let now = Instant::now();
+            // On the first pass, the wait has already lasted one `PULSE`.
             let (before, since) = last_traffic.get_or_insert((count, now - times::PULSE));
             if std::mem::replace(before, count) < count {
                 *since = now;
@@ -137,7 +142,8 @@ impl TurnServer<'_> {
     }
 }
 
-/// Waits for a turn and returns the piece to suggest, or `None` if the node has cancelled the turn.
+/// Waits for a turn. Returns `None` if the node has cancelled the turn, and otherwise the piece to
+/// suggest, if there is one.
 ///
 /// At this node's upload rate limit, the turn is delayed instead of the piece. The peer can then
 /// use other members in the meantime.

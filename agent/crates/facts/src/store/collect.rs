@@ -69,7 +69,8 @@ impl FactStore {
         collected
     }
 
-    /// Replies to [`MemberRequest::SelectFacts`].
+    /// Replies to [`MemberRequest::SelectFacts`]. Each frame has facts of one scope, and a frame
+    /// with `None` ends the reply.
     pub async fn send_selected(
         &self,
         mut stream: PeerStream,
@@ -85,7 +86,8 @@ impl FactStore {
         stream.send_last(&None::<()>).await
     }
 
-    /// Returns this node's facts that pass the filter, in groups that fit into a frame.
+    /// Returns this node's facts that pass the filter, in groups that fit into a frame. The scopes
+    /// of whole servers are searched whatever repositories the filter names.
     fn select(&self, filter: &FactFilter) -> Vec<(Scope, Facts)> {
         let mut selected = Vec::new();
         for (scope, facts) in lock(&self.exchange.table).scopes() {

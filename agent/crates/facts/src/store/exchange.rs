@@ -1,10 +1,11 @@
 //! Exchanges facts with the other members.
 //!
 //! A fact stays with the node that has learnt it, and the two homes of its *scope*, which is a
-//! repository or a server, get a copy. A fact that invalidates an earlier one goes to all members.
+//! repository or a server, get a copy of most facts (see `Subject::is_replicated`). A fact that
+//! invalidates an earlier one goes to all members.
 //!
-//! Finding a fact does not depend on those copies. In an outage, the scope's home runs a *survey*:
-//! it asks all members, and shares the result among concurrent requests.
+//! Finding a fact does not depend on those copies. In an outage, the scope's first home runs a
+//! *survey*: it asks all members, and shares the result among concurrent requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
@@ -74,7 +75,7 @@ pub(super) struct FactChange {
     pub(super) after: Fact,
 }
 
-/// This node's facts, and the members that have others.
+/// This node's facts, and the client for the members that have further facts.
 pub(super) struct FactExchange {
     pub(super) table: Mutex<FactTable>,
     /// Notified when the table changes.
@@ -118,6 +119,7 @@ impl FactExchange {
 
     /// Fetches the cluster's newest facts about `subjects`, which must fit into one message.
     pub(super) async fn fetch(&self, scope: &Scope, mut subjects: Vec<Subject>) {
+        // No table stores a fact whose subject is this long.
         subjects.retain(|subject| text_bytes(scope, subject, &Fact::default()) <= TEXT_BYTES_MAX);
         if let Some(Some(home)) = self.homes(scope).first() {
             let own = self.local_facts(scope, subjects.clone());
@@ -158,7 +160,8 @@ impl FactExchange {
         let mut replies = join_all(copies).await.into_iter().flatten();
         // Many nodes may learn of the same change. Each compares the change with what the first
         // home knew before. Only the first of those nodes finds a difference, and so only that node
-        // tells all members.
+        // tells all members. If this node is the first home, `before` already has what that home
+        // knew. If the first home has not replied, the reply of the second is used.
         if homes.first().is_some_and(Option::is_some) {
             let known = replies.next().into_iter().flatten();
             before.extend(known.filter(|(_, fact)| !fact.is_empty()));
@@ -228,12 +231,13 @@ impl FactExchange {
     /// Converts the times of a request's facts to this node's clock.
     ///
     /// An old timestamp may mean a slow clock or a delayed request, and only a round trip to the
-    /// sender tells which. If the round trip fails, the doubt is settled against access. No value
-    /// is made newer, and no *withdrawal* older, which is the fact that an upstream has deleted or
-    /// refused something.
+    /// sender tells which. If the round trip fails, the times are chosen so that they grant no
+    /// extra access: no value is made newer, and no withdrawal older.
     async fn receive(&self, sender: NodeId, scope: &Scope, mut facts: SentFacts) -> Facts {
         let now = WallTime::now();
         if facts.has_times() && facts.offset(now, now) != ClockOffset::default() {
+            // A comparison of no facts is the round trip. A slower one than `CLOCK_TOLERANCE` would
+            // measure the offset too roughly.
             if let Some(roster) = self.members.roster()
                 && let Some(sender) = roster.members.get(&sender)
                 && let reply = self.ask(*sender, FactPurpose::Compare, scope, &[])
@@ -268,7 +272,8 @@ impl FactExchange {
             .cloned()
             .collect();
         {
-            // Any room in the message goes to the subjects of requests that wait for the lock.
+            // Any room in the message goes to the subjects of requests that wait for the lock. If
+            // `due` is empty, no message is sent.
             let mut wanted = lock(&surveys.wanted);
             wanted.retain(|subject| is_due(subject) && !subjects.contains(subject));
             while (1..MESSAGE_FACTS_MAX).contains(&due.len())
@@ -349,6 +354,7 @@ impl FactExchange {
 /// would.
 fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
     match (subject, before.value()) {
+        // A witness is only a blob with which access is tested, and no client is served from it.
         (Subject::Witness, _) => false,
         // A hub's description of a model has counters that change with every request. The
         // description belongs to a revision, such as a branch, and the revision's own fact says

@@ -21,8 +21,8 @@ struct LateFact {
 }
 
 impl FactStore {
-    /// Returns a channel with every fact from now on, encoded for [`Self::add_late`]. Only the
-    /// channel of the first call gets any.
+    /// Returns a channel with every fact that this agent learns first-hand from now on, encoded for
+    /// [`Self::add_late`]. Only the channel of the first call gets any.
     pub fn late_facts(&self) -> mpsc::Receiver<Vec<u8>> {
         let (sender, facts) = mpsc::channel(QUEUE_MAX);
         self.successor.get_or_init(|| sender);

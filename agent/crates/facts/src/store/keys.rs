@@ -61,7 +61,7 @@ struct KeyFile {
 /// This node's own key, and the credentials keys of the secrets that its cluster has used.
 pub struct LastingKeys {
     own: [u8; 32],
-    /// The newest comes first.
+    /// The credentials keys: that of the present secret first, and then the others, newest first.
     used: watch::Sender<Vec<UsedCredentialsKey>>,
     secrets: Vec<Redacted<Vec<u8>>>,
     /// `None` keeps the keys in memory only.
@@ -91,8 +91,8 @@ impl LastingKeys {
         let mut copies = file.iter().flat_map(|file| &file.credentials_keys);
         let stored = copies.find_map(|copy| secrets.iter().find_map(|secret| unseal(secret, copy)));
         // Only the first secret's key is added. A further secret may be the one that the rotation
-        // is about to introduce. The added keys are passed on, and that secret's key must not reach
-        // a member that has only the present secret.
+        // is about to introduce. Keys are passed on to other members, and that secret's key must
+        // not reach a member that has only the present secret.
         let present = secrets.first().map(|secret| UsedCredentialsKey {
             key: credentials_key(secret.expose()),
             used_at: WallTime::now(),
@@ -123,12 +123,14 @@ impl LastingKeys {
     pub fn learn(&self, keys: Vec<UsedCredentialsKey>) {
         self.used.send_if_modified(|used| {
             let before = used.clone();
+            // `open` passes the key of the present secret besides a full list of stored keys.
             for mut new in keys.into_iter().take(CREDENTIALS_KEYS_MAX + 1) {
                 if used.iter().all(|known| known.key != new.key) {
                     new.used_at = new.used_at.min(WallTime::now());
                     used.push(new);
                 }
             }
+            // The key of the present secret sorts first, so it is never forgotten.
             used.sort_by_key(|key| (!self.is_of_present_secret(key), Reverse(key.used_at)));
             used.truncate(CREDENTIALS_KEYS_MAX);
             *used != before
@@ -164,8 +166,8 @@ impl LastingKeys {
             == Some(used.key)
     }
 
-    /// Returns the file's content, with one encrypted copy of the credentials keys for each current
-    /// secret.
+    /// Returns the file's content, with one encrypted copy of the credentials keys for each
+    /// configured secret.
     fn encode(&self) -> Vec<u8> {
         let used = self.used.borrow();
         let copies = self.secrets.iter().filter_map(|secret| seal(secret, &used));
@@ -243,10 +245,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_keys_are_kept_and_only_a_current_secret_opens_them() {
+    fn the_newest_keys_are_kept_and_only_a_configured_secret_opens_them() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |lines: &[u8]| {
-            let secrets = Vec::from_iter(lines.iter().map(|byte| Redacted::new(vec![*byte])));
+        let open = |secrets: &[u8]| {
+            let secrets = Vec::from_iter(secrets.iter().map(|byte| Redacted::new(vec![*byte])));
             LastingKeys::open(directory.path(), &secrets)
         };
         let own = *open(&[0]).own();
@@ -257,8 +259,8 @@ mod tests {
         let newest = Vec::from_iter((1..=13).rev().map(|byte| credentials_key(&[byte])));
         assert_eq!(open(&[13]).credentials_keys(), newest);
 
-        let retired = open(&[12]);
-        assert_eq!(retired.credentials_keys(), [credentials_key(&[12])]);
-        assert_eq!(*retired.own(), own);
+        let outdated = open(&[12]);
+        assert_eq!(outdated.credentials_keys(), [credentials_key(&[12])]);
+        assert_eq!(*outdated.own(), own);
     }
 }

@@ -122,7 +122,7 @@ impl FactTable {
     pub(super) fn expire(&mut self, credentials_ttl: Option<Duration>, now: WallTime) -> bool {
         let before = self.bytes;
         let subjects = self.scopes.values().flat_map(BTreeMap::keys);
-        let owners: BTreeSet<Grantee> = subjects
+        let image_pullers: BTreeSet<Grantee> = subjects
             .filter(|subject| subject.pulled_image().is_some())
             .filter_map(Subject::grantee)
             .collect();
@@ -133,13 +133,14 @@ impl FactTable {
                 _ => return true,
             };
             // A refusal is kept for long, because a member that was away may bring back the grant
-            // that the refusal has ended.
+            // that the refusal has ended. A password's fact at a whole server is kept as long,
+            // because it has the time of any rejection.
             let records_an_end = fact.value().is_none() || subject.password(scope).is_some();
             let lifetime = match credentials_ttl {
                 Some(credentials_ttl) => credentials_ttl,
                 // A grant for a pulled image does not expire here, but in `expire_absent_images`.
                 // Its credentials need their other facts for as long as that grant exists.
-                None if owners.contains(&grantee) => Duration::MAX,
+                None if image_pullers.contains(&grantee) => Duration::MAX,
                 None if records_an_end => ABSENT_IMAGE_TTL,
                 None => CREDENTIALS_TTL,
             };
@@ -148,7 +149,8 @@ impl FactTable {
         self.bytes < before
     }
 
-    /// Removes old grants for images that this node does not have.
+    /// Removes old grants for images that this node does not have. `is_held` says whether this node
+    /// has the content with a digest.
     pub(super) fn expire_absent_images(
         &mut self,
         is_held: impl Fn(&Digest) -> bool,
@@ -204,8 +206,8 @@ impl FactTable {
                 return;
             }
             let changed_at = |subject: &Subject| self.get(&scope, subject).map(Fact::changed_at);
-            // A tag has two facts (see `crate::tag`). If the other one is older, it goes too, or it
-            // would be in force again.
+            // A tag has two facts (see `crate::tag`). If the other one is older, it is evicted too,
+            // because it would otherwise be in force again.
             if let Some(other_tag) = subject.other_tag_subject()
                 && changed_at(&other_tag) < changed_at(&subject)
             {
@@ -263,11 +265,11 @@ impl FactTable {
     /// count. The oldest goes from the first of these groups that has any:
     ///
     /// 1. refusals of clients that never had a grant;
-    /// 2. grants to tokens, and grants for a single file;
+    /// 2. grants to tokens, and grants for a single file or for manifests only;
     /// 3. grants to other credentials. These prove little, because a gated model shows its model
     ///    card to any credentials;
-    /// 4. grants to credentials that have pulled an image or may read all files;
-    /// 5. anonymous grants.
+    /// 4. grants to credentials that have pulled an image, or have a grant for a class of files;
+    /// 5. the grants and refusals of anonymous clients for the whole repository.
     fn make_room_for_grant(&mut self, scope: &Scope) {
         let facts = self.scopes.get(scope).into_iter().flatten();
         let grants = facts.take_while(|(subject, _)| subject.grantee().is_some());
@@ -307,6 +309,7 @@ impl FactTable {
             .map(|(subject, _)| subject.clone())
         {
             if let Subject::Access(grantee) = least {
+                // A refusal at the latest possible time ends all of the grantee's narrower grants.
                 self.end_narrow_grants(scope, grantee, WallTime::default().plus(Duration::MAX));
             }
             self.remove(scope, &least);
@@ -388,7 +391,7 @@ mod tests {
         blake3::hash(&number.to_le_bytes()).into()
     }
 
-    fn login(number: usize) -> Subject {
+    fn access(number: usize) -> Subject {
         Subject::Access(Grantee::Credentials(bytes(number)))
     }
 
@@ -404,18 +407,18 @@ mod tests {
     #[test]
     fn wrong_passwords_and_tokens_displace_no_grant_to_credentials() {
         let mut table = FactTable::default();
-        put(&mut table, "a", login(0), yes(1));
+        put(&mut table, "a", access(0), yes(1));
         for number in 1..2 * GRANTS_MAX {
-            put(&mut table, "a", login(number), Fact::withdrawn(at(2)));
+            put(&mut table, "a", access(number), Fact::withdrawn(at(2)));
             put(
                 &mut table,
                 "a",
                 Subject::Access(Grantee::Token(bytes(number))),
                 yes(2),
             );
-            put(&mut table, "b", login(number), yes(2));
+            put(&mut table, "b", access(number), yes(2));
         }
-        assert!(table.get(&scope("a"), &login(0)).is_some());
+        assert!(table.get(&scope("a"), &access(0)).is_some());
         assert!(
             table
                 .scopes()
@@ -425,28 +428,28 @@ mod tests {
     }
 
     #[test]
-    fn readers_of_a_card_displace_no_reader_of_all_files() {
+    fn grants_for_a_model_card_displace_no_grant_for_all_files() {
         let mut table = FactTable::default();
         let files = |number, class: &str| {
             Subject::FileAccess(Grantee::Credentials(bytes(number)), class.into())
         };
-        let member = [login(0), files(0, "files")];
-        for subject in member.clone() {
+        let full_access = [access(0), files(0, "files")];
+        for subject in full_access.clone() {
             put(&mut table, "a", subject, yes(1));
         }
         for number in 1..GRANTS_MAX + 10 {
-            put(&mut table, "a", login(number), yes(2));
+            put(&mut table, "a", access(number), yes(2));
             put(&mut table, "a", files(number, "/README.md"), yes(2));
         }
         assert!(
-            member
+            full_access
                 .iter()
                 .all(|subject| table.get(&scope("a"), subject).is_some())
         );
     }
 
     #[test]
-    fn a_flood_of_names_displaces_none_whose_content_is_held() {
+    fn a_flood_of_facts_displaces_none_whose_content_is_held() {
         let mut table = FactTable::default();
         let blob = |number| {
             let digest = Digest::Sha256(bytes(number));
@@ -476,7 +479,7 @@ mod tests {
     fn only_grants_to_credentials_expire() {
         let mut table = FactTable::default();
         for subject in [
-            login(0),
+            access(0),
             Subject::Access(Grantee::NoCredentials),
             Subject::Name,
         ] {
@@ -491,7 +494,7 @@ mod tests {
     fn pull(table: &mut FactTable, name: &str, number: usize) -> Subject {
         let grantee = Grantee::Credentials(bytes(number));
         let grant = Subject::image_access(grantee, Digest::Sha256(bytes(number)));
-        put(table, name, login(number), yes(1));
+        put(table, name, access(number), yes(1));
         let owner = Fact::confirmed(grantee.as_grant_owner().unwrap(), at(1));
         put(table, name, grant.clone(), owner);
         grant
@@ -506,7 +509,7 @@ mod tests {
         table.expire_absent_images(|digest| *digest == Digest::Sha256(bytes(0)), later);
         table.expire(None, later);
         let left: Vec<_> = table.scopes().values().flat_map(BTreeMap::keys).collect();
-        assert_eq!(left, [&login(0), &held]);
+        assert_eq!(left, [&access(0), &held]);
         table.expire(Some(7 * DAY), later);
         assert!(table.scopes().is_empty());
     }
@@ -516,10 +519,10 @@ mod tests {
         let mut table = FactTable::default();
         let rejected = ["a", "b"].map(|name| (scope(name), pull(&mut table, name, 0)));
         let other = pull(&mut table, "a", 1);
-        put(&mut table, "", login(0), Fact::withdrawn(at(2)));
+        put(&mut table, "", access(0), Fact::withdrawn(at(2)));
         for (scope, grant) in rejected {
             assert_eq!(table.get(&scope, &grant), None);
-            assert_eq!(table.get(&scope, &login(0)).unwrap().value(), None);
+            assert_eq!(table.get(&scope, &access(0)).unwrap().value(), None);
         }
         assert!(table.get(&scope("a"), &other).is_some());
     }
@@ -549,16 +552,17 @@ mod tests {
     #[test]
     fn evicting_a_tag_revives_no_older_digest() {
         let digest = |number| Digest::Sha256(bytes(number));
-        let means = |number| Fact::confirmed(FactValue::Blob(digest(number), 1), at(number as u64));
+        let resolves_to =
+            |number| Fact::confirmed(FactValue::Blob(digest(number), 1), at(number as u64));
         for older in [Subject::Tag("1".into()), Subject::NarrowTag("1".into())] {
             let mut table = FactTable::default();
             put(
                 &mut table,
                 "a",
                 older.other_tag_subject().unwrap(),
-                means(2),
+                resolves_to(2),
             );
-            put(&mut table, "a", older, means(1));
+            put(&mut table, "a", older, resolves_to(1));
             table.sizes.facts_bytes_max = table.bytes - 1;
             table.evict(|candidate| *candidate == digest(1));
             assert!(table.scopes().is_empty());
@@ -572,7 +576,7 @@ mod tests {
         let files = |grantee| Subject::FileAccess(grantee, "files".into());
         put(&mut table, "a", files(grantee), yes(1));
         put(&mut table, "a", files(Grantee::NoCredentials), yes(1));
-        put(&mut table, "a", login(0), Fact::withdrawn(at(2)));
+        put(&mut table, "a", access(0), Fact::withdrawn(at(2)));
         assert!(table.get(&scope("a"), &files(grantee)).is_none());
         assert!(
             table
