@@ -32,7 +32,7 @@ pub struct ListedCa {
     pub runtime: String,
     /// The host and port that it is trusted for.
     pub server: String,
-    /// The runtime's file.
+    /// The path of the runtime's CA file.
     pub file: PathBuf,
     /// Whether `file` is also a valid path for the agent. If so, the agent prefers the file's
     /// current contents to `pem`, provided that it can read them.
@@ -108,16 +108,16 @@ impl ImportedCas {
 /// Reads a list. A missing one is empty.
 ///
 /// # Errors
-/// Fails if the list is invalid, or if somebody other than root and the owner of its directory
-/// could have written it.
+/// Fails if the list is unreadable, too long or invalid, or if somebody other than root and the
+/// owner of its directory could have written it.
 pub fn read(path: &Path) -> Result<Vec<ListedCa>, String> {
     let Ok(meta) = path.symlink_metadata() else {
         return Ok(Vec::new());
     };
     let directory = path.with_file_name(".").metadata();
-    let is_owned =
+    let has_trusted_owner =
         meta.uid() == 0 || directory.is_ok_and(|directory| directory.uid() == meta.uid());
-    if !is_owned || meta.mode() & OTHERS_WRITE != 0 {
+    if !has_trusted_owner || meta.mode() & OTHERS_WRITE != 0 {
         return Err(format!("other users can write {}", path.display()));
     }
     serde_json::from_str(&files::text(path, FILE_BYTES_MAX)?)

@@ -19,9 +19,9 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::types::TlsIdentity;
 
-/// Returns the reasons for which clients would reject `identity` for `hosts`, and the hosts that
-/// the CA's name constraints exclude. The agent tunnels those hosts without interception. A pattern
-/// `*.suffix` is never among them.
+/// Returns the reasons for which clients would reject `identity` for `hosts`, and the *uncovered*
+/// hosts: those that the CA's name constraints exclude. The agent tunnels uncovered hosts without
+/// interception. A pattern `*.suffix` never counts as uncovered.
 pub(super) fn check(
     identity: &TlsIdentity,
     hosts: &[HostPattern],
@@ -50,11 +50,12 @@ pub(super) fn check(
             verify_name(first, name)
         };
         let Err(error) = verified else { continue };
-        // Any other error means that the test could not be made.
+        // An error from rustls counts as a rejection of the name. Any other error, such as a
+        // failure to sign the leaf, says nothing about the name constraints.
         let is_excluded = has_constraints && error.is::<rustls::Error>();
-        // Interception stays on in two cases. The CA may cover other names of a pattern than the
-        // sample. And a certificate that is no CA, and has other names, still serves clients that
-        // do not verify it.
+        // A pattern `*.suffix` stays intercepted, because the CA may cover names other than the
+        // sample. So does a host that a static certificate (one that is no CA) does not name,
+        // because that certificate still serves clients that do not verify it.
         let outcome = if is_excluded && !host.matches_subdomains {
             uncovered.push(host.clone());
             "the agent tunnels it"
@@ -76,7 +77,7 @@ fn verify_name(certificate: &CertificateDer<'_>, name: String) -> Result<(), Box
     )?)
 }
 
-/// Checks that a client that trusts the CA accepts a leaf that it signs for a name.
+/// Signs a leaf for `name` with the CA, and checks that a client that trusts the CA accepts it.
 fn verify_signed_leaf(
     identity: &TlsIdentity,
     ca: &CertificateDer<'static>,

@@ -15,7 +15,8 @@
 //! - `sources`, `repositories` and [`hold`] parse the sections `discovery`, `repositories` and
 //!   `hold`, and [`log_filter`] parses the key `log`.
 //! - `files` and `text` read referenced files, and [`imported_cas`] the runtime's CAs.
-//! - `credentials` lists those files, and [`validity`] checks the validity periods of certificates.
+//! - `credentials` lists the files with secrets and certificates, and [`validity`] checks the
+//!   validity periods of certificates.
 //! - `check` and `interception` validate values against each other, and `mistakes` warns of values
 //!   that cannot work.
 //! - `build` assembles the result, and `show` prints it.
@@ -78,7 +79,7 @@ pub use types::{
 use check::{ListenAddresses, Protocol};
 
 /// The minimum `drain`, which is the time that a stopping agent gives its clients' transfers. The
-/// agent leaves the cluster when this much of the drain remains.
+/// agent leaves the cluster at the latest when this much of the drain remains.
 pub const DRAIN_MIN: Duration = Duration::from_secs(4);
 
 /// The size limit for the configuration file, a hundred times what a long list of registries needs.
@@ -119,7 +120,8 @@ pub struct Config {
     pub rules: Vec<RuleConfig>,
     /// The hosts whose TLS the agent intercepts.
     pub hijack: HijackConfig,
-    /// The settings of individual registries.
+    /// The settings of individual registries. A registry that only `repositories` names has an
+    /// entry too.
     pub registries: BTreeMap<HostPort, RegistryConfig>,
     /// The CAs that the container runtime trusts for its registries. The agent trusts them too.
     pub imported_cas: imported_cas::ImportedCas,
@@ -132,8 +134,9 @@ pub struct Config {
     pub credential_provider: Option<CredentialProviderPaths>,
     /// The access policy while a registry is down.
     pub when_registry_down: WhenRegistryDown,
-    /// How long credentials that a registry has accepted remain valid for stale responses. `None`
-    /// selects the defaults that [`defaults`] describes.
+    /// How long credentials that a registry has accepted remain valid for stale responses: the key
+    /// `login_ttl`. `None` means without a limit for the images that they have pulled, and a day
+    /// for other content.
     pub credentials_ttl: Option<Duration>,
     /// How long a registry's response for a tag may be reused. Zero disables reuse.
     pub tag_ttl: Duration,
@@ -141,7 +144,8 @@ pub struct Config {
     pub manifest_ttl: Duration,
     /// The rule for piece sizes.
     pub piece_size: PieceSizeRule,
-    /// Thresholds and table limits. They have no key, and only tests change them.
+    /// Thresholds, such as the length from which a file is split into parts, and the limits of
+    /// tables. They have no configuration key, and only tests change them.
     pub sizes: Sizes,
     /// The verification required before bytes are sent to a client.
     pub verify: VerifyMode,
@@ -204,8 +208,8 @@ impl Config {
         self
     }
 
-    /// Like `load`, for a text that is named `file` in messages. It imports no CAs and checks no
-    /// dates.
+    /// Like `load`, for a text that is named `file` in messages. It imports no CAs, and does not
+    /// check whether certificates expire.
     ///
     /// # Errors
     /// As [`Self::load`].
@@ -264,7 +268,8 @@ impl Config {
     }
 
     /// Returns how long the hashes of credentials are stored for outages. That is zero if every
-    /// `when_registry_down` is `deny`, because nothing would use them.
+    /// `when_registry_down` is `deny`, because nothing would use them. `None` has the same meaning
+    /// as in [`Self::credentials_ttl`].
     #[must_use]
     pub fn stored_credentials_ttl(&self) -> Option<Duration> {
         let registries = self.registries.values();
@@ -283,7 +288,7 @@ impl Config {
         self.document.root.at(key).is_some()
     }
 
-    /// Returns the position at which a key was set.
+    /// Returns the position at which a key was set, or `ConfigLocation::Whole` if it was not set.
     fn location(&self, key: &str) -> ConfigLocation {
         self.document
             .root
@@ -367,10 +372,12 @@ impl Config {
         }
     }
 
-    /// Returns `hijack.hosts`, followed by each entry of `registries` that a pattern of
-    /// `hijack.hosts` matches, but does not name with its exact host and port. So a registry on
-    /// another port than 443 is intercepted only if the configuration names that port, and
-    /// `darter node configure` can install the CA for it.
+    /// Returns the entries of `hijack.hosts` that the CA may sign for, followed by each entry of
+    /// `registries` that one of them matches, but does not name with its exact host and port.
+    ///
+    /// A pattern without a port matches every port, but intercepts only 443. A registry on another
+    /// port is thus intercepted only if the configuration names that port. `darter node configure`
+    /// needs the port, because runtimes trust a CA for each port separately.
     #[must_use]
     pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
         let covered = self.hijack.covered();
@@ -379,10 +386,10 @@ impl Config {
             let port = registry.port.unwrap_or(443);
             let mut patterns = covered.iter();
             let is_matched = patterns.any(|pattern| pattern.matches(&registry.host, port));
-            let is_named = hosts.iter().any(|pattern| {
+            let is_listed = hosts.iter().any(|pattern| {
                 !pattern.matches_subdomains && pattern.intercepts(&registry.host, port)
             });
-            if is_matched && !is_named {
+            if is_matched && !is_listed {
                 hosts.push(registry.clone().into());
             }
         }
@@ -390,7 +397,7 @@ impl Config {
     }
 }
 
-/// Reads a configuration file of any supported format as text.
+/// Reads a configuration file, darter's or Dragonfly v1's, as text.
 ///
 /// # Errors
 /// Fails if the file is unreadable, too long or not text.

@@ -17,8 +17,9 @@ const DEFAULT: &str =
 /// The prefix of all of darter's modules. Filters match modules by prefix.
 const PROGRAM: &str = "darter";
 
-/// Maps each name that a filter may write after `darter_agent::` to the module that has that code.
-/// The first match wins, so a longer path precedes its parent.
+/// The *components*: names that a filter may write after `darter_agent::` although their code is in
+/// another crate, each with the module that has that code. The first match wins, so a longer path
+/// precedes its parent.
 const COMPONENTS: [(&str, &str); 18] = [
     ("net::dial", "darter_upstream::dial"),
     ("source::registry", "darter_upstream"),
@@ -77,7 +78,8 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
         .filter(|word| !word.is_empty());
     let given = words.map(directive).collect::<Result<Vec<_>, _>>()?;
     let mut directives = Vec::new();
-    if !given.iter().any(|directive| level(directive).is_some()) {
+    let has_global_level = given.iter().any(|directive| level(directive).is_some());
+    if !has_global_level {
         directives.push(DEFAULT.to_owned());
     }
     // The last directive for a module wins, so the operator's own come last.
@@ -116,7 +118,8 @@ fn for_moved_modules(directives: &[String]) -> Vec<String> {
     copies
 }
 
-/// Normalizes one directive to the library's syntax.
+/// Normalizes one directive to the syntax of `EnvFilter`. One with a span, as in `module[span]`,
+/// is passed on with only its module replaced.
 fn directive(word: &str) -> Result<String, FilterError> {
     if let Some((name, span)) = word.split_once('[') {
         return Ok(format!("{}[{span}", module(name)));
@@ -139,20 +142,20 @@ fn directive(word: &str) -> Result<String, FilterError> {
     }
 }
 
-/// Returns the real path of a module. `darter_agent` means the whole program, and `darter_agent::`
-/// can prefix any component.
+/// Returns the path under which the module `name` logs. `darter_agent` means the whole program. A
+/// name in [`COMPONENTS`] is replaced by its module, and any other name is returned unchanged.
 fn module(name: &str) -> String {
     match name.strip_prefix("darter_agent") {
         Some("") => PROGRAM.to_owned(),
-        Some(part) => {
-            let rest = |of: &str| {
-                part.strip_prefix("::")?
-                    .strip_prefix(of)
+        Some(path) => {
+            let rest = |component: &str| {
+                path.strip_prefix("::")?
+                    .strip_prefix(component)
                     .filter(|rest| rest.is_empty() || rest.starts_with("::"))
             };
             let found = COMPONENTS
                 .iter()
-                .find_map(|(part, module)| Some(format!("{module}{}", rest(part)?)));
+                .find_map(|(component, module)| Some(format!("{module}{}", rest(component)?)));
             found.unwrap_or_else(|| name.to_owned())
         }
         None => name.to_owned(),
@@ -177,7 +180,7 @@ fn level(word: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    /// The parts of a filter, in any order.
+    /// Returns the directives of a filter, sorted so that their order does not matter.
     fn parts(filter: &str) -> Vec<String> {
         let mut parts: Vec<_> = filter.split(',').map(str::to_owned).collect();
         parts.sort_unstable();
@@ -262,15 +265,15 @@ mod tests {
             ),
             ("info,my-module", "info,my-module=trace"),
         ] {
-            let theirs = EnvFilter::try_new(text).unwrap();
+            let env_filter = EnvFilter::try_new(text).unwrap();
             assert_eq!(
-                theirs.to_string(),
+                env_filter.to_string(),
                 EnvFilter::try_new(expected).unwrap().to_string(),
                 "{text}"
             );
             assert_eq!(
                 parse(text).unwrap().to_string(),
-                theirs.to_string(),
+                env_filter.to_string(),
                 "{text}"
             );
         }
@@ -282,12 +285,12 @@ mod tests {
             parts(&parse("verbose").unwrap().to_string()),
             parts(&format!("{DEFAULT},verbose=trace"))
         );
-        let suspects = |text| modules(text).collect::<Vec<_>>();
+        let typos = |text| modules(text).collect::<Vec<_>>();
         assert_eq!(
-            suspects("verbose, warn;info,debug"),
+            typos("verbose, warn;info,debug"),
             ["verbose", "warn;info"]
         );
-        assert!(suspects("warning,darter_store,some::module,foca=debug,[pull],").is_empty());
+        assert!(typos("warning,darter_store,some::module,foca=debug,[pull],").is_empty());
     }
 
     #[test]

@@ -11,6 +11,12 @@ use http::Uri;
 
 use super::Config;
 
+/// `docker.io`, which is Docker Hub's host in image names.
+const DOCKER_HUB_IMAGE_HOST: &str = DOCKER_HUB[0];
+
+/// `registry-1.docker.io`, which serves Docker Hub's API.
+const DOCKER_HUB_API_HOST: &str = DOCKER_HUB[1];
+
 /// Docker Hub's web pages.
 const DOCKER_HUB_WEBSITE: &str = "hub.docker.com";
 
@@ -51,10 +57,10 @@ pub(super) fn warnings(config: &Config) -> Vec<String> {
         let mistake = points_at_agent(config, url).or_else(|| doubled_suffix(url, suffix));
         warn(key, mistake);
     }
-    let store = config.endpoints.s3.as_ref();
+    let s3_store = config.endpoints.s3.as_ref();
     warn(
         "endpoints.s3",
-        store.and_then(|url| points_at_agent(config, url)),
+        s3_store.and_then(|url| points_at_agent(config, url)),
     );
     warnings
 }
@@ -69,7 +75,7 @@ fn not_a_registry(host: &str) -> Option<String> {
         ),
         DOCKER_HUB_WEBSITE => Some(format!(
             "{host} is a website; its registry is {}",
-            DOCKER_HUB[1]
+            DOCKER_HUB_API_HOST
         )),
         _ => None,
     }
@@ -85,10 +91,10 @@ fn missing_docker_hub_server(config: &Config) -> Option<String> {
             .iter()
             .any(|pattern| pattern.matches(host, 443))
     };
-    (is_intercepted(DOCKER_HUB[0]) && !is_intercepted(DOCKER_HUB[1])).then(|| {
+    (is_intercepted(DOCKER_HUB_IMAGE_HOST) && !is_intercepted(DOCKER_HUB_API_HOST)).then(|| {
         format!(
             "clients pull from {} at {}: add it",
-            DOCKER_HUB[0], DOCKER_HUB[1]
+            DOCKER_HUB_IMAGE_HOST, DOCKER_HUB_API_HOST
         )
     })
 }
@@ -124,7 +130,7 @@ mod tests {
     use super::*;
 
     /// Returns the warnings about a text, without reading the files that it names.
-    fn told(text: &str) -> Vec<String> {
+    fn warnings_for(text: &str) -> Vec<String> {
         let (config, _) = crate::read("f.yaml", text, std::iter::empty(), true).unwrap();
         let found = warnings(&config);
         assert!(
@@ -156,11 +162,11 @@ mod tests {
             ("registries: {_default: {}}", "name each registry"),
             (
                 "registry_mirror: {remote: 'https://hub.docker.com'}",
-                DOCKER_HUB[1],
+                DOCKER_HUB_API_HOST,
             ),
             (
                 "hijack: {cert: /c, key: /k, hosts: [docker.io]}",
-                DOCKER_HUB[1],
+                DOCKER_HUB_API_HOST,
             ),
             (
                 "repositories: {docker.io/alpine: {}}",
@@ -171,7 +177,7 @@ mod tests {
                 "docker.io/library/alpine",
             ),
         ] {
-            let told = told(text);
+            let told = warnings_for(text);
             assert!(told.len() == 1 && told[0].contains(fix), "{text}: {told:?}");
         }
     }
@@ -187,7 +193,7 @@ mod tests {
             "hijack: {cert: /c, key: /k, hosts: [docker.io, '*.docker.io']}",
             "repositories: {docker.io/*: {}, docker.io/a/*: {}, docker.io/a/b: {}, r.example/a: {}}",
         ] {
-            assert_eq!(told(text), [""; 0], "{text}");
+            assert_eq!(warnings_for(text), [""; 0], "{text}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The host names that local clients may use for this machine.
 //!
-//! A loaded web page can point its own name at 127.0.0.1 (DNS rebinding) and read the responses.
-//! Only the Host header, which carries the page's name, distinguishes its requests. Names that an
-//! attacker can control are therefore rejected.
+//! A web page in a local browser can point its own name at 127.0.0.1 (DNS rebinding) and read the
+//! agent's responses. Only the Host header, which carries the page's name, distinguishes its
+//! requests. Names that an attacker can control are therefore rejected.
 
 use std::fs;
 use std::net::IpAddr;
@@ -27,11 +27,11 @@ pub struct HostNames {
 }
 
 impl HostNames {
-    /// Combines `name`, the host name and the `extra` names.
+    /// Combines the node's name, the host name and the `extra` names of `node.host_names`.
     #[must_use]
-    pub fn new(name: &str, extra: &[HostPattern]) -> Self {
+    pub fn new(node_name: &str, extra: &[HostPattern]) -> Self {
         Self {
-            own: vec![name.to_owned(), host::name()],
+            own: vec![node_name.to_owned(), host::name()],
             extra: extra.to_vec(),
         }
     }
@@ -82,7 +82,7 @@ mod tests {
         let extra = ["mirror.example.org", "*.corp.example"].map(|name| name.parse().unwrap());
         let names = HostNames::new("node-7", &extra);
         let own = host::name();
-        for (host, ours) in [
+        for (host, is_accepted) in [
             ("127.0.0.1:15003", true),
             ("10.0.0.7", true),
             ("[::1]:15003", true),
@@ -104,7 +104,7 @@ mod tests {
             ("a b", false),
         ] {
             let headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
-            assert_eq!(names.accept_host_header(&headers), ours, "{host}");
+            assert_eq!(names.accept_host_header(&headers), is_accepted, "{host}");
         }
         assert!(names.accept_host_header(&HeaderMap::new()));
     }

@@ -89,7 +89,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
             .iter()
             .find(|(names, _)| known(names))
             .map(|(_, factor)| *factor);
-        // In systemd, a capital M means months.
+        // In systemd, a capital M means months, so it must not be taken for minutes.
         if unit == "M" {
             return Err(invalid());
         }

@@ -18,7 +18,7 @@ use super::problems::{ConfigLocation, Problem};
 use super::scalar::ParseResult;
 use super::tree::{YamlEntry, YamlNode, YamlValue};
 
-/// The largest edit distance for a suggestion.
+/// The largest edit distance at which a known name is suggested for a misspelled one.
 const DISTANCE_MAX: usize = 3;
 
 /// Reads a tree and collects its problems.
@@ -69,8 +69,8 @@ impl<'a> TreeReader<'a> {
         self.offline
     }
 
-    /// Returns the entries of a mapping from the table whose keys the operator chooses, such as
-    /// `registries`.
+    /// Returns the *named entries* of a key from the table, such as `registries`: its value is a
+    /// mapping whose keys the operator chooses.
     pub(super) fn named_entries(&mut self, path: &str) -> &'a [YamlEntry] {
         let map = self.node(path).and_then(|node| self.any_map(node, path));
         map.map_or(&[], YamlNode::entries)
@@ -105,7 +105,8 @@ impl<'a> TreeReader<'a> {
             .push(Problem::new(location.clone(), path, message));
     }
 
-    /// Parses a key from the table, or its default.
+    /// Parses a key from the table, or its default if the key is absent. Returns `None` if the
+    /// value is invalid.
     pub(super) fn value<T>(
         &mut self,
         path: &str,
@@ -118,7 +119,7 @@ impl<'a> TreeReader<'a> {
         }
     }
 
-    /// Parses a nullable key from the table, or its default.
+    /// Like [`Self::value`], but also returns `None`, without a problem, if the value is null.
     pub(super) fn nullable<T>(
         &mut self,
         path: &str,
@@ -155,7 +156,8 @@ impl<'a> TreeReader<'a> {
         }
     }
 
-    /// Parses a field of a mapping that is not in the table.
+    /// Parses the field `key`, which is not in the table, of the mapping at `path`. Returns `None`
+    /// if the field is absent, null or invalid.
     pub(super) fn field<T>(
         &mut self,
         map: &YamlNode,
@@ -245,7 +247,7 @@ impl<'a> TreeReader<'a> {
         })
     }
 
-    /// Checks that a mapping has only `known` keys and no duplicates. Null counts as empty.
+    /// Like [`Self::any_map`], but also reports each key that is not among `known`.
     pub(super) fn map<'n>(
         &mut self,
         node: &'n YamlNode,
@@ -271,8 +273,8 @@ impl<'a> TreeReader<'a> {
         Some(map)
     }
 
-    /// Checks that a node is a mapping without duplicate keys, whatever their names. Null counts as
-    /// empty.
+    /// Returns `node` if it is a mapping, whatever its keys. Null counts as empty. Duplicate keys
+    /// are reported, but the mapping is still returned.
     pub(super) fn any_map<'n>(&mut self, node: &'n YamlNode, path: &str) -> Option<&'n YamlNode> {
         if !matches!(node.value, YamlValue::Null | YamlValue::Map(_)) {
             let example_hint = example_hint(path);
@@ -303,7 +305,8 @@ impl<'a> TreeReader<'a> {
     }
 }
 
-/// Returns an example for the key at or above `path`, if the table has one.
+/// Returns the end of a message, with the table's example for the key `path`, or for the list that
+/// `path` lies in. It is empty if there is no example.
 fn example_hint(path: &str) -> String {
     let key = path.split('[').next().unwrap_or_default();
     let example = KEYS

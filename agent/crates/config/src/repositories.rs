@@ -10,8 +10,8 @@ use darter_common::image::ImageReference;
 use super::read::{TreeReader, join};
 use super::scalar;
 
-/// The most nodes that can keep one image. Each of them polls all others once a minute. `darter
-/// preheat --nodes` puts an image on more nodes.
+/// The most nodes that can keep one image. Each of them polls all others once a minute. To put an
+/// image on more nodes than this, an operator uses `darter preheat --nodes`.
 pub const KEEP_MAX: u8 = 16;
 
 /// The settings of all repositories.
@@ -34,7 +34,8 @@ pub struct RepositoryPolicy {
 #[derive(Clone, Debug)]
 struct RepositoryPattern {
     registry: HostPort,
-    /// The pattern including the registry, without the `*`.
+    /// The pattern without its `*`, so a final `/` stands for `/*`. It begins with the registry as
+    /// image names spell it, such as `docker.io` for `index.docker.io`.
     text: String,
 }
 
@@ -180,7 +181,7 @@ mod tests {
     use crate::Config;
 
     #[test]
-    fn the_longest_pattern_wins_and_adds_its_registry() {
+    fn the_longest_pattern_wins_and_its_registry_gets_an_entry_in_registries() {
         let text = "repositories: {r.example/team/*: {shared: true, keep: 2, unpack: true}, \
              r.example/team/vault: {}, index.docker.io/*: {keep: 1}}";
         let config = Config::parse("f.yaml", text, std::iter::empty()).unwrap();

@@ -170,7 +170,7 @@ pub(super) fn boolean(text: &str) -> ParseResult<bool> {
     } else if is_any_of(&["no", "n", "off"]) {
         Ok(false)
     } else {
-        // The error message suggests only these two spellings.
+        // `one_of` lists its choices in its error, which should suggest only `true` and `false`.
         one_of(text, &[("true", true), ("false", false)])
     }
 }
@@ -282,7 +282,8 @@ pub(super) fn index(text: &str) -> ParseResult<http::Uri> {
     )
 }
 
-/// The URL of an S3 store that accepts any `Host`.
+/// The URL of an S3 store for clients that use the agent as their S3 endpoint. Their requests
+/// carry the agent's name in `Host`, so the store must accept any `Host`.
 pub(super) fn s3_url(text: &str) -> ParseResult<http::Uri> {
     const STORE: UrlPurpose = UrlPurpose {
         what: "an S3 store",
@@ -532,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_takes_the_place_of_v2() {
+    fn the_path_of_a_pull_through_cache_contains_v2_and_defaults_to_it() {
         for (text, expected) in [
             (
                 "https://harbor.example/v2/hub",

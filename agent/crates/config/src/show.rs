@@ -20,8 +20,8 @@ impl Config {
         self.render(false)
     }
 
-    /// Renders the configuration. With `is_offline`, values that depend on this machine are not
-    /// resolved.
+    /// Renders the configuration. With `is_offline`, it is meant for another machine, so values
+    /// that depend on the machine are not resolved.
     pub(super) fn render(&self, is_offline: bool) -> String {
         let mut out = String::new();
         let mut current_section = None;
@@ -50,7 +50,8 @@ impl Config {
         out
     }
 
-    /// Renders a value as YAML. A null that the agent resolves is shown as the resolved value.
+    /// Renders a value as YAML. Where the agent has chosen the value, such as the host name for a
+    /// null `node.name`, that choice is shown.
     fn effective_value(&self, path: &str, default: &str, is_offline: bool) -> String {
         let node = self.document.root.at(path);
         let given = node.is_some();
@@ -63,11 +64,13 @@ impl Config {
             "node.name" if text == "null" => {
                 to_flow_style(&YamlValue::Scalar(self.node.name.clone()))
             }
-            // A detected address depends on the members that discovery finds.
+            // A detected address is left as null, because it may still change with the members
+            // that discovery finds.
             "node.advertise" if text == "null" && !self.node.is_advertise_detected => {
                 to_flow_style(&YamlValue::Scalar(self.node.advertise.to_string()))
             }
-            // On an IPv6-only host, the default differs from the one in `KEYS`.
+            // On a host that is IPv6-only or advertises an IPv6 address, the default differs from
+            // the one in `KEYS`.
             "peer.listen" if !given => {
                 to_flow_style(&YamlValue::Scalar(self.peer.listen.to_string()))
             }

@@ -24,8 +24,8 @@ const DNS_PORT: u16 = 53;
 /// The longest Kubernetes namespace or service name, which is a DNS label.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// Parses all sources. `gossip` is this agent's address, whose port is the default for other
-/// members.
+/// Parses all sources. `gossip` is this agent's `gossip.listen`, or `None` if that is invalid. Its
+/// port is the default gossip port of other members.
 pub(super) fn discovery(
     reader: &mut TreeReader<'_>,
     gossip: Option<SocketAddr>,
@@ -98,6 +98,7 @@ pub(super) fn are_empty(sources: &[SeedSource]) -> bool {
 }
 
 /// Parses a source's only field, whose key may be omitted: `file: PATH` means `file: {path: PATH}`.
+/// `missing` describes the field in the problem that reports its absence.
 fn single_field<T>(
     reader: &mut TreeReader<'_>,
     entry: &YamlEntry,
@@ -116,7 +117,6 @@ fn single_field<T>(
 /// Parses a `static` source: one address, a list, or a mapping with the key `addresses`.
 fn static_source(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> Option<SeedSource> {
     let addresses = match &entry.node.value {
-        // A bare list, which most people write first.
         YamlValue::List(_) => reader.scalars(Some(&entry.node), path, parsed::<SeedAddress>),
         YamlValue::Scalar(_) => reader
             .scalar(&entry.node, path, parsed::<SeedAddress>)
@@ -139,7 +139,8 @@ fn static_source(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> 
     Some(SeedSource::Fixed { addresses })
 }
 
-/// Parses a URL without credentials, which would end up in the log.
+/// Parses the URL of an `http` source. Credentials are refused, because they would end up in the
+/// log.
 fn web_url(text: &str) -> ParseResult<http::Uri> {
     let url = text.parse::<http::Uri>().ok();
     let url = url.filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
@@ -158,7 +159,8 @@ fn web_url(text: &str) -> ParseResult<http::Uri> {
     })
 }
 
-/// Parses a `dns` source: a bare name, or a mapping.
+/// Parses a `dns` source: a bare name, or a mapping. Without `servers`, the source asks the host's
+/// resolvers.
 fn dns_source(
     reader: &mut TreeReader<'_>,
     entry: &YamlEntry,

@@ -101,18 +101,18 @@ mod tests {
 
     #[test]
     fn non_text_formats_are_identified() {
-        let pair = |text: &str| utf16(text, u16::to_le_bytes);
+        let utf16_le = |text: &str| utf16(text, u16::to_le_bytes);
         for (bytes, expected) in [
             (
                 b"verify: streaming\nnode: {name: \xe9}".to_vec(),
                 "line 2 is not UTF-8, but probably in an older code page",
             ),
-            (pair("node: {}"), "UTF-16 without a byte-order mark"),
+            (utf16_le("node: {}"), "UTF-16 without a byte-order mark"),
             (
                 utf16("node: {}", u16::to_be_bytes),
                 "UTF-16 without a byte-order mark",
             ),
-            ([&pair("\u{feff}a")[..], &[0]].concat(), "invalid UTF-16"),
+            ([&utf16_le("\u{feff}a")[..], &[0]].concat(), "invalid UTF-16"),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"\x1f\x8b\x08\0".to_vec(), "gzip"),
             (b"PK\x03\x04".to_vec(), "a ZIP archive"),

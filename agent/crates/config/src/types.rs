@@ -1,5 +1,5 @@
-//! The types of the configuration. Only [`super::Config::load`] creates them, so their values are
-//! validated.
+//! The types of the configuration. Within a [`super::Config`] that was loaded or parsed, their
+//! values are validated.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -48,7 +48,8 @@ pub struct NodeConfig {
     /// The cluster's name. All encryption keys are derived from it and the secret, so other
     /// clusters cannot read this node's datagrams.
     pub cluster: String,
-    /// The address that peers use for gossip and pieces.
+    /// The address that peers use for gossip and pieces. An agent without a secret has no peers,
+    /// and may have a placeholder here.
     pub advertise: IpAddr,
     /// Whether `advertise` was detected rather than configured. If so, the agent prefers the
     /// address that routes to the bootstrap addresses, which it contacts to join the cluster.
@@ -60,7 +61,7 @@ pub struct NodeConfig {
     pub labels: Labels,
     /// The Kubernetes node that the agent runs on, which supplies the default zone.
     pub kubernetes_node: Option<String>,
-    /// The key of a taint to remove once the agent is ready.
+    /// The key of a taint to remove from the Kubernetes node once the agent is ready.
     pub startup_taint: Option<String>,
     /// The name of the agent's own image, as its pod has it.
     pub image: Option<String>,
@@ -139,8 +140,8 @@ pub struct CacheConfig {
     /// The directory for held folders, or `None` for a directory within `dir`. A held folder has
     /// the files of an entry of the section `hold`, for pods to mount.
     pub folders: Option<PathBuf>,
-    /// The file with the host's mounts, which shows which versions of held folders are still in use
-    /// by pods.
+    /// The file with the host's mounts, which shows which revisions of held folders are still in
+    /// use by pods.
     pub mount_table: Option<PathBuf>,
     /// The size limit.
     pub max_size: DiskSpace,
@@ -152,9 +153,10 @@ pub struct CacheConfig {
     pub scrub: Option<Duration>,
     /// The most bytes of new blobs to hold in memory.
     pub write_buffer: u64,
-    /// How long the agent waits after the latest piece before it writes new blobs to disk.
+    /// How long the agent waits after the latest piece before it writes new blobs to disk. With
+    /// zero, every blob is written as it arrives.
     pub write_delay: Duration,
-    /// The container runtime's blob directory, which is served to peers.
+    /// The container runtime's blob directory, whose blobs the agent serves without a copy.
     pub runtime_blobs: Option<PathBuf>,
     /// The socket for listing containerd's images.
     pub runtime_socket: Option<PathBuf>,
@@ -197,7 +199,8 @@ pub struct LimitsConfig {
 #[derive(Clone, Debug)]
 pub struct RegistryMirror {
     /// The registry, as scheme and authority, for requests that do not name one. containerd names
-    /// it in the query parameter `ns`. `None` refuses such requests.
+    /// it in the query parameter `ns`. `None` refuses such requests. Unless the operator has set
+    /// the key, this is Docker Hub, and applies only to docker.
     pub remote: Option<http::Uri>,
     /// Whether mirror requests bypass the swarm.
     pub direct: bool,
@@ -253,13 +256,13 @@ pub struct HijackConfig {
     pub identity: Option<Arc<TlsIdentity>>,
     /// The hosts whose TLS is to be intercepted.
     pub hosts: Vec<HostPattern>,
-    /// Those of `hosts` that the CA's name constraints exclude. They are tunnelled, so that pulls
-    /// work.
+    /// Those of `hosts` that the CA's name constraints exclude. They get blind tunnels, because
+    /// clients would reject the agent's certificate for them.
     pub uncovered: Vec<HostPattern>,
 }
 
 impl HijackConfig {
-    /// Returns the entries of `hosts` that take effect.
+    /// Returns the entries of `hosts` that take effect, which are those that are not `uncovered`.
     #[must_use]
     pub fn covered(&self) -> Vec<HostPattern> {
         let mut hosts = self.hosts.clone();
@@ -294,14 +297,14 @@ pub struct RegistryConfig {
     /// The TLS client certificate that the agent presents to the registry, for the requests of
     /// clients on this node's loopback.
     pub client: Option<Arc<TlsIdentity>>,
-    /// How long its responses for tags may be reused. `None` uses the global setting.
+    /// How long its responses for tags may be reused. `None` uses the top-level `tag_ttl`.
     pub tag_ttl: Option<Duration>,
     /// The pull-through cache that receives mirrored requests for this registry. Its path replaces
     /// `/v2`; it is never empty and has no trailing slash.
     pub via: Option<http::Uri>,
-    /// The agent's own credentials for `via`.
+    /// The file with the agent's own credentials for `via`.
     pub credentials_file: Option<PathBuf>,
-    /// The access policy while it is down. `None` uses the global setting.
+    /// The access policy while it is down. `None` uses the top-level `when_registry_down`.
     pub when_registry_down: Option<WhenRegistryDown>,
 }
 
@@ -323,6 +326,7 @@ pub enum WhenRegistryDown {
 pub enum VerifyMode {
     /// Send each piece once it is verified, but the last only after the whole blob is.
     Streaming,
-    /// Send nothing until the whole blob is verified.
+    /// Send nothing until the whole blob is verified. A file that is shared in parts, and a bypass,
+    /// are streamed all the same.
     BeforeStream,
 }

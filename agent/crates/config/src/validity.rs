@@ -12,11 +12,11 @@ const DAY_SECONDS: i64 = 24 * 60 * 60;
 /// How long before the expiry the warnings begin.
 const WARNING_SECONDS: i64 = 30 * DAY_SECONDS;
 
-/// How long before the expiry a replacement is overdue.
+/// How long before the expiry a replacement is overdue, unless the certificate is short-lived.
 const OVERDUE_SECONDS: i64 = 14 * DAY_SECONDS;
 
-/// A short-lived certificate is overdue only in the last quarter of its life, because automatic
-/// issuers replace it when a third remains.
+/// Divides a certificate's lifetime: its replacement is overdue at most for the last quarter,
+/// because automatic issuers replace it when a third remains.
 const OVERDUE_DIVISOR: i64 = 4;
 
 /// The period in which the certificates of one file are valid.
@@ -32,7 +32,8 @@ pub struct Validity {
 
 impl Validity {
     /// Returns the validity of a chain, which ends as soon as any of its certificates expires. A
-    /// root in the chain is ignored, because clients use their own copy of it.
+    /// root among the issuers is ignored, because clients use their own copy of it. Returns `None`
+    /// if no certificate parses.
     pub(super) fn of_chain(
         setting: &str,
         file: &Path,
@@ -52,7 +53,7 @@ impl Validity {
     }
 
     /// Returns the validity of a bundle of CAs. It ends when the last CA expires, because an old CA
-    /// often stays in the bundle next to its replacement.
+    /// often stays in the bundle next to its replacement. Returns `None` if no CA parses.
     #[must_use]
     pub fn of_bundle(setting: &str, file: &Path, cas: &[CertificateDer<'_>]) -> Option<Self> {
         let periods = || {
@@ -90,7 +91,7 @@ impl Validity {
         !(start..self.expires_at() - margin).contains(&now)
     }
 
-    /// Returns a warning if the file is invalid at the Unix time `now`, or ends soon.
+    /// Returns a warning if the certificates are not valid at the Unix time `now`, or expire soon.
     #[must_use]
     pub fn warning(&self, now: i64) -> Option<String> {
         let Self {
@@ -127,7 +128,7 @@ mod tests {
 
     use super::*;
 
-    fn lasting(days: u64) -> CertificateDer<'static> {
+    fn certificate_lasting(days: u64) -> CertificateDer<'static> {
         let mut params = rcgen::CertificateParams::default();
         params.not_before = rcgen::date_time_ymd(1970, 1, 1);
         params.not_after = params.not_before + Duration::from_secs(days * 24 * 3600);
@@ -137,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_certificate_gets_a_warning_then_becomes_urgent_before_it_expires() {
-        for (lives, day, says, is_urgent) in [
+        for (lifetimes_in_days, day, says, is_urgent) in [
             (&[365][..], -1, Some("not valid before"), true),
             (&[365], 300, None, false),
             (&[365], 340, Some("expires"), false),
@@ -147,7 +148,7 @@ mod tests {
             (&[6], 5, Some("expires"), true),
             (&[6, 365], 300, None, false),
         ] {
-            let cas: Vec<_> = lives.iter().copied().map(lasting).collect();
+            let cas: Vec<_> = lifetimes_in_days.iter().copied().map(certificate_lasting).collect();
             let period = Validity::of_bundle("s", Path::new("f"), &cas).unwrap();
             let warning = period.warning(day * DAY_SECONDS);
             assert_eq!(warning.is_some(), says.is_some(), "{day}");

@@ -87,11 +87,11 @@ impl fmt::Display for NodeSelector {
 /// The results of a command across members.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct CommandReport {
-    /// The number of members that completed it.
+    /// The number of members that completed it. A member that had nothing to remove is not counted.
     pub done: usize,
     /// For `Remove`: members that keep the task because they are pulling or reading it.
     pub in_use: Vec<SocketAddr>,
-    /// Members that did not respond, failed, or run an earlier release.
+    /// Members that did not respond, failed, or run a release that does not support the command.
     pub failed: Vec<SocketAddr>,
     /// The subset of `failed` whose release does not support the command. Retrying does not help.
     pub unsupported: Vec<SocketAddr>,
@@ -128,7 +128,7 @@ pub struct Commander {
     pub roster: watch::Receiver<Arc<Roster>>,
     /// This node's cache.
     pub store: Arc<Store>,
-    /// The sizes that decide how content is read.
+    /// The sizes that decide whether a file is split into parts, and how long those are.
     pub sizes: Sizes,
 }
 
@@ -186,10 +186,10 @@ impl Commander {
         on_done: impl Fn(),
     ) -> CommandReport {
         let mut commands = Vec::new();
-        let mut suits_old_releases = true;
+        let mut suits_release_0_1_0 = true;
         for &(whole, length) in tasks {
             let stored_as = match self.store.peek(&whole) {
-                Some((_, held)) if held.is_full() => vec![(whole, length)],
+                Some((_, pieces)) if pieces.is_full() => vec![(whole, length)],
                 _ => tasks_of(whole, length, &self.sizes),
             };
             // Release 0.1.0 cannot use parts. It also misreads a task whose ID combines a SHA-256
@@ -197,7 +197,7 @@ impl Commander {
             let id_includes_upstream = whole
                 .content()
                 .is_some_and(|digest| digest != *whole.digest());
-            suits_old_releases &= stored_as.len() == 1 && !id_includes_upstream;
+            suits_release_0_1_0 &= stored_as.len() == 1 && !id_includes_upstream;
             let fetch = |(task, length)| Command::Fetch { task, length };
             commands.extend(stored_as.into_iter().map(fetch));
         }
@@ -205,8 +205,8 @@ impl Commander {
         let on_done = &on_done;
         let fetch_on = move |member: Member| async move {
             // Release 0.1.0 supports neither such tasks nor `Open::Name`, so that request serves as
-            // a test of the member's release.
-            if !suits_old_releases {
+            // a test of the member's release. `times::STALE` is only the timeout for its reply.
+            if !suits_release_0_1_0 {
                 let member_name = members::ask(&self.transport, member, Open::Name, times::STALE);
                 match member_name.await {
                     MemberResponse::Replied(MemberName { .. }) => {}
@@ -256,6 +256,7 @@ impl Commander {
         let exchange = async {
             let mut stream =
                 members::open(&self.transport, member, &Open::Command(command)).await?;
+            // A release that does not know the command closes the stream without a reply.
             let mut last = MemberResponse::Unsupported;
             // The loop needs no timeout, because the transport fails the stream of a dead
             // connection.
@@ -314,6 +315,7 @@ pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandRepl
             if !pulls.fetch_with_retries(task, length, FETCH_ATTEMPTS).await {
                 return CommandReply::Failed;
             }
+            // Without this, the store could drop the new blob instead of writing it to disk.
             pulls.context.store.require_cached(&task);
             CommandReply::Done
         }
@@ -321,8 +323,8 @@ pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandRepl
     }
 }
 
-/// Removes the tasks that [`Pulls::tasks_named`] returns for `name` from this node's cache. Gossip
-/// announces the removal to the cluster.
+/// Removes the task `name` from this node's cache, together with any copy of the same blob that is
+/// shared only among the clients of one upstream. Gossip announces the removal to the cluster.
 pub async fn remove(name: TaskId, pulls: &Arc<Pulls>) -> CommandReply {
     let pulls = pulls.clone();
     match tokio::task::spawn_blocking(move || pulls.remove_named(name)).await {
@@ -391,8 +393,8 @@ mod tests {
         }
     }
 
-    /// The first frame of a stream, as a member built from commit 7d49ef7 decodes it. That member
-    /// knows no commands.
+    /// The first frame of a stream, as the first build of release 0.1.0 (commit 7d49ef7) decodes
+    /// it. That build knows no commands.
     #[derive(Debug, serde::Deserialize)]
     enum LegacyOpen {
         _Call,
@@ -460,6 +462,7 @@ mod tests {
                 drop(stream);
                 std::future::pending::<()>().await;
             };
+            // This member knows the command, but closes the stream before its final reply.
             let new_reply = async {
                 let mut stream = new.accept().await.unwrap().stream;
                 stream.receive::<Open>().await.unwrap();

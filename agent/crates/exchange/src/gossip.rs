@@ -65,8 +65,8 @@ pub struct GossipSettings {
     pub zone: u16,
 }
 
-/// Returns the number that represents `node.zone` in gossip. Members only compare these numbers, so
-/// a collision among a few hundred zones only makes two zones look close.
+/// Returns the number that represents `node.zone` in gossip. It is never 0, which means no zone.
+/// If the numbers of two zones collide, the only effect is that members treat them as one zone.
 #[must_use]
 pub fn zone_number(name: &str) -> u16 {
     let hash = blake3::hash(name.as_bytes());
@@ -106,6 +106,7 @@ pub struct Gossip {
     metrics: Arc<Metrics>,
     /// The bootstrap addresses.
     seeds: Seeds,
+    /// The gossip task. `None` after `leave` or `abort`.
     task: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
@@ -157,7 +158,8 @@ impl Gossip {
     }
 
     /// Announces how many `quarters` of a task this node has, from 0 to 4. The announcement is
-    /// dropped if it exceeds the rate that [`darter_swarm::announce`] allows.
+    /// dropped if it exceeds the rate that [`darter_swarm::announce`] allows, or if the gossip
+    /// task's queue is full.
     pub fn announce(&self, task: TaskId, geometry: Geometry, quarters: u8) {
         let command = GossipCommand::Announce(task, geometry, quarters);
         if self.commands.try_send(command).is_err() {
@@ -171,13 +173,14 @@ impl Gossip {
         let _ = self.commands.send(GossipCommand::Withdraw(task)).await;
     }
 
-    /// Announces this node's zone if it was unknown at startup.
+    /// Sets this node's zone number, and tells the other members. It is meant for a zone that
+    /// becomes known only after startup.
     pub async fn set_zone(&self, zone: u16) {
         // An error means that the gossip task has ended, so nothing can be announced.
         let _ = self.commands.send(GossipCommand::Zone(zone)).await;
     }
 
-    /// Returns the other live members that hold or are pulling `task`, with their progress in
+    /// Returns the other live members that have announced `task`, with their progress in
     /// quarters: 0 is started, 4 is complete.
     #[must_use]
     pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
@@ -193,7 +196,8 @@ impl Gossip {
         holdings.announced_by(node, task).is_some()
     }
 
-    /// Returns the known progress of other live members, in quarters, by task and peer address.
+    /// Returns the announced progress of other live members, in quarters, by task and by the
+    /// address of the member's peer port.
     #[must_use]
     pub fn progress_by_task(&self) -> BTreeMap<TaskId, BTreeMap<SocketAddr, u8>> {
         let holdings = self.state.holdings.borrow();
@@ -207,8 +211,9 @@ impl Gossip {
             .collect()
     }
 
-    /// Returns the peer addresses of the home of `task` and of the members that would replace it,
-    /// in rank order. Unlike `GossipTracker::homes`, this includes members that do not respond.
+    /// Returns the home of `task` and the members that would replace it, in rank order, each by the
+    /// address of its peer port. This node may be among them. Unlike `GossipTracker::homes`, this
+    /// includes members that do not respond.
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<SocketAddr> {
         let roster = self.roster.borrow();
@@ -227,8 +232,8 @@ impl Gossip {
         self.state.holdings.borrow().geometry(task)
     }
 
-    /// Announces that this node is leaving and closes the socket. Takes at most a second. Later
-    /// calls do nothing.
+    /// Tells the other members that this node is leaving, and closes the socket. Takes at most a
+    /// second. Later calls do nothing.
     pub async fn leave(&self) {
         let Some(mut task) = self.task.lock().await.take() else {
             return;

@@ -33,11 +33,11 @@ const COMMAND_QUEUE_MAX: usize = 256;
 const EVENT_QUEUE_MAX: usize = 1024;
 /// Datagrams read per iteration before other inputs are handled.
 const RECEIVE_BATCH: usize = 64;
-/// How long a leaving node stays to repeat that it is leaving, and to prove to unknown members that
-/// it is alive.
+/// How long a leaving node stays to repeat that it is leaving. It must also complete the handshake
+/// that a member requires before it accepts the first datagram from this node.
 const LEAVE_LINGER: Duration = Duration::from_millis(400);
 /// The interval between log lines about datagrams from another cluster.
-const FOREIGN_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const OTHER_CLUSTER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The delay after a socket error, so that a persistent error does not spin a CPU core.
 const SOCKET_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Limit on the bootstrap addresses (those contacted to join the cluster) whose route is looked up
@@ -56,6 +56,7 @@ pub(super) enum GossipCommand {
     /// Announces this node's progress with a task, in quarters.
     Announce(TaskId, Geometry, u8),
     Withdraw(TaskId),
+    /// Sets this node's zone number.
     Zone(u16),
     Leave,
 }
@@ -81,7 +82,7 @@ struct GossipLoop {
     seeds: Seeds,
     /// The address that the socket is bound to.
     listen: SocketAddr,
-    /// Whether this node may change its advertised address.
+    /// Whether this node may change its advertised address, because it has detected that address.
     may_change_address: bool,
     /// The id of the key with which this node encrypts datagrams. It is logged, so that an operator
     /// can compare it between nodes.
@@ -97,15 +98,15 @@ struct GossipLoop {
     buffer: Box<[u8; DATAGRAM_BYTES_MAX + 1]>,
     /// When the loop ends. It is set once the node has begun to leave.
     leaves_at: Option<Instant>,
-    /// When the reachable address families are checked next.
+    /// The earliest time for the next check of the reachable address families.
     families_due: Instant,
-    /// When the members that gossip over TCP are listed next. `None` until a datagram has arrived
-    /// over TCP.
+    /// The earliest time at which the members that gossip over TCP are listed again. `None` until a
+    /// datagram has arrived over TCP.
     over_tcp_due: Option<Instant>,
     /// The earliest time for the next warning about datagrams from another cluster.
-    foreign_log_due: Instant,
+    other_cluster_log_due: Instant,
     /// The number of such datagrams since the last warning.
-    foreign_count: u64,
+    other_cluster_count: u64,
 }
 
 /// Returns how far `epoch`, a start time in Unix milliseconds, is ahead of this host's clock.
@@ -188,8 +189,8 @@ impl Gossip {
             leaves_at: None,
             families_due: now(),
             over_tcp_due: None,
-            foreign_log_due: now(),
-            foreign_count: 0,
+            other_cluster_log_due: now(),
+            other_cluster_count: 0,
         };
         let task = Mutex::new(Some(AbortOnDropHandle::new(tokio::spawn(
             gossip_loop.run(),
@@ -213,7 +214,7 @@ impl GossipLoop {
         self.update_seeds();
         loop {
             self.update_families();
-            self.flush_events();
+            self.flush_announcements();
             self.flush_membership().await;
             self.publish_over_tcp();
             self.warn_if_alone();
@@ -262,15 +263,15 @@ impl GossipLoop {
     fn handle_command(&mut self, command: GossipCommand, now: Instant) {
         match command {
             GossipCommand::Announce(task, geometry, quarters) => {
-                let held = (task, geometry, quarters);
-                let published = self.published(&task);
+                let progress = (task, geometry, quarters);
+                let announced = self.announced_quarters(&task);
                 self.announcer
-                    .announce(held, published, &mut rand::rng(), now);
+                    .announce(progress, announced, &mut rand::rng(), now);
                 let dropped = self.announcer.take_dropped();
                 self.metrics.gossip_events_dropped.inc_by(dropped);
             }
             GossipCommand::Withdraw(task) => {
-                self.announcer.withdraw(task, self.published(&task), now);
+                self.announcer.withdraw(task, self.announced_quarters(&task), now);
             }
             GossipCommand::Zone(zone) => self.membership.set_zone(zone, now),
             GossipCommand::Leave => {
@@ -297,11 +298,11 @@ impl GossipLoop {
             return;
         }
         self.families_due = now + FAMILIES_INTERVAL;
-        let own = self.membership.me().gossip.ip();
+        let advertised = self.membership.me().gossip.ip();
         let [v4, v6] = route::has_route_out();
-        let v4 = v4 || own.is_ipv4();
+        let v4 = v4 || advertised.is_ipv4();
         // A socket that is bound to an IPv4 address cannot send to IPv6 addresses.
-        let v6 = self.listen.is_ipv6() && (v6 || own.is_ipv6());
+        let v6 = self.listen.is_ipv6() && (v6 || advertised.is_ipv6());
         self.membership.set_families(Families { v4, v6 });
     }
 
@@ -311,6 +312,7 @@ impl GossipLoop {
         if !self.may_change_address || self.alone_warning.since.is_none() {
             return;
         }
+        // `named` has the bootstrap addresses, preceded by this node's own if discovery returns it.
         let named = self
             .seeds
             .named()
@@ -335,17 +337,17 @@ impl GossipLoop {
 
     /// Handles the datagram in the buffer, and then a batch of those that are already queued.
     fn receive(&mut self, length: usize, from: SocketAddr, now: Instant) {
-        self.handle(length, from, now);
+        self.handle_udp(length, from, now);
         for _ in 1..RECEIVE_BATCH {
             let Some((length, from)) = self.socket.try_receive(self.buffer.as_mut_slice()) else {
                 return;
             };
-            self.handle(length, from, now);
+            self.handle_udp(length, from, now);
         }
     }
 
     /// Handles the UDP datagram of `length` bytes in the buffer.
-    fn handle(&mut self, length: usize, from: SocketAddr, now: Instant) {
+    fn handle_udp(&mut self, length: usize, from: SocketAddr, now: Instant) {
         let datagram = &self.buffer[..length];
         if let Err(reason) = self.membership.handle_datagram(from, datagram, now) {
             self.record_drop(from, reason, now);
@@ -373,10 +375,10 @@ impl GossipLoop {
             DropReason::Full => metrics::DatagramDropReason::Full,
         });
         if let DropReason::OtherCluster(_) = reason {
-            self.foreign_count += 1;
-            if now >= self.foreign_log_due {
-                let count = std::mem::take(&mut self.foreign_count);
-                self.foreign_log_due = now + FOREIGN_LOG_INTERVAL;
+            self.other_cluster_count += 1;
+            if now >= self.other_cluster_log_due {
+                let count = std::mem::take(&mut self.other_cluster_count);
+                self.other_cluster_log_due = now + OTHER_CLUSTER_LOG_INTERVAL;
                 let own = &self.key;
                 tracing::warn!(
                     %from,
@@ -389,13 +391,14 @@ impl GossipLoop {
     }
 
     /// Returns how many quarters of `task` this node has, according to its last announcement.
-    fn published(&self, task: &TaskId) -> Option<u8> {
+    /// Returns `None` if the task is not announced.
+    fn announced_quarters(&self, task: &TaskId) -> Option<u8> {
         let holdings = self.state.holdings.borrow();
         holdings.announced_by(self.membership.me().id, task)
     }
 
     /// Gossips the announcements that are due, and applies them to this node's own holdings.
-    fn flush_events(&mut self) {
+    fn flush_announcements(&mut self) {
         let holdings = &self.state.holdings;
         while let Some(body) = self.announcer.poll_event(now()) {
             match self.membership.publish(body) {
@@ -418,6 +421,7 @@ impl GossipLoop {
         }
         if roster_changed {
             let roster = self.membership.roster();
+            // `roster.members` does not include this node.
             let count = roster.members.len() + 1;
             self.announcer.set_members(count);
             self.metrics.members.set(count as i64);
@@ -461,6 +465,7 @@ impl GossipLoop {
             }
             MembershipEvent::Event(signed) => {
                 holdings.send_modify(|holdings| _ = holdings.apply(&signed.event));
+                // Other members' announcements count against the cluster's shared budget.
                 self.announcer.handle_event(now());
                 return false;
             }
@@ -483,6 +488,7 @@ impl GossipLoop {
                 self.publish_alone_state();
                 return false;
             }
+            // This node's own zone, address or address families have changed.
             MembershipEvent::Moved => {}
             MembershipEvent::Rejoined { epoch } => match ahead_of_clock(*epoch) {
                 Some(ahead) => tracing::warn!(
@@ -508,7 +514,8 @@ impl GossipLoop {
         self.seeds.set_joined(since.is_none());
     }
 
-    /// Warns that no member responds, if members were expected and the warning is due.
+    /// If this node is alone and the warning is due, chooses the advertised address again. It then
+    /// warns that no member responds, if members were expected.
     fn warn_if_alone(&mut self) {
         let now = now();
         let since = match self.alone_warning.since {

@@ -29,16 +29,16 @@ pub struct AloneStatus {
     /// The configured discovery sources that yield no address.
     pub silent: Vec<String>,
     /// The gossip address that this node advertises.
-    pub own: SocketAddr,
+    pub advertised: SocketAddr,
 }
 
 impl AloneStatus {
-    pub(super) fn new(since: Instant, seeds: &Seeds, own: SocketAddr) -> Self {
+    pub(super) fn new(since: Instant, seeds: &Seeds, advertised: SocketAddr) -> Self {
         Self {
             since,
             asked: seeds.addresses(),
             silent: seeds.silent(),
-            own,
+            advertised,
         }
     }
 
@@ -70,8 +70,8 @@ impl fmt::Display for AloneStatus {
         }
         f.write_str("; this node pulls alone")?;
         if !self.asked.is_empty() {
-            let ip = self.own.ip();
-            let port = self.own.port();
+            let ip = self.advertised.ip();
+            let port = self.advertised.port();
             write!(
                 f,
                 ". Check that other members can reach this node at its advertised address {ip} \
@@ -124,14 +124,15 @@ impl AloneWarning {
         }
     }
 
-    /// Records that a member responded. Returns how long this node was alone, if that was logged.
+    /// Records that a member responded. Returns how long this node was alone, if a warning was
+    /// logged in that time.
     pub(super) fn record_joined(&mut self, now: Instant) -> Option<Duration> {
         let since = self.since.take()?;
         let was_logged = std::mem::take(&mut self.warned);
         was_logged.then(|| now.saturating_duration_since(since))
     }
 
-    /// Records that the last member is gone.
+    /// Records that the last peer is gone.
     pub(super) fn record_alone(&mut self, now: Instant) {
         if self.since.is_none() {
             self.since = Some(now);
@@ -142,7 +143,7 @@ impl AloneWarning {
         }
     }
 
-    /// Returns the next time at which [`Self::is_due`] is true.
+    /// Returns the time from which [`Self::is_due`] is true, or `None` while a peer is known.
     pub(super) fn due(&self) -> Option<Instant> {
         self.since.map(|_| self.warn_at)
     }
@@ -151,7 +152,8 @@ impl AloneWarning {
         self.due().is_some_and(|due| due <= now)
     }
 
-    /// Schedules the next check. `warned` is whether the current check has logged a warning.
+    /// Records that the caller has checked whether a due warning is needed, and schedules the next
+    /// check. `warned` is false if it has logged none, because no members are expected.
     pub(super) fn record_check(&mut self, now: Instant, warned: bool) {
         if warned {
             self.warned = true;
@@ -232,7 +234,7 @@ mod tests {
             since: Instant::now(),
             asked: asked(2),
             silent: Vec::new(),
-            own: ([10, 0, 2, 15], 8002).into(),
+            advertised: ([10, 0, 2, 15], 8002).into(),
         };
         let text = alone.to_string();
         let begin = "no member has answered: asked 10.78.0.1:8002, 10.78.0.2:8002; this node \
