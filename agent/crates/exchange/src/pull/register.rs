@@ -14,9 +14,10 @@ impl Pulls {
         }
     }
 
-    /// Registers what the store now has of a blob with `home`. Also announces it to the cluster if
-    /// `announce` is set and the home requests it. Returns whether the home received a call.
-    pub async fn announce_stored(&self, home: NodeId, task: TaskId, announce: bool) -> bool {
+    /// Registers what the store now has of a blob with `home`. Also announces it in gossip if
+    /// `may_gossip` is set and the home requests it. Returns whether the home has accepted the
+    /// registration.
+    pub async fn announce_stored(&self, home: NodeId, task: TaskId, may_gossip: bool) -> bool {
         let Some((geometry, have)) = self.context.store.peek(&task) else {
             return false;
         };
@@ -25,9 +26,10 @@ impl Pulls {
         let request = RegisterRequest::new(task, Some(geometry), Some(have));
         match self.context.tracker.register(home, request).await {
             Ok(response) => {
-                let wanted = announce && response.advertise && response.geometry == Some(geometry);
+                let is_requested = response.advertise && response.geometry == Some(geometry);
                 if let Some(gossip) = self.context.gossip.as_ref()
-                    && wanted
+                    && may_gossip
+                    && is_requested
                 {
                     gossip.announce(task, geometry, quarters);
                 }

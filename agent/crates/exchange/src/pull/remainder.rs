@@ -31,7 +31,8 @@ pub(super) async fn from_upstream(
     let open_at_upstream = |read| {
         let pulls = pulls.clone();
         async move {
-            // The other kinds of `TaskRead` have no request that could fetch a range.
+            // The other kinds of `TaskRead` have no request that could fetch a range. Any error
+            // would do, because the caller reports the failure that has interrupted the read.
             let TaskRead::Blob(request) = read else {
                 return Err(PullError::Stopping);
             };
@@ -43,7 +44,8 @@ pub(super) async fn from_upstream(
 }
 
 /// Opens the bytes of `read` that have not been delivered, through `open_at_supplier`.
-/// `is_verified` says that both the delivered bytes and the supplier's have passed their check.
+/// `is_verified` says that both the delivered bytes and the supplier's come from a complete,
+/// verified copy, so that no second read is needed.
 pub(super) async fn open(
     pulls: &Pulls,
     read: TaskRead,
@@ -51,6 +53,7 @@ pub(super) async fn open(
     is_verified: bool,
     open_at_supplier: impl Fn(TaskRead) -> BoxFuture<'static, Result<BlobStream, PullError>>,
 ) -> Result<BlobStream, PullError> {
+    // A file of unknown length can only be read from its start.
     if delivered.length == 0 || matches!(read, TaskRead::UnknownLength(..)) {
         return Ok(skip_delivered(open_at_supplier(read).await?, delivered));
     }
@@ -66,6 +69,7 @@ pub(super) async fn open(
     let checked = skip_delivered(whole, delivered);
     let length = rest.end - rest.start;
     let bytes = match open_at_supplier(read.continued(rest)).await {
+        // The supplier serves no ranges, so the client gets the rest from the read of the whole.
         Err(PullError::NoRange) => return Ok(checked),
         opened => compare_at_end(opened?, checked),
     };
@@ -129,7 +133,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_rest_ends_only_like_the_checked_read() {
+    async fn the_rest_fails_if_the_second_read_differs_or_fails() {
         let read = |chunks: &[Result<&'static str, PullError>]| {
             let chunks = Vec::from_iter(chunks.iter().map(|it| it.clone().map(Bytes::from)));
             stream::iter(chunks).boxed()
@@ -151,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_rest_follows_only_the_same_beginning() {
+    async fn the_rest_fails_if_the_supplier_begins_with_other_bytes() {
         for (had, expected) in [
             ("", Ok("abcd")),
             ("ab", Ok("cd")),

@@ -89,7 +89,7 @@ impl Pulls {
         file: Option<Arc<Download>>,
     ) -> Result<bool, PullError> {
         self.reads.record_use(task, None);
-        let is_for_cache = file.is_none();
+        let is_segment = file.is_some();
         if self.find_complete(&task).is_some() {
             return Ok(true);
         }
@@ -103,13 +103,16 @@ impl Pulls {
             ranges: from_ref(whole),
             client: None,
             file,
+            // Like a prefetch, this leaves some of the node's pulls to the requests of clients.
             pulls_max: PULLS_AHEAD_MAX,
         };
         let handle = running::join(self, demand).await?;
-        if is_for_cache {
+        if !is_segment {
+            // The purpose is the stored copy, so the blob must not become stream-only.
             self.context.store.require_cached(&task);
         }
         let _keeps_running = BackgroundGuard::new(handle.clone());
+        // `wait_for_end` returns the pull's error, if it has one.
         Ok(handle.wait_for_end().await.is_none() && self.find_complete(&task).is_some())
     }
 }

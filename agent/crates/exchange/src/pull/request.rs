@@ -22,12 +22,12 @@ pub struct BlobRequest {
     pub task: TaskId,
     /// The length in bytes, according to the upstream or a manifest.
     pub length: u64,
-    /// The client's URL and headers. The upstream is only ever contacted with these.
+    /// The client's URL and headers, with which the pull may contact the upstream.
     #[serde(rename = "origin")]
     pub upstream_request: UpstreamRequest,
     /// The requested bytes, within `0..length`.
     pub range: Range<u64>,
-    /// The ranges whose bytes follow, if the client has requested several.
+    /// The ranges that the response has after `range`, if the client has requested several.
     pub further: Vec<Range<u64>>,
     /// Whether the blob is a file, as opposed to a layer. A large file is shared in parts. A layer
     /// normally stays whole.
@@ -36,9 +36,9 @@ pub struct BlobRequest {
     /// What the client's ranges and other headers say about its purpose.
     #[serde(default)]
     pub intent: Intent,
-    /// Whether the client can no longer be sent an error status. The read then waits for a failing
-    /// upstream as long as the pull does. Otherwise the read fails before the proxy has to send the
-    /// response's headers.
+    /// Whether the client can no longer be sent an error status. If the upstream keeps failing, a
+    /// committed read waits as long as the pull does. An uncommitted read gives up before the proxy
+    /// has to send the response's headers.
     #[serde(rename = "holds_out")]
     pub is_committed: bool,
     /// The client, if it can be identified. Layers of manifests that it received may be prefetched.
@@ -82,6 +82,7 @@ impl BlobRequest {
 #[derive(Debug)]
 pub struct Takeover {
     deadline: Option<Instant>,
+    /// Whether the upstream also takes over after a failure, and not only at `deadline`.
     follows_failures: AtomicBool,
     has_started: AtomicBool,
 }

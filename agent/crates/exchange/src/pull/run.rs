@@ -93,18 +93,18 @@ impl Run {
     ) -> Result<(), RunError> {
         // Send the request only with the first credit, so that a delayed run does not keep the
         // registry waiting.
-        let mut credit = credits.recv().await.ok_or(RunError::Unwanted)?;
+        let mut batch_pieces_left = credits.recv().await.ok_or(RunError::Unwanted)?;
         let mut body = self.await_headers(self.request(pieces, is_awaited)).await?;
         // The response has confirmed the blob's length, so its space can be reserved. A full disk
         // must be noticed before a client gets bytes.
         self.handle.blob.reserve().await?;
         let mut unstored = Vec::new();
         for piece in pieces.iter() {
-            if credit == 0 {
+            if batch_pieces_left == 0 {
                 self.store_batch(&mut unstored).await?;
-                credit = credits.recv().await.ok_or(RunError::Unwanted)?;
+                batch_pieces_left = credits.recv().await.ok_or(RunError::Unwanted)?;
             }
-            credit -= 1;
+            batch_pieces_left -= 1;
             let began = clock::now();
             self.extend_batch(&mut unstored, &mut body, piece).await?;
             // This estimates when the next piece would be done. It allows twice the time of this
@@ -121,8 +121,8 @@ impl Run {
         self.store_batch(&mut unstored).await
     }
 
-    /// Reads `piece` into a batch. If the response stalls or fails, the earlier pieces are stored
-    /// without it, because clients and peers may be waiting for them.
+    /// Reads `piece` into a batch. If that fails, or takes longer than `times::PULSE`, the batch's
+    /// earlier pieces are stored without it, because clients and peers may be waiting for them.
     async fn extend_batch<'a>(
         &'a self,
         unstored: &mut Vec<ReadPiece<'a>>,
@@ -262,9 +262,10 @@ impl Run {
     }
 }
 
-/// Logs a failed run. It is a warning only if `is_news`, because many runs often fail at once, and
-/// the failure of an optional run costs the client nothing. A run is *optional* if it only competes
-/// with peers or with another run, such as a second request for the rest of a slow run.
+/// Logs a failed run. It is a warning only if `is_news`: the error differs from the pull's previous
+/// one, and the run is not optional. Many runs often fail at once, and the failure of an optional
+/// run costs the client nothing. A run is *optional* if it only competes with peers or with another
+/// run, such as a second request for the rest of a slow run.
 pub(super) fn log_failure(
     task: TaskId,
     request: &UpstreamRequest,
@@ -272,6 +273,7 @@ pub(super) fn log_failure(
     is_news: bool,
 ) {
     let url = file_name(request);
+    // An upstream that serves no ranges can still send the blob in one response.
     if is_news && !matches!(error, UpstreamError::NoRange) {
         tracing::warn!(%task, url, %error, "fetching pieces from the upstream failed");
     } else {

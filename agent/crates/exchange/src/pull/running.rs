@@ -1,5 +1,5 @@
-//! The pulls in progress. A task has at most one pull on this node, and any number of clients
-//! share it.
+//! The pulls in progress. A task has at most one pull on this node that accepts clients, and any
+//! number of clients share it.
 //!
 //! [`join`] finds or starts a pull, and returns its [`PullHandle`]. The node's loop drives the pull
 //! from then on, through [`PullIo`].
@@ -99,7 +99,8 @@ impl RunningPulls {
         &self.range_limits
     }
 
-    /// Records that a piece was uploaded to `peer`, so that snapshots show it there.
+    /// Records that a piece was uploaded to `peer`, so that snapshots show it among that peer's
+    /// pieces.
     pub(crate) fn record_upload(&self, task: &TaskId, peer: NodeId, piece: PieceIndex) {
         if let Some(handle) = lock(&self.by_task).get(task) {
             let piece_count = handle.blob.geometry().pieces();
@@ -197,6 +198,8 @@ pub(super) async fn join(
 ) -> Result<Arc<PullHandle>, PullError> {
     let running = &pulls.running;
     let task = demand.task;
+    // A demand without a client needs the stored blob. A *transient* copy cannot provide that: it
+    // is stream-only, and frees each piece once its one reader has read it.
     if demand.client.is_none() {
         pulls.wait_while_transient(&task).await;
     }
@@ -209,6 +212,7 @@ pub(super) async fn join(
     };
     drop(start_guard);
     PullError::check_length(&handle.blob, demand.length)?;
+    // The first demand for the whole blob has to claim the cache space for all of it.
     if handle.began_with_ranges && demand.is_whole() && !running.is_read_whole(&task) {
         let geometry = *handle.blob.geometry();
         pulls.claim_space(task, geometry, demand.length).await?;
@@ -289,7 +293,7 @@ fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64
         for piece in pieces_of(&geometry, range).iter() {
             if stored
                 .as_ref()
-                .is_none_or(|(_, held)| !held.contains(piece))
+                .is_none_or(|(_, have)| !have.contains(piece))
             {
                 missing_bytes += u64::from(geometry.piece_length(piece));
             }
@@ -334,6 +338,7 @@ impl Drop for PullEntry {
 pub(super) struct ReadPosition {
     /// The piece that the reader is waiting for.
     pub(super) piece: PieceIndex,
+    /// `None` stands for the whole blob.
     pub(super) wanted: WantedPieces,
 }
 
@@ -370,10 +375,12 @@ pub(super) struct PullHandle {
 }
 
 impl PullHandle {
+    /// Returns whether the pull is still running, and its blob can serve a further reader.
     fn accepts_clients(&self) -> bool {
         !self.events.is_closed() && !self.blob.is_transient()
     }
 
+    /// Returns whether a prefetch or a background fetch is keeping the pull running.
     pub(super) fn is_prefetched(&self) -> bool {
         self.prefetchers.load(Ordering::Acquire) > 0
     }
@@ -382,7 +389,7 @@ impl PullHandle {
         lock(&self.readers).clone()
     }
 
-    /// Returns the pieces that a read of `ranges` needs.
+    /// Returns the pieces that a read of `ranges` needs, or `None` for the whole blob.
     pub(super) fn needed_for(&self, ranges: &[Range<u64>]) -> WantedPieces {
         let geometry = self.blob.geometry();
         if self.verifies_first || ranges.contains(&(0..geometry.length())) {

@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 pub struct RuntimeBlobSharer {
     pulls: Arc<Pulls>,
     limit: RateLimit,
-    /// The blobs still to read, in reverse order.
+    /// The blobs still to read. The last one is read first.
     pending: Vec<RuntimeBlob>,
     /// The blobs that cannot be shared, and so are not read again.
     rejected: BTreeSet<TaskId>,
@@ -65,6 +65,7 @@ impl RuntimeBlobSharer {
                     return blob.task;
                 }
             }
+            // Blobs are left if a pull is writing. The next scan lists them again.
             self.pending.clear();
             sleep(POLL_INTERVAL).await;
         }
@@ -74,6 +75,7 @@ impl RuntimeBlobSharer {
     pub async fn share_requested(pulls: Arc<Pulls>) {
         let mut needed = pulls.context.store.import_requests();
         let mut sharer = Self::new(pulls);
+        // A rate of 0 means no limit.
         sharer.limit = RateLimit::with_shared_rate(Arc::default());
         loop {
             // The store never closes the queue, so an error is an overflow. Peers then ask again.

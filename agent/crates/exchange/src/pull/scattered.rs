@@ -40,10 +40,10 @@ impl Run {
         } else {
             limits.get(&self.upstream_request)
         };
-        // `limits` remembers a lower limit for the server only if the server has declined because
-        // the request had several ranges. Any other failure must not limit the server's other
-        // clients to fewer ranges.
-        let mut is_server_limit = true;
+        // `limits` remembers for each server how many ranges it accepts in one request. A lowered
+        // `limit` is saved there only if the server has declined because of the number of ranges.
+        // Any other failure must not limit the server's other clients to fewer ranges.
+        let mut may_save_limit = true;
         while rest.len() > 1 && limit > 1 {
             let (runs, later) = rest.split_at(limit.min(rest.len()));
             let ranges = runs.iter().map(|run| bytes_of(*run, geometry)).collect();
@@ -55,11 +55,11 @@ impl Run {
             );
             let declined = match self.await_headers(response).await? {
                 Ok(bytes) => {
-                    if is_server_limit {
+                    if may_save_limit {
                         limits.lower(&self.upstream_request, limit);
                     }
-                    // A server whose multipart response is malformed gets single ranges from now
-                    // on.
+                    // `Broken` means that the multipart response is malformed. Such a server gets
+                    // single ranges from now on.
                     let bytes = bytes.inspect_err(|error| {
                         if matches!(error, UpstreamError::Broken(_)) {
                             limits.lower(&self.upstream_request, 1);
@@ -71,7 +71,7 @@ impl Run {
                 }
                 Err(declined) => declined,
             };
-            is_server_limit = declined == multipart::Declined::Ranges;
+            may_save_limit = declined == multipart::Declined::Ranges;
             if runs.len() > SHORT_HEADER_RANGES {
                 limit = SHORT_HEADER_RANGES;
             } else {
@@ -80,7 +80,7 @@ impl Run {
                 self.fetch_one(rest[0]).await?;
                 rest = &rest[1..];
                 limit = 1;
-                if is_server_limit {
+                if may_save_limit {
                     limits.lower(&self.upstream_request, limit);
                 }
             }
@@ -91,7 +91,8 @@ impl Run {
     }
 
     async fn fetch_one(&self, pieces: PieceRange) -> Result<(), RunError> {
-        let body = self.await_headers(self.request(pieces, true)).await?;
+        let is_awaited = true;
+        let body = self.await_headers(self.request(pieces, is_awaited)).await?;
         let next = |mut body: RangeBody| async {
             Ok(body.read(READ_BYTES).await?.map(|chunk| (chunk, body)))
         };
@@ -127,7 +128,8 @@ impl Run {
                 self.store(pieces, bytes).await?;
             }
         }
-        // A body that is read to its end leaves its connection to the next request.
+        // A body that is read to its end leaves its connection to the next request. That is worth a
+        // short wait.
         let _ = tokio::time::timeout(times::BACKOFF, body.try_next()).await;
         Ok(())
     }

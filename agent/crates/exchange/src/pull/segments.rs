@@ -61,11 +61,11 @@ const FAILURES_MAX: u32 = 4;
 /// Chunks that are read from the store ahead of a client.
 const CHUNKS_AHEAD: usize = 4;
 
-/// The delay after a first failure. It doubles with each further one.
+/// The delay before a failed read of the upstream is repeated, which doubles with each further
+/// failure. It is also the fixed delay after a pull from peers that could not start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Opens a file of unknown length in this agent. `task` identifies the version that
-/// `upstream_request` refers to.
+/// Opens a file of unknown length. `task` identifies the version that `upstream_request` refers to.
 pub(super) fn open(
     pulls: Arc<Pulls>,
     task: TaskId,
@@ -88,7 +88,7 @@ pub(super) fn open(
 fn segment_length(offset: u64, sizes: &Sizes) -> u64 {
     let units = LENGTHS
         .iter()
-        .find(|(before, _)| offset < before * sizes.segment_bytes)
+        .find(|(end, _)| offset < end * sizes.segment_bytes)
         .map_or(LENGTH_MAX, |(_, length)| *length);
     units * sizes.segment_bytes
 }
@@ -131,6 +131,7 @@ impl SegmentedFile {
         let outcome = ended.map(|_| ());
         let name = clients::file_name(&self.upstream_request);
         let account = &self.download.account;
+        // A file has one name, which serves as both the short and the full one.
         let summary = account.summarize([name.clone(), name], length, started_at.elapsed());
         ended::report(pulls, &self.task, summary, &outcome, None);
         if let Err(error) = outcome {
@@ -147,6 +148,7 @@ impl SegmentedFile {
         let mut offset = 0;
         while store.peek(&self.segment(offset)).is_some() {
             store.withdraw(&self.segment(offset));
+            // The padding byte does not count towards the offsets.
             offset += segment_length(offset, self.pulls.sizes()) - 1;
         }
     }
@@ -168,6 +170,7 @@ impl SegmentedFile {
             return Some(blob.geometry().length());
         }
         let home = context.tracker.home(&segment)?;
+        // A registration without a geometry asks the home for the one that it knows.
         let known = context
             .tracker
             .register(home, RegisterRequest::new(segment, None, None))
@@ -236,7 +239,7 @@ impl SegmentDelivery {
             let end = segment.geometry().length() - 1;
             let mut bytes = segment.reader(0..end);
             while let Some(bytes) = bytes.next().await? {
-                // The delivery is dropped when its client is gone.
+                // If the client is gone, `deliver` notices that and drops this future.
                 let _ = client.send(Ok(bytes)).await;
             }
             delivered_bytes += end;
@@ -261,7 +264,7 @@ impl SegmentDelivery {
             let Some(claim) = self.try_claim(since).await else {
                 continue;
             };
-            // The previous reader of the upstream may have finished in the meantime.
+            // The member that had the claim before may have stored the segment in the meantime.
             if let Some(length) = self.file.length(offset).await {
                 return Ok(length);
             }
@@ -301,7 +304,8 @@ impl SegmentDelivery {
                 }
                 continue;
             }
-            // If another member has the claim, it may have stored the segment by the next attempt.
+            // This allows one more attempt at the peers. If another member has the claim, it may
+            // have stored the segment by then.
             attempts = ATTEMPTS_MAX - 1;
             if !self.wait_for_upstream_read(offset).await?
                 && let Some(claim) = self.try_claim(since).await
@@ -332,19 +336,21 @@ impl SegmentDelivery {
         let is_new = lock(&self.upstream_read)
             .take_if(|current| Arc::ptr_eq(current, &read))
             .is_some();
-        let before = self
+        let earlier_failures = self
             .failures
             .fetch_add(u32::from(is_new), Ordering::Relaxed);
         // If the client has received nothing yet, the proxy can forward its request to the
         // upstream.
-        if self.next_offset.load(Ordering::Relaxed) == 0 || before >= FAILURES_MAX {
+        if self.next_offset.load(Ordering::Relaxed) == 0 || earlier_failures >= FAILURES_MAX {
             return Err(error);
         }
-        sleep(RETRY_DELAY * 2u32.pow(before)).await;
+        sleep(RETRY_DELAY * 2u32.pow(earlier_failures)).await;
         Ok(false)
     }
 
-    /// Returns the claim to read the upstream if the home grants it. Otherwise sleeps briefly.
+    /// Returns the claim to read the upstream if the home grants it, or if this node has waited for
+    /// `claim_timeout`, counted from `since`. Otherwise sleeps before it returns, and the longer
+    /// the more members may be polling the home.
     async fn try_claim(&self, since: Instant) -> Option<UpstreamClaim> {
         if since.elapsed() >= self.claim_timeout {
             let account = &self.file.download.account;

@@ -21,7 +21,7 @@ const FILE: SavedFile = SavedFile {
     version: 1,
 };
 
-/// The limit on the listed tasks. Beyond it the oldest task that is no longer than two parts is
+/// The limit on the listed tasks. Beyond it the oldest task that is at most two parts long is
 /// forgotten, or else the oldest of all. The parts and the excerpt of a forgotten task can no
 /// longer be found by its digest.
 const SPLIT_TASKS_MAX: usize = 4096;
@@ -90,7 +90,8 @@ impl SplitTasks {
         lock(&self.tasks).iter().map(|(task, _)| *task).collect()
     }
 
-    /// Returns the greatest length with which a task is listed.
+    /// Returns the greatest length with which a task is listed. A task has an entry for each length
+    /// that its requests have stated.
     pub(super) fn length(&self, task: &TaskId) -> Option<u64> {
         let tasks = lock(&self.tasks);
         let entries = tasks.iter().filter(|(listed, _)| listed == task);

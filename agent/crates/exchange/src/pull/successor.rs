@@ -68,6 +68,7 @@ impl Successor {
         let reply = self
             .send(&Request::Notify(task, member_count, notice))
             .await;
+        // The protocol has no boolean reply, so this error stands for `true`.
         matches!(reply, Err(PullError::Damaged))
     }
 

@@ -237,6 +237,7 @@ impl PullIo {
             }
             PullEvent::Declined(number) => node.handle_declined(number, now),
             PullEvent::Unreachable(number) => {
+                // The text would be the reason for a failed call to a home. A session needs none.
                 node.handle_unanswered(number, String::new(), view, now);
             }
             PullEvent::Have(peer, pieces, _permit) => node.handle_have(peer, task, &pieces, now),
@@ -284,7 +285,7 @@ impl PullIo {
                 });
             }
             PullEvent::RunAwaitsHeaders(run) => {
-                self.probe_others(run, node, now);
+                self.probe_clients(run, node, now);
                 node.with_downloader(task, now, |downloader| {
                     downloader.handle_upstream_preparing(run, now)
                 });
@@ -296,6 +297,7 @@ impl PullIo {
             // The requester may be gone.
             PullEvent::Snapshot(reply) => drop(reply.send(self.snapshot(node, None))),
             PullEvent::StoreFailed(error) => self.status.fail(PullError::store(error)),
+            // The event only makes the node's loop call `outcome`.
             PullEvent::StatusChanged => {}
         }
     }
@@ -305,18 +307,22 @@ impl PullIo {
         self.turns.drop_idle_streams();
         self.publish_unavailable_pieces(node);
         self.sample_wait(node, clock::now());
+        // The next request may be the last that the upstream serves, for example because a token
+        // expires. It should then fetch all that is missing.
         let may_be_last = self.clients.may_be_last(WallTime::now().into());
         let may_fetch_tails = self.clients.may_fetch_tails();
         let download = &self.pull_handle().download;
         node.with_downloader(&self.id().task, clock::now(), |downloader| {
             downloader.set_next_request_may_be_last(may_be_last, clock::now());
             downloader.set_may_fetch_tails(may_fetch_tails);
+            // Replacing slow peers or a slow run does not help if this node's own rate limit is
+            // what makes them slow.
             downloader.set_may_replace_slow(!download.limit.is_set());
             download
                 .runs_ahead
                 .store(downloader.extra_runs_max(), Ordering::Relaxed);
         });
-        self.bypass_slow_disk(node);
+        self.stop_storing_if_disk_is_slow(node);
     }
 
     /// Spawns a job that may end in an event. The job is aborted when the pull ends.

@@ -50,6 +50,7 @@ impl TaskRead {
         match self {
             Self::Blob(request) => request.range.clone(),
             Self::FromPeers(_, _, range) => range.clone(),
+            // The end is not known.
             Self::UnknownLength(..) => 0..u64::MAX,
         }
     }
@@ -84,7 +85,7 @@ impl TaskRead {
                 request.range = range;
                 request.is_committed = true;
             }
-            Self::FromPeers(_, _, own_range) => *own_range = range,
+            Self::FromPeers(_, _, current_range) => *current_range = range,
             Self::UnknownLength(..) => {}
         }
         self

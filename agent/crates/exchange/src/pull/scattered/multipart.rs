@@ -14,7 +14,8 @@ use http_body_util::BodyExt as _;
 
 use crate::pull::pulls::PullContext;
 
-/// The limit on the text before the bytes of a body part, and after those of the last.
+/// The limit on the *head* of a body part, which is its boundary line and headers, and on the text
+/// after the last body part.
 const HEAD_BYTES_MAX: usize = 4096;
 
 /// The start of the boundary line that follows the bytes of every body part.
@@ -35,12 +36,14 @@ pub(super) enum Declined {
 }
 
 /// Returns the bytes of `ranges` of a blob, one after the other, unless the upstream declines them.
+/// The outer error is a 429 or a 503, which a request for fewer ranges would meet too.
 pub(super) async fn fetch(
     context: &PullContext,
     request: &UpstreamRequest,
     ranges: Vec<Range<u64>>,
     length: u64,
 ) -> Result<Result<impl Stream<Item = Chunk> + use<>, Declined>, UpstreamError> {
+    // The request goes straight to the target of an earlier redirect, if one is cached.
     let Ok(reply) = context
         .upstream
         .get_ranges_from_cached_target(request, &ranges)
@@ -65,6 +68,7 @@ pub(super) async fn fetch(
     });
     // Servers send these statuses for too many ranges, or for too long a header.
     let is_about_ranges = matches!(status.as_u16(), 400 | 413 | 416 | 431 | 501);
+    // `has_version` is false for any error status, and for another version of the file.
     if !(is_about_ranges || reply.has_version(request)) {
         return Ok(Err(Declined::Unclear));
     }
@@ -77,28 +81,28 @@ pub(super) async fn fetch(
         received.inc_by(chunk.len() as u64);
     });
     let body = body.map_err(UpstreamError::Interrupted).boxed();
-    Ok(Ok(parts(body, ranges.into(), length)))
+    Ok(Ok(strip_framing(body, ranges.into(), length)))
 }
 
 /// Returns the bytes of the body parts, without their framing.
-fn parts(
+fn strip_framing(
     body: BoxStream<'static, Result<Bytes, UpstreamError>>,
     ranges: VecDeque<Range<u64>>,
     length: u64,
 ) -> impl Stream<Item = Result<Bytes, UpstreamError>> {
-    let parts = PartsBody {
+    let multipart = MultipartBody {
         body,
         buffer: BytesMut::new(),
         ranges,
         length,
         remaining_bytes: 0,
     };
-    stream::try_unfold(parts, |mut parts| async {
-        Ok(parts.next().await?.map(|chunk| (chunk, parts)))
+    stream::try_unfold(multipart, |mut multipart| async {
+        Ok(multipart.next().await?.map(|chunk| (chunk, multipart)))
     })
 }
 
-struct PartsBody {
+struct MultipartBody {
     body: BoxStream<'static, Result<Bytes, UpstreamError>>,
     buffer: BytesMut,
     /// The ranges whose body parts have not begun.
@@ -109,7 +113,7 @@ struct PartsBody {
     remaining_bytes: u64,
 }
 
-impl PartsBody {
+impl MultipartBody {
     async fn next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
         if self.remaining_bytes == 0 {
             let Some(range) = self.ranges.pop_front() else {
@@ -141,7 +145,7 @@ impl PartsBody {
         Ok(Some(self.buffer.split_to(count).freeze()))
     }
 
-    /// Skips the boundary and the headers of a part, and returns its `Content-Range`.
+    /// Skips the boundary and the headers of a body part, and returns its `Content-Range`.
     async fn read_head(&mut self) -> Result<Option<(Range<u64>, u64)>, UpstreamError> {
         let end = loop {
             let head = &self.buffer[..self.buffer.len().min(HEAD_BYTES_MAX)];
@@ -185,7 +189,8 @@ mod tests {
 
     use super::*;
 
-    /// Reads bytes 2 to 4 and 10 to 20,009 of 30,000. Returns the bytes before any error.
+    /// Reads bytes 2 to 4 and 10 to 20,009 of 30,000. Returns the bytes before any error, and
+    /// whether the read has succeeded.
     fn read(parts_sent: [(&str, &str); 2], chunk_bytes: usize) -> (Vec<u8>, bool) {
         let part = |(range, text)| format!("\r\n--b\r\ncontent-range: bytes {range}\r\n\r\n{text}");
         let text = parts_sent.map(part).concat() + "\r\n--b--\r\n";
@@ -193,7 +198,7 @@ mod tests {
         let chunks: Vec<_> = chunks.map(|it| Ok(Bytes::copy_from_slice(it))).collect();
         let mut bytes = Vec::new();
         let body = stream::iter(chunks).boxed();
-        let all = parts(body, [2..5, 10..20_010].into(), 30_000).try_for_each(|it| {
+        let all = strip_framing(body, [2..5, 10..20_010].into(), 30_000).try_for_each(|it| {
             bytes.extend(it);
             async { Ok(()) }
         });

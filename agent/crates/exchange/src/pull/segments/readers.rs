@@ -20,20 +20,21 @@ const RECENT_SEGMENTS_MAX: usize = 32;
 #[derive(Default)]
 pub(crate) struct UpstreamReads {
     pub(super) reading: Mutex<BTreeMap<TaskId, Weak<UpstreamRead>>>,
-    /// The most recently stored segments, each with the home that it is registered with.
+    /// The most recently stored segments, newest first. Each has the home that it is registered
+    /// with, or `None` until a registration has succeeded.
     pub(super) recent: Mutex<VecDeque<(TaskId, Option<NodeId>)>>,
 }
 
 /// Segments that this node's clients have not received yet, by offset. These references keep them
 /// from being evicted.
-pub(super) type HeldSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
+pub(super) type UndeliveredSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
 
 /// The read of one file. It continues as long as one of its clients is connected.
 pub(super) struct UpstreamRead {
     /// The offset in the file up to which this read has stored segments, or the error that has
     /// ended the read.
     pub(super) stored: watch::Receiver<Result<u64, PullError>>,
-    pub(super) held: Arc<HeldSegments>,
+    pub(super) undelivered: Arc<UndeliveredSegments>,
     pub(super) _job: AbortOnDropHandle<()>,
 }
 
@@ -51,11 +52,11 @@ impl UpstreamRead {
 
     /// Releases the segments before `offset`, which a client has received.
     pub(super) fn mark_delivered(&self, offset: u64) {
-        lock(&self.held).retain(|at, _| *at >= offset);
+        lock(&self.undelivered).retain(|at, _| *at >= offset);
     }
 
     /// Waits until the segment at `offset` is stored. Returns `false` if the read is already past
-    /// it.
+    /// it, or ends before it.
     pub(super) async fn wait_for(&self, offset: u64) -> Result<bool, PullError> {
         let mut stored = self.stored.clone();
         let stored_end = stored.borrow().clone()?;

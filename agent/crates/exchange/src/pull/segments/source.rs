@@ -2,9 +2,9 @@
 //!
 //! This member holds the *claim*, the permission to do so. The claim is an ordinary lease from the
 //! home of the file's ID, for a one-byte blob that is never stored. The claim is renewed during the
-//! read and released at its end. It expires if its holder is silent for a second. The file is
-//! shared in slices with a task each, its *segments*. After an expiry, the next member that lacks a
-//! segment reads the upstream from the start and stores the missing ones.
+//! read and released at its end. Like any lease, it expires if this member falls silent. The file
+//! is shared in slices with a task each, its *segments*. After an expiry, the next member that
+//! lacks a segment reads the upstream from the start and stores the missing ones.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::readers::{HeldSegments, UpstreamRead, UpstreamReads};
+use super::readers::{UndeliveredSegments, UpstreamRead, UpstreamReads};
 use super::{SegmentedFile, segment_length};
 use crate::pull::error::PullError;
 use crate::pull::run::READ_BYTES;
@@ -59,12 +59,12 @@ impl UpstreamReads {
         }
         claim.is_used = true;
         let (sender, stored) = watch::channel(Ok(offset));
-        let held = Arc::<HeldSegments>::default();
-        let job_held = held.clone();
+        let undelivered = Arc::<UndeliveredSegments>::default();
+        let job_undelivered = undelivered.clone();
         let pulls = claim.file.pulls.clone();
         let job = pulls.running.spawn_uncancelled(async move {
             let ended = tokio::select! {
-                ended = claim.file.read(offset, &job_held, &sender) => ended,
+                ended = claim.file.read(offset, &job_undelivered, &sender) => ended,
                 never = claim.renew() => match never {},
             };
             if let Err(error) = ended {
@@ -73,7 +73,7 @@ impl UpstreamReads {
         });
         let read = Arc::new(UpstreamRead {
             stored,
-            held,
+            undelivered,
             _job: AbortOnDropHandle::new(job),
         });
         reading.insert(task, Arc::downgrade(&read));
@@ -100,7 +100,7 @@ impl UpstreamClaim {
         claim.is_held.then_some(claim)
     }
 
-    /// Creates a claim without a home's consent, for a node that has waited too long.
+    /// Creates a claim that no home has granted. A node that has waited too long reads with it.
     pub(super) fn without_home(file: &SegmentedFile) -> Self {
         Self {
             file: file.clone(),
@@ -122,7 +122,8 @@ impl UpstreamClaim {
         };
         let mut request = RegisterRequest::new(task, Some(geometry), None);
         request.runs.push(batch::single(PieceIndex(0)));
-        // The mark says that the upstream serves the blob only whole, in one response.
+        // This flag requests the lease for an upstream that serves a blob only whole, in one
+        // response. The home grants only one such lease at a time.
         Mark::Whole.put(&mut request.runs);
         tracker
             .register(home, request)
@@ -156,7 +157,8 @@ impl Drop for UpstreamClaim {
         self.file.pulls.running.spawn_uncancelled(async move {
             let tracker = &pulls.context.tracker;
             if let Some(home) = tracker.home(&task) {
-                // If the call is lost, the home notices that the claim is no longer renewed.
+                // This call withdraws the node from the task, which ends its lease. If the call is
+                // lost, the home notices that the claim is no longer renewed.
                 let request = ServiceDownRequest { task };
                 let _ = tracker.service_down(home, request).await;
             }
@@ -166,10 +168,11 @@ impl Drop for UpstreamClaim {
 
 impl SegmentedFile {
     /// Reads the upstream to its end, and stores the segments that begin at `from` or later.
+    /// `stored` is told the offset up to which that is done.
     async fn read(
         &self,
         from: u64,
-        held: &HeldSegments,
+        undelivered: &UndeliveredSegments,
         stored: &watch::Sender<Result<u64, PullError>>,
     ) -> Result<(), PullError> {
         let mut body = self
@@ -197,10 +200,11 @@ impl SegmentedFile {
                 let blob = if let Some(existing) = existing {
                     existing
                 } else {
-                    self.store_segment(at, &bytes, held).await?
+                    self.store_segment(at, &bytes, undelivered).await?
                 };
-                lock(held).insert(at, blob);
-                // The last segment may contain only the padding byte.
+                lock(undelivered).insert(at, blob);
+                // The last segment may contain only the padding byte, so that `offset` equals `at`.
+                // Those who wait for that segment need to see an offset beyond `at`.
                 drop(stored.send_replace(Ok(offset.max(at + 1))));
                 Ok(())
             };
@@ -231,8 +235,8 @@ impl SegmentedFile {
         Ok(bytes.freeze())
     }
 
-    /// Returns the stored copy of a segment, if any, after comparing it with `bytes`. An upstream
-    /// may serve different content under the same version.
+    /// Returns the stored copy of a segment, if any. Fails if it differs from `bytes`, because an
+    /// upstream may serve different content under the same version.
     async fn find_identical(
         &self,
         offset: u64,
@@ -258,16 +262,18 @@ impl SegmentedFile {
         &self,
         offset: u64,
         bytes: &Bytes,
-        held: &HeldSegments,
+        undelivered: &UndeliveredSegments,
     ) -> Result<Arc<Blob>, PullError> {
         let task = self.segment(offset);
         let pulls = &self.pulls;
         let layout = pulls.geometry(&task, bytes.len() as u64)?;
         let blob = loop {
             match pulls.create_blob(task, layout).await {
-                // `held` keeps stored segments from eviction until the clients have received them,
-                // so space frees up as the clients read on.
-                Err(PullError::Full { .. }) if !lock(held).is_empty() => sleep(times::PULSE).await,
+                // `undelivered` keeps stored segments from eviction until the clients have received
+                // them, so space frees up as the clients read on.
+                Err(PullError::Full { .. }) if !lock(undelivered).is_empty() => {
+                    sleep(times::PULSE).await;
+                }
                 created => break created?,
             }
         };
@@ -282,9 +288,9 @@ impl SegmentedFile {
     async fn register_segments(&self) {
         let pulls = &self.pulls;
         let recent = lock(&pulls.reads.upstream_reads().recent).clone();
-        for (segment, before) in recent {
+        for (segment, registered_with) in recent {
             if let Some(home) = pulls.context.tracker.home(&segment)
-                && before != Some(home)
+                && registered_with != Some(home)
                 && pulls.announce_stored(home, segment, false).await
             {
                 let mut recent = lock(&pulls.reads.upstream_reads().recent);

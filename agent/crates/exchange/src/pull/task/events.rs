@@ -48,9 +48,10 @@ pub(crate) enum PullEvent {
     Storing(NodeId),
     /// A batch from this peer has been stored.
     Pieces(NodeId, PieceRange),
-    /// A batch has arrived, and `ThrottleOver` follows when this node's download rate limit allows
-    /// another.
+    /// A batch from this peer has been stored while this node has a download rate limit.
+    /// `ThrottleOver` follows.
     ThrottledPieces(NodeId, PieceRange),
+    /// The rate limit allows another batch, after the one that starts at this piece.
     ThrottleOver(NodeId, PieceIndex),
     /// The batch that starts at this piece has failed.
     PieceFailed(NodeId, PieceIndex, PeerRefusal),
@@ -61,8 +62,8 @@ pub(crate) enum PullEvent {
     /// The upstream has not yet responded to the request for a run.
     RunAwaitsHeaders(RunId),
     RunFailed(RunId, Box<UpstreamError>),
-    /// A test request with this client's URL and headers has ended (see `PullIo::probe_others`).
-    /// The error is `None` if the upstream has served it.
+    /// A probe with this client's URL and headers has ended (see `PullIo::probe_clients`). The
+    /// error is `None` if the upstream has served it.
     Probed(Box<PullClient>, Option<Box<UpstreamError>>),
     /// A status page asks for the pull's current state.
     Snapshot(oneshot::Sender<PullSnapshot>),

@@ -89,14 +89,14 @@ pub(super) struct PendingTurns {
 
 impl PendingTurns {
     /// Cancels the request for a turn.
-    pub(super) fn decline(&mut self, peer: NodeId) {
+    pub(super) fn cancel_request(&mut self, peer: NodeId) {
         if let Some(job) = self.requests.remove(&peer) {
             job.abort();
         }
     }
 
-    /// Records that a piece has failed. Closes the turn stream to release any unused turn, unless
-    /// other pieces from `peer` are in transit.
+    /// Records that the batch that starts at `piece` has failed. Closes the turn stream to release
+    /// any unused turn, unless other batches from `peer` are in transit.
     pub(super) fn piece_failed(&mut self, peer: NodeId, piece: PieceIndex) {
         self.pieces.remove(&(peer, piece));
         if self.pieces.keys().all(|(from, _)| *from != peer) {
@@ -104,8 +104,8 @@ impl PendingTurns {
         }
     }
 
-    /// Cancels the fetch of a piece.
-    pub(super) fn cancel(&mut self, peer: NodeId, piece: PieceIndex) {
+    /// Cancels the fetch of the batch that starts at `piece`.
+    pub(super) fn cancel_batch(&mut self, peer: NodeId, piece: PieceIndex) {
         if let Some(job) = self.pieces.remove(&(peer, piece)) {
             job.abort();
         }

@@ -52,12 +52,15 @@ impl PullIo {
             return Some(Err(PullError::Abandoned));
         }
         let pull = node.pull(&self.id().task);
+        // An exporter in another zone can deliver pieces although it has no session with this node.
         let has_exporters = pull.is_some_and(|pull| pull.downloader.has_exporters());
-        let facts = PullConditions {
+        let conditions = PullConditions {
             has_served: self.pull_handle().has_served.load(Ordering::Acquire),
             has_neighbours: !self.sessions.is_empty() || has_exporters,
         };
-        let error = match node.poll_give_up(&self.id().task, facts, now)? {
+        let error = match node.poll_give_up(&self.id().task, conditions, now)? {
+            // Without a client, runs fail as refused although the upstream was never asked. A
+            // client that the upstream has refused still counts for `is_empty`.
             GiveUpReason::Refused if !self.clients.is_empty() => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)

@@ -16,7 +16,9 @@ use crate::pull::peer_jobs;
 const UNKNOWN_PEER: Option<ErrorKind> = Some(ErrorKind::Unreachable);
 
 impl PullIo {
-    /// Starts sending and receiving on a session. `own_offer` is the response to the peer's offer.
+    /// Starts sending and receiving on a session. `own_offer` is this node's response if the peer
+    /// has opened the session. It is `None` if this node has opened it, and so has already sent its
+    /// offer.
     pub(crate) fn start_session(
         &mut self,
         peer: NodeId,
@@ -52,13 +54,13 @@ impl PullIo {
                     }
                 });
             }
-            NodeMessage::Ask(holds) => {
+            NodeMessage::Ask(have_count) => {
                 let stream = self.turns.take_stream(to);
                 let job = self.spawn(|_, _| async move {
                     let Some((transport, peer)) = view.route(to) else {
                         return PullEvent::NoTurn(to, UNKNOWN_PEER);
                     };
-                    match peer::wait_for_turn(transport, peer, stream, task, holds).await {
+                    match peer::wait_for_turn(transport, peer, stream, task, have_count).await {
                         Ok(turn) => PullEvent::Turn(to, Box::new(turn)),
                         Err(error) => PullEvent::NoTurn(to, error.kind()),
                     }
@@ -74,6 +76,7 @@ impl PullIo {
                 });
                 self.turns.pieces.insert((to, pieces.first), job);
             }
+            // This node passes up a turn. The stream stays usable for its next request.
             NodeMessage::Pass(_) => {
                 if let Some(stream) = self
                     .turns
@@ -83,8 +86,8 @@ impl PullIo {
                     self.turns.keep_stream(to, stream, step.now);
                 }
             }
-            NodeMessage::Leave => self.turns.decline(to),
-            NodeMessage::Cancel(piece) => self.turns.cancel(to, piece),
+            NodeMessage::Leave => self.turns.cancel_request(to),
+            NodeMessage::Cancel(piece) => self.turns.cancel_batch(to, piece),
             // Sessions end when the pull is closed.
             NodeMessage::SessionEnded { .. } => {}
             // The node's loop sends calls and turns. Responses go to the stream of their request.

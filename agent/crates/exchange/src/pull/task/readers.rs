@@ -41,6 +41,7 @@ impl PullIo {
         let prefetching = self.pull_handle().is_prefetched();
         let piece_count = downloader.geometry().pieces();
         let wanted = union(piece_count, current.values().map(|reader| &reader.wanted));
+        // Here and below, `None` stands for the whole blob.
         if wanted.is_none() {
             self.readers.whole_until = Some(now + times::TIMEOUT);
         }
@@ -49,8 +50,8 @@ impl PullIo {
             self.pull_handle().blob.mark_wanted(None);
             downloader.set_wanted_pieces(None, now);
         } else if !current.is_empty() || (had_readers && downloader.is_partial_read()) {
-            // When the last reader of a range leaves, nothing is wanted any more. That reader's
-            // client will request a different range next.
+            // When the last reader of a range leaves, `wanted` is empty, so the pull fetches
+            // nothing more. That reader's client will request a different range next.
             self.pull_handle().blob.mark_wanted(wanted.as_ref());
             downloader.set_wanted_pieces(wanted, now);
         }

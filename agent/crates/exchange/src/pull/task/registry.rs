@@ -28,7 +28,7 @@ use crate::pull::run::{Run, log_failure};
 
 /// How long a request may get no response before it is repeated, once, for the neighbours that wait
 /// for its pieces. Without the agent, each of them would have sent its own request.
-const RETRY_AFTER: Duration = Duration::from_secs(15);
+const REPEAT_REQUEST_AFTER: Duration = Duration::from_secs(15);
 
 impl PullIo {
     /// Carries out an action that concerns the upstream.
@@ -151,9 +151,9 @@ impl PullIo {
     /// While a run gets no response, *probes* the upstream: requests one byte with the URL and
     /// headers of each other client. If neighbours wait for the run, also requests its range once
     /// more. The run stays open, because its upstream may only be slow.
-    pub(super) fn probe_others(&mut self, run: RunId, node: &Node, now: Instant) {
+    pub(super) fn probe_clients(&mut self, run: RunId, node: &Node, now: Instant) {
         let pull = node.pull(&self.id().task);
-        let is_awaited = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
+        let has_neighbours = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
         let Some(open) = self.runs.get_mut(&run).filter(|open| open.is_silent(now)) else {
             return;
         };
@@ -165,8 +165,10 @@ impl PullIo {
         }
         let silent = open.client.clone();
         let pieces = open.pieces;
-        if is_awaited && !open.is_retried && now >= open.started_at + RETRY_AFTER {
+        if has_neighbours && !open.is_retried && now >= open.started_at + REPEAT_REQUEST_AFTER {
             open.is_retried = true;
+            // `start_probes` includes the run's own client only if that client has repeated its
+            // request, so this records a repetition.
             self.clients.record_request(&silent, now);
         }
         for client in self.clients.start_probes(&silent, open.started_at, now) {
@@ -207,6 +209,8 @@ impl PullIo {
             None | Some(ErrorClass::WholeOnly) => self.clients.record_probe_response(client),
             Some(ErrorClass::Refused) => return self.clients.record_refusal(client),
             Some(error_class) => {
+                // The client is not probed again during its pause, and in any case not for a few
+                // seconds.
                 let until = now + error_class.pause().unwrap_or_default().max(times::GONE);
                 return self.clients.record_failure(client, until);
             }
@@ -251,13 +255,14 @@ impl PullIo {
             .in_scope(|| log_failure(task, &client.request, &error, is_news));
         self.status.last_error = cause;
         // An upstream that ignores the range is most likely a pull-through cache that lacks the
-        // blob, and so serves it only whole.
-        let is_uncached = matches!(error_class, ErrorClass::WholeOnly)
+        // blob, and so serves it only whole. The client is not to blame, and the downloader can
+        // still request the whole blob.
+        let needs_whole_run = matches!(error_class, ErrorClass::WholeOnly)
             && pieces.count < self.pull_handle().blob.geometry().pieces()
             && !is_excerpt(&task);
         match error_class {
             _ if matches!(error, UpstreamError::Mismatch) => return self.status.fail(error.into()),
-            _ if is_optional_run || is_uncached => {
+            _ if is_optional_run || needs_whole_run => {
                 return node.with_downloader(&task, now, |downloader| {
                     downloader.handle_upstream_failed(run, error_class, now)
                 });
@@ -274,6 +279,8 @@ impl PullIo {
                 self.clients.record_failure(&client, now + pause);
             }
         }
+        // If no other client has moved ahead of this one in the queue, the whole pull has failed
+        // this attempt. A pause that is reported to the home then names this client's key.
         if !self.clients.has_replaced(&client) {
             self.clients.last_paused_key = client.key;
             return node.with_downloader(&task, now, |downloader| {
@@ -292,6 +299,7 @@ impl PullIo {
     /// client whose request is used, and whether the next request to the upstream may be the last
     /// that succeeds, for example because a token expires (`PullClients::may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
+        // The fields named `registry` hold a client's key, not just its upstream's.
         match call {
             Call::PullPiece(request) => {
                 request.registry = Added(self.clients.best().map(|best| best.key));
@@ -301,6 +309,9 @@ impl PullIo {
             }
             Call::ReportPiece(request) => {
                 if let Added(Some(pause)) = &mut request.pause {
+                    // A report that keeps its lease announces a pause because a run still awaits
+                    // its response. One that releases the lease passes on a pause that the upstream
+                    // has asked for.
                     let waiting = self.runs.values().find(|open| open.received_at.is_none());
                     pause.registry = match waiting {
                         Some(open) if !request.release => open.client.key,
@@ -336,6 +347,7 @@ impl PullIo {
                 let Added(Some(pause)) = *paused else { return };
                 let left = pause.left.min(times::BACKOFF_MAX);
                 let now = clock::now();
+                // `pause.registry` is the key of the clients that the pause applies to.
                 self.clients.pause(pause.registry, now + left);
                 let best = self.clients.best();
                 if best.is_some_and(|best| best.key != pause.registry) {

@@ -29,6 +29,8 @@ impl PullIo {
     /// Logs the pull's summary and adds it to the history.
     fn record_summary(&self, node: &Node, outcome: &Result<(), PullError>) {
         let blob = &self.pull_handle().blob;
+        // A stream-only blob is either *transient*, which frees each piece once it has been read,
+        // or its readers continue in parts (see `slow_disk`).
         let continues_in_parts = blob.is_stream_only() && !blob.is_transient();
         if self.pull_handle().belongs_to_file || continues_in_parts {
             // The task is a slice of a file, or the download continues in parts because the disk is
@@ -49,7 +51,7 @@ impl PullIo {
         let blob = &self.pull_handle().blob;
         let piece_log = &self.pull_handle().piece_log;
         let names = self.status.repository_names.clone();
-        let [what, qualified] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
+        let [short, full] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
         let received = self.pull_handle().download.account.received();
         let me = piece_log.holder(self.context().node.id(), &blob.stored_pieces());
@@ -60,8 +62,8 @@ impl PullIo {
             .map(|(node, offers)| piece_log.holder(node, offers));
         PullSnapshot {
             task: blob.task().to_string(),
-            what,
-            name: image.unwrap_or(qualified),
+            what: short,
+            name: image.unwrap_or(full),
             bytes: blob.geometry().length(),
             pieces: blob.geometry().pieces(),
             ms: clock::since(self.status.started_at).as_millis() as u64,
@@ -81,6 +83,7 @@ impl PullIo {
         self.record_summary(step.node, outcome);
         let ending = match outcome {
             Ok(()) => {
+                // If an earlier pull of the blob was poisoned, later ones may now use peers again.
                 distrust::record_verified(&self.entry.pulls, &self.pull_handle().blob);
                 PullEnding::Whole
             }

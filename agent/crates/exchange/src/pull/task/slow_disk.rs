@@ -18,7 +18,7 @@ use super::neighbours::Sessions;
 use crate::pull::pulls::Pulls;
 
 impl PullIo {
-    pub(super) fn bypass_slow_disk(&mut self, node: &mut Node) {
+    pub(super) fn stop_storing_if_disk_is_slow(&mut self, node: &mut Node) {
         self.status.has_had_neighbours |= !self.sessions.is_empty();
         let task = self.id().task;
         let pulls = &self.entry.pulls;
@@ -26,6 +26,7 @@ impl PullIo {
         if !pull_handle.blob.is_slowed_by_disk() {
             return;
         }
+        // Prefetched blobs that no client has requested may now be dropped to make room.
         pulls.prefetch.release_unread();
         let is_probing = self.parts_probe.iter().any(|probe| !probe.is_finished());
         if is_probing || pull_handle.belongs_to_file || self.clients.is_empty() {
@@ -37,16 +38,21 @@ impl PullIo {
         // A reader in parts needs room for its current part and the next.
         let has_room =
             pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
+        // A pull probes its upstream only once.
         let may_split = has_room && sizes.is_splittable(length) && self.parts_probe.is_none();
+        // Each part needs requests of its own, so the clients' credentials must not expire.
         let upstream_request = self.clients.long_lived_request(WallTime::now().into());
         let upstream_request = upstream_request.filter(|_| may_split).cloned();
+        // If a neighbour has finished and offers all missing pieces, the others do not need this
+        // node.
         let has_holder = node.pull(&task).is_some_and(|pull| pull.holders() > 0);
         let shares_with_neighbours =
             self.status.has_had_neighbours && !has_holder && upstream_request.is_some();
-        let is_only_reader = lock(&pull_handle.readers).len() == 1 && !shares_with_neighbours;
-        if is_only_reader
+        let may_be_transient = lock(&pull_handle.readers).len() == 1 && !shares_with_neighbours;
+        if may_be_transient
             && node.make_transient(task, || pull_handle.blob.make_transient(), clock::now())
         {
+            // A transient blob serves no peers, so its sessions end.
             self.sessions = Sessions::default();
             self.span
                 .in_scope(|| record_stream_only(pulls, task, &name));
@@ -61,6 +67,8 @@ impl PullIo {
                     .fetch_urgent(&upstream_request, 0..1, length);
                 let is_served = matches!(timeout(times::TIMEOUT, probe).await, Ok(Ok(_)));
                 if is_served && shares_with_neighbours {
+                    // Everything after the first missing piece will be fetched again, so the
+                    // neighbours get a moment to fill the gaps.
                     pull_handle.blob.fill_gaps().await;
                 }
                 if is_served && pull_handle.blob.truncate() {

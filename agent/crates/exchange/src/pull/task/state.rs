@@ -104,9 +104,10 @@ pub(super) struct PullStatus {
     /// An error that ends the pull at once.
     pub(super) fatal: Option<PullError>,
     pub(super) started_at: Instant,
-    /// The store's count of corrupt pieces at the start of the pull.
+    /// The store's count of corrupt pieces at the start of the pull. `PullIo::outcome` sets it when
+    /// it first runs.
     pub(super) lost_before: Option<u64>,
-    /// The upstream's last error.
+    /// The reason to report if the pull gives up: the upstream's last error, if there has been one.
     pub(super) last_error: String,
     /// Whether other members have pulled the blob together with this node.
     pub(super) has_had_neighbours: bool,

@@ -16,7 +16,7 @@ impl PullIo {
             return;
         };
         if let Some(piece) = self.next_needed_piece(&pull.downloader) {
-            let wait = self.wait_for(piece, &pull.downloader, now);
+            let wait = self.cause_of_delay(piece, &pull.downloader, now);
             self.account()
                 .record_wait(wait, self.status.started_at, now);
         }
@@ -24,16 +24,16 @@ impl PullIo {
 
     /// Returns the piece that a client waits for, or else the one that a client would need next.
     fn next_needed_piece(&self, downloader: &Downloader) -> Option<PieceIndex> {
-        let held = downloader.have();
+        let have = downloader.have();
         let mut positions = self.readers.positions.values().copied();
-        let awaited = positions.find(|piece| !held.contains(*piece));
+        let awaited = positions.find(|piece| !have.contains(*piece));
         if awaited.is_some() || downloader.is_partial_read() {
             return awaited;
         }
-        held.missing().next()
+        have.missing().next()
     }
 
-    fn wait_for(&self, piece: PieceIndex, downloader: &Downloader, now: Instant) -> Wait {
+    fn cause_of_delay(&self, piece: PieceIndex, downloader: &Downloader, now: Instant) -> Wait {
         let handle = self.pull_handle();
         let is_paused = downloader.is_upstream_paused(now);
         let has_neighbours = downloader.neighbours().next().is_some();
