@@ -23,7 +23,7 @@ const SNAPSHOTS_MAX: usize = 4;
 /// The finished pulls, and the names under which they are shown.
 #[derive(Default)]
 pub(super) struct PullHistory {
-    /// The bytes that each task's last pull has received.
+    /// The byte counts of each task's last pull.
     received: LruTable<TaskId, ReceivedBytes, RECEIVED_MAX>,
     /// The summaries, oldest first.
     summaries: Mutex<VecDeque<EndedPull>>,
@@ -69,7 +69,7 @@ impl PullHistory {
         self.names.image_of(&task.content()?)
     }
 
-    /// Returns the name in the latest summary of a task.
+    /// Returns the repository or file name in the latest summary of a task.
     pub(super) fn last_name_of(&self, task: &TaskId) -> Option<String> {
         let task = task.to_string();
         let summaries = lock(&self.summaries);

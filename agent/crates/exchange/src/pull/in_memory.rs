@@ -26,10 +26,12 @@ impl Pulls {
         });
     }
 
-    /// Like [`Self::store_in_background`], but waits until the blob is cached.
+    /// Like [`Self::store_in_background`], but waits until the blob is cached. It also stores a
+    /// blob that is being pulled.
     ///
     /// # Errors
-    /// Fails if the cache has no room, or its disk fails.
+    /// Fails if the swarm cannot handle a blob of this length, if the cache has no room or rejects
+    /// the write, or if the agent is stopping.
     pub async fn store_and_register(&self, task: TaskId, bytes: Bytes) -> Result<(), PullError> {
         if self.find_complete(&task).is_some() {
             return Ok(());
@@ -42,8 +44,8 @@ impl Pulls {
         Ok(())
     }
 
-    /// Signs and stores `bytes` as the first `count` pieces of a blob, and returns whether the blob
-    /// ends up complete.
+    /// Signs and stores `bytes` as the first `count` pieces of a blob. Then waits until the blob is
+    /// complete or has failed, and returns whether it is complete.
     pub(super) async fn fill(
         &self,
         blob: &Arc<Blob>,

@@ -1,5 +1,5 @@
-//! What this node knows about wrong bytes. Its fields are private to this module and its
-//! submodules.
+//! What this node knows about wrong bytes. The fields of [`Integrity`] are private to this module
+//! and its submodules.
 //!
 //! - `wrong_bytes` is the one reaction to wrong bytes, and refuses to resume downloads that may
 //!   contain some. `damage_log` is its saved record.
@@ -45,7 +45,8 @@ impl Integrity {
         }
     }
 
-    /// Refuses, on this node and at once, to resume a task at any offset up to `resume_offset_max`.
+    /// Makes this node refuse to resume a task at any offset up to `resume_offset_max`. Unlike
+    /// `wrong_bytes::found_wrong`, this tells no other member and writes no file.
     pub(super) fn record_damage(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
         self.damage.record(task, resume_offset_max, now);
     }

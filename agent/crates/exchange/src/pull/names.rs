@@ -37,8 +37,8 @@ impl TaskNames {
             .insert(manifest, TaskName::Image(name.into()));
     }
 
-    /// Records the entries of a manifest. A shared layer belongs to the image that was requested
-    /// last.
+    /// Records the entries of a manifest, which are the blobs or further manifests that it lists. A
+    /// shared layer belongs to the image that was requested last.
     pub fn record_entries(&self, manifest: Digest, entries: impl IntoIterator<Item = Digest>) {
         let mut named = self.by_digest.lock();
         for entry in entries.into_iter().take(ENTRIES_MAX) {

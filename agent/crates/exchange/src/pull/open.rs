@@ -21,13 +21,14 @@ use super::pulls::Pulls;
 use super::request::{BlobRequest, BlobStream};
 use super::running::{self, Demand, PULLS_MAX};
 
-/// How often a client tries to join a pull that ends at the same moment.
+/// How many times a client tries to join a pull that ends at the same moment.
 const JOIN_ATTEMPTS: usize = 3;
 
 /// Tells whether a stream has ended early because the cache has *truncated* its blob: the disk is
 /// too slow, so the cache stores no further pieces (see `task::slow_disk`). Also has what is needed
 /// to read the rest in *parts*, which are large slices of the blob with a task each.
 pub(super) struct Truncation {
+    /// Receives the offset at which the stream ends, if it ends early.
     pub(super) end: oneshot::Receiver<EarlyEnd>,
     /// The download of the truncated blob, whose byte counts the parts add to.
     pub(super) download: Arc<Download>,
@@ -42,7 +43,7 @@ impl Truncation {
 
 /// Opens a range of a blob, a part or an *excerpt*, which is a second task with a blob's bytes in
 /// small pieces. A part's bytes are counted towards `file`, the download of the whole that it
-/// belongs to.
+/// belongs to. A [`Truncation`] is returned if the range is read from a pull.
 pub(super) async fn find_or_pull(
     pulls: &Arc<Pulls>,
     request: BlobRequest,
@@ -54,6 +55,7 @@ pub(super) async fn find_or_pull(
         return Err(PullError::unsuited("it is empty"));
     }
     pulls.reads.record_use(task, request.client.as_ref());
+    // The prefetcher counts the request as open for as long as this guard lives.
     let layer_request = prefetch::record_request(pulls, &request);
     if let Some(blob) = find_excerpt(pulls, &request) {
         return Ok((PullReader::stored(&blob, range).into_stream(None), None));
@@ -89,6 +91,7 @@ pub(super) async fn find_or_pull(
         };
         let download = handle.download.clone();
         let mut reader = PullReader::pulled(handle, range, &needed);
+        // The client can no longer be sent an error status, so failing early would gain nothing.
         if request.is_committed {
             reader.disable_early_failure();
         }

@@ -2,8 +2,10 @@
 //! parts that its clients are reading. Even a model that is larger than every cache is fetched from
 //! its upstream only once.
 //!
-//! A layer or a smaller file is split only if the cache has no space for all of it, or if its
-//! disk is too slow.
+//! A file is large if it exceeds `Sizes::whole_bytes_max`. Any other file, and a layer of any
+//! length, is normally one task. It is split if the cache has no space for all of it, or if the
+//! cache's disk is too slow. It may also be read from the members' parts after another form has
+//! failed.
 //!
 //! This file names the parts, and `reader` streams them. The module `segments` splits files of
 //! unknown length instead.

@@ -37,10 +37,10 @@ pub(super) async fn fetch_pieces(
 ) -> PullEvent {
     let context = &pulls.context;
     let blob = &handle.blob;
-    let limit = &handle.download.limit;
+    let rate_limit = &handle.download.limit;
     let task = *blob.task();
     let first @ PieceIndex(first_index) = pieces.first;
-    if limit.is_set() {
+    if rate_limit.is_set() {
         // The rate limit works by delaying the next request, so a batch would exceed it in a burst.
         pieces.count = 1;
     }
@@ -48,6 +48,7 @@ pub(super) async fn fetch_pieces(
     let vouchers = pulls.vouchers.clone();
     let length = batch::length(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(length as usize);
+    // A part has no digest of its own, but its reader may hash it for the digest of the whole file.
     let is_hashed = task.content().is_some() || handle.download.is_hashed.load(Ordering::Relaxed);
     let request = BatchRequest {
         ticket,
@@ -97,15 +98,17 @@ pub(super) async fn fetch_pieces(
         pulls.peer_traffic.record_peer(peer.addr, length);
         handle.download.account.add_peer(peer.id, length);
         handle.piece_log.record_arrival(*piece, proof.signer.node());
-        limit.count(length);
+        rate_limit.count(length);
     }
     let write = blob.write_all(received, PieceOrigin::Peer);
+    // While the write waits for this node's disk, these events keep the node from blaming the peer
+    // for the delay.
     let storing = || PullEvent::Storing(peer.id);
     let written = handle.events.repeat_during(write, times::PULSE, storing);
     if let Err(error) = written.await {
         return PullEvent::StoreFailed(Box::new(error));
     }
-    if !limit.is_set() {
+    if !rate_limit.is_set() {
         return PullEvent::Pieces(peer.id, pieces);
     }
     // The node hears of the pieces at once, but the next request waits until the rate limit allows
@@ -114,11 +117,12 @@ pub(super) async fn fetch_pieces(
         .events
         .send(PullEvent::ThrottledPieces(peer.id, pieces))
         .await;
-    limit.wait_for_capacity().await;
+    rate_limit.wait_for_capacity().await;
     PullEvent::ThrottleOver(peer.id, first)
 }
 
-/// Opens a session with a peer.
+/// Opens a session with a peer, and sends it this node's `offer` of pieces. `number` tells the
+/// node's loop which of its requests the returned event answers.
 pub(super) async fn connect(
     transport: &Transport,
     peer: Peer,
@@ -128,6 +132,8 @@ pub(super) async fn connect(
     let session = tokio::time::timeout(SESSION_TIMEOUT, peer::open_session(transport, peer, offer));
     match session.await.unwrap_or(Err(NetError::Silent.into())) {
         Ok(session) => PullEvent::Connected(peer.id, number, Box::new(session)),
+        // `Full` means that a limit on connections or streams is reached. Nothing was sent, so the
+        // peer does not count as unreachable.
         Err(PeerError::Declined | PeerError::Unreachable(NetError::Full)) => {
             PullEvent::Declined(number)
         }
@@ -161,8 +167,10 @@ pub(super) async fn receive_frames(
                     return false;
                 }
             }
+            // Some agents name their home in this frame. The receiver has no use for that.
             Ok(Some(SessionFrame::Home(_))) => {}
             Ok(Some(SessionFrame::Finished)) => return true,
+            // An offer is valid only as the first frame, which has been read already.
             Ok(Some(SessionFrame::Offer(_)) | None) | Err(_) => return false,
         }
     }

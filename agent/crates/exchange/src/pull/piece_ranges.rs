@@ -41,8 +41,8 @@ pub(super) fn union<'a>(
     readers: impl IntoIterator<Item = &'a WantedPieces>,
 ) -> Option<Bitmap> {
     let mut wanted = Bitmap::new(piece_count);
-    for runs in readers {
-        for piece in runs.as_ref()?.iter().flat_map(|run| run.iter()) {
+    for ranges in readers {
+        for piece in ranges.as_ref()?.iter().flat_map(|range| range.iter()) {
             wanted.insert(piece);
         }
     }

@@ -37,22 +37,25 @@ pub(super) struct RangeRead {
     /// The length of the whole blob or file.
     pub(super) length: u64,
     pub(super) range: Range<u64>,
+    /// Whether it is a file, as opposed to a layer.
     pub(super) is_file: bool,
     pub(super) has_digest: bool,
     /// Whether the task is itself a range of its upstream's file: a part, or the range of an S3
     /// request whose signature covers the `Range` header.
     pub(super) is_slice: bool,
+    /// What the client's headers say about its purpose. `is_fresh` means `no-cache`.
     pub(super) intent: Intent,
 }
 
-/// What the node knows about the range.
+/// What the node knows about the range. A field that the planner does not consult for this kind of
+/// read may have its default value.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Knowledge {
     /// Whether this node has the whole blob.
     pub(super) is_complete: bool,
     /// Whether this node is pulling all of the blob.
     pub(super) is_read_whole: bool,
-    /// Whether gossip knows of a copy that has matched its digest.
+    /// Whether gossip knows of another member's copy that has matched its digest.
     pub(super) is_verified_elsewhere: bool,
     /// Whether this node serves no byte before the digest has matched.
     pub(super) verifies_first: bool,
@@ -72,7 +75,8 @@ pub(super) struct Knowledge {
     pub(super) scanned_bytes: Option<u64>,
     /// The bytes that the upstream would have to send for the range: first if it is read in the
     /// form of a whole download ([`RangeRead::usual_form`]), and second if it is read from the
-    /// excerpt.
+    /// excerpt. It is `None` if the range does not suit an excerpt, or if a form has no valid piece
+    /// layout.
     pub(super) cost: Option<(u64, u64)>,
     /// The forms in which this node has the range.
     pub(super) local_forms: Vec<Form>,
@@ -109,7 +113,7 @@ pub(super) enum Check {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reread {
     Never,
-    /// Only if asking the members finds one that may have served the client the start of the file.
+    /// Only if a search finds a member that may have served the client the start of the file.
     IfServed,
     Always,
 }
@@ -129,7 +133,8 @@ pub(super) enum Next {
 pub(super) enum Resumption {
     /// An open-ended range.
     Open,
-    /// A range that names the last byte, and is not the read of an archive's table of contents.
+    /// A range that names the last byte, and is too long for an archive's table of contents or
+    /// comes from a program that is known to resume in this way.
     Closed,
     /// A short range that names the last byte: a table of contents, or the last request of a client
     /// that downloads the file in many short ranges.
@@ -260,6 +265,7 @@ impl Planner<'_> {
     }
 
     fn may_use_excerpt(&self) -> bool {
+        // An excerpt's bytes are served before any digest has checked them.
         self.read.suits_excerpt(self.sizes) && !self.known.verifies_first
     }
 
@@ -292,6 +298,8 @@ impl Planner<'_> {
             return Ok(false);
         };
         let affordable = read.bytes() + read.bytes() / SURPLUS_DIVISOR;
+        // A client that scans is expected to read on, and so to use the extra bytes. The blob may
+        // therefore cost as much more as the scan has read so far.
         let is_blob_cheap = known
             .scanned_bytes
             .is_some_and(|scanned| in_blob <= in_excerpt.max(affordable + scanned));
@@ -303,16 +311,16 @@ impl Planner<'_> {
 
     /// Returns the form to turn to after a failure. None is tried twice.
     fn form_after_failure(&self, failed: (Form, Failure)) -> Decided<Option<Form>> {
-        let is_new = |form: &Form| self.known.failed.iter().all(|(tried, _)| tried != form);
+        let is_untried = |form: &Form| self.known.failed.iter().all(|(tried, _)| tried != form);
         let can_split = self.sizes.is_splittable(self.read.length) && !self.known.verifies_first;
-        let parts = Some(Form::Parts).filter(|form| can_split && is_new(form));
+        let parts = Some(Form::Parts).filter(|form| can_split && is_untried(form));
         match failed {
-            (Form::Excerpt, Failure::NoRange) => Ok(Some(self.blob_form()?).filter(is_new)),
+            (Form::Excerpt, Failure::NoRange) => Ok(Some(self.blob_form()?).filter(is_untried)),
             (Form::Whole, Failure::NoRoom) if parts.is_some() => Ok(parts),
             (_, Failure::NoRoom | Failure::Unavailable) if self.may_use_excerpt() => {
                 // Members without room for all of a layer have it in parts.
                 let forms = [self.read.usual_form(self.sizes), Form::Excerpt];
-                for form in forms.into_iter().filter(is_new).chain(parts) {
+                for form in forms.into_iter().filter(is_untried).chain(parts) {
                     if self.is_held(form)? {
                         return Ok(Some(form));
                     }
@@ -325,7 +333,8 @@ impl Planner<'_> {
 
     fn check(&self, form: Form) -> Decided<Check> {
         let Self { read, known, sizes } = self;
-        let is_unverified = read.has_digest && !known.is_complete;
+        // Without a digest, a reread would have nothing to compare with.
+        let has_unchecked_digest = read.has_digest && !known.is_complete;
         if read.intent.is_fresh && self.may_use_excerpt() && known.failed.is_empty() {
             let other = match form {
                 Form::Excerpt => read.usual_form(sizes),
@@ -337,13 +346,14 @@ impl Planner<'_> {
         }
         let reread = match read.resumption(sizes) {
             None => return Ok(Check::None),
-            Some(Resumption::LastChunk) if !is_unverified => return Ok(Check::None),
+            Some(Resumption::LastChunk) if !has_unchecked_digest => return Ok(Check::None),
+            // This node has all earlier bytes, so the reread fetches none of them.
             Some(Resumption::LastChunk) if known.has_start && form == Form::Whole => Reread::Always,
             Some(Resumption::LastChunk) => Reread::Never,
             // This may be a read of the last tensor of a large model, which must not fetch the rest
             // of the model.
             Some(Resumption::Closed) if form == Form::Parts => Reread::Never,
-            Some(_) if !is_unverified => Reread::Never,
+            Some(_) if !has_unchecked_digest => Reread::Never,
             Some(_) if known.may_have_served_start || read.is_long_tail(sizes) => Reread::Always,
             Some(_) => Reread::IfServed,
         };

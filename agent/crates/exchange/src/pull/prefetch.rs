@@ -3,7 +3,7 @@
 //!
 //! One loop owns the pulls that it starts. Each of them is an ordinary pull without a reader, and
 //! uses few resources ([`darter_swarm::task::Downloader::handle_background`]) until its client
-//! arrives. A blob that completes earlier stays in the cache until the client arrives or is no
+//! arrives. A blob that completes before that stays in the cache until the client arrives or is no
 //! longer expected. Requested blobs take priority when space is short.
 
 pub(super) mod state;
@@ -32,15 +32,15 @@ use super::pulls::Pulls;
 use super::request::{BlobRequest, ClientIdentity};
 use super::running::{self, Demand, PULLS_MAX, PullHandle};
 
-/// Prefetching starts only below this number of pulls. The other half is reserved for client
-/// requests.
+/// Prefetching starts only below this number of pulls. The other half of `PULLS_MAX` is reserved
+/// for client requests.
 pub(super) const PULLS_AHEAD_MAX: usize = PULLS_MAX / 2;
 
 /// The outcome of a prefetch, with the number of bytes fetched.
 enum PrefetchOutcome {
     /// The blob is complete.
     Whole(Arc<Blob>, u64),
-    /// The pull failed or did not start.
+    /// The pull failed or did not start, or the cache's disk fell behind.
     Failed(u64),
     /// The prefetch was cancelled.
     Stopped(u64),
@@ -50,13 +50,13 @@ enum PrefetchOutcome {
 pub(super) struct LayerRequestGuard {
     pulls: Arc<Pulls>,
     layer_request: LayerRequest,
-    delivered: bool,
+    has_first_piece: bool,
 }
 
 impl LayerRequestGuard {
     /// Records that the client has received a whole piece.
-    pub(super) fn mark_delivered(&mut self) {
-        if !std::mem::replace(&mut self.delivered, true) {
+    pub(super) fn record_first_piece(&mut self) {
+        if !std::mem::replace(&mut self.has_first_piece, true) {
             let prefetch = &self.pulls.prefetch;
             lock(&prefetch.planner).record_first_piece(self.layer_request);
             prefetch.changed.notify_one();
@@ -96,6 +96,7 @@ impl Pulls {
 }
 
 /// Records a request for a blob, which may be a layer of a manifest that the client has received.
+/// Returns `None` if it is not, or if the client is unknown.
 pub(super) fn record_request(
     pulls: &Arc<Pulls>,
     request: &BlobRequest,
@@ -113,7 +114,7 @@ pub(super) fn record_request(
     Some(LayerRequestGuard {
         pulls: pulls.clone(),
         layer_request,
-        delivered: false,
+        has_first_piece: false,
     })
 }
 
@@ -182,12 +183,15 @@ fn poll_actions(pulls: &Pulls) -> (Vec<PrefetchAction<UpstreamRequest>>, Option<
     };
     let poll = || planner.poll(|task| pulls.running.missing_bytes(task), is_spreading, now);
     let actions = std::iter::from_fn(poll).collect();
-    let unread = planner.take_wasted_bytes(now);
+    let wasted_bytes = planner.take_wasted_bytes(now);
     let deadline = planner.deadline();
     drop(planner);
-    if unread > 0 {
-        tracing::debug!(bytes = unread, "no client has read the prefetched data");
-        pulls.context.metrics.unread_bytes.inc_by(unread);
+    if wasted_bytes > 0 {
+        tracing::debug!(
+            bytes = wasted_bytes,
+            "no client has read the prefetched data"
+        );
+        pulls.context.metrics.unread_bytes.inc_by(wasted_bytes);
     }
     (actions, deadline)
 }

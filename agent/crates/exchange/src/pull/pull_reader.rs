@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::lock::lock;
@@ -20,6 +21,9 @@ use super::piece_ranges::WantedPieces;
 use super::prefetch::LayerRequestGuard;
 use super::request::BlobStream;
 use super::running::{PullHandle, ReadPosition};
+
+/// How long before the response's headers are due the first read may fail.
+const EARLY_FAILURE_MARGIN: Duration = times::SILENCE;
 
 /// A client's registration as a reader of a pull. Dropping it removes the reader.
 struct ReaderRegistration {
@@ -57,7 +61,8 @@ pub(super) struct PullReader {
     registration: Option<ReaderRegistration>,
     /// The time at which the first read fails if nobody is likely to deliver its piece. That is
     /// just before the proxy has to send the response's headers, so the client can still get the
-    /// upstream's own status.
+    /// upstream's own status. With `None`, reads wait as long as the pull does, even at a rate
+    /// limit.
     early_failure_at: Option<Instant>,
     /// Whether the upstream's rate limit fails the first read even before `early_failure_at`. The
     /// client then gets the 429.
@@ -94,7 +99,7 @@ impl PullReader {
                 handle,
                 piece: None,
             }),
-            early_failure_at: Some(Instant::now() + FIRST_BYTES_TIMEOUT - times::SILENCE),
+            early_failure_at: Some(Instant::now() + FIRST_BYTES_TIMEOUT - EARLY_FAILURE_MARGIN),
             fails_at_rate_limit: true,
             early_end: None,
         }
@@ -136,7 +141,7 @@ impl PullReader {
             if pull_reader.reader.position() != piece
                 && let Some(request) = &mut request
             {
-                request.mark_delivered();
+                request.record_first_piece();
             }
             Ok(Some((bytes, (pull_reader, request))))
         })
@@ -193,6 +198,8 @@ impl PullReader {
                     return Ok(bytes?);
                 }
             },
+            // A piece that is arriving from the upstream is passed on before it is stored. The
+            // reader compares these bytes with the stored piece later.
             bytes = handle.arriving.bytes_from(piece, offset_in_piece()), if may_stream => {
                 handle.has_served.store(true, Ordering::Release);
                 return Ok(Some(self.reader.stream_unverified(bytes)));

@@ -1,7 +1,6 @@
 //! [`Pulls`], which holds the state of this node's downloads, and the services that they share.
 //!
-//! The state has three main components: [`RunningPulls`], [`Reads`] and
-//! [`Integrity`]. The methods in this file only consult the shared services.
+//! The state has three main components: [`RunningPulls`], [`Reads`] and [`Integrity`].
 
 use std::sync::Arc;
 
@@ -116,7 +115,8 @@ impl Pulls {
         (blob.status() == BlobStatus::Complete).then_some(blob)
     }
 
-    /// Returns the blob's piece layout: the stored one, else the one from gossip, else a new one.
+    /// Returns the blob's piece layout: the stored one, else the one from gossip. Returns a new one
+    /// if there is neither, or if that layout has another `length`.
     pub(super) fn geometry(&self, task: &TaskId, length: u64) -> Result<Geometry, PullError> {
         let gossip = self.context.gossip.as_ref();
         let gossiped = gossip.and_then(|gossip| gossip.geometry(task));
@@ -141,6 +141,7 @@ impl Pulls {
         geometry: Geometry,
     ) -> Result<Arc<Blob>, PullError> {
         let blob = self.claim_space(task, geometry, geometry.length()).await?;
+        // `None` stands for all pieces.
         blob.mark_wanted(None);
         Ok(blob)
     }
@@ -208,7 +209,8 @@ impl Pulls {
 
     /// Returns the note, a short text, that the home of `name` stores for the cluster. `name` is
     /// only the note's key, and need not be the ID of any content. If there is a `text`, that text
-    /// replaces the note first.
+    /// replaces the note first. The returned text is empty if there is no note, or if the home does
+    /// not reply within `times::SILENCE`.
     pub async fn note(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         let context = &self.context;
         let home = context.tracker.home(&name).zip(context.gossip.as_ref());

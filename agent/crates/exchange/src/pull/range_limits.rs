@@ -15,7 +15,7 @@ const SERVERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// How long a limit is remembered.
 const LIMIT_TTL: Duration = Duration::from_secs(600);
 
-/// The limits of the servers that have rejected a request with more ranges.
+/// The limits of the servers that have rejected a request for having too many ranges.
 pub(super) struct RangeLimits {
     by_server: Expiring<String, usize>,
 }

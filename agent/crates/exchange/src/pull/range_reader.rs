@@ -198,7 +198,7 @@ impl RangeReader {
     async fn open_read(&mut self) -> Result<(), PullError> {
         loop {
             let refresh = self
-                .own_request()
+                .request_if_responsible()
                 .and_then(|request| Refresh::prepare(&self.pulls, request));
             if let Err(error) = self.open_in_cache().await {
                 let recovery = self.recover(Cause::from(&error), Stage::Opening, Some(error));
@@ -206,7 +206,7 @@ impl RangeReader {
                     continue;
                 }
             }
-            if let Some(request) = self.own_request()
+            if let Some(request) = self.request_if_responsible()
                 && RangeRead::new(request, request.range.clone())
                     .needs_stored_copy(self.pulls.sizes())
             {
@@ -236,9 +236,11 @@ impl RangeReader {
             && pulls.find_complete(&task).is_none();
         self.checksum = needs_checksum.then(crc32fast::Hasher::new);
         if self
-            .own_request()
+            .request_if_responsible()
             .is_some_and(|request| request.intent.keeps_copy)
         {
+            // This client reads in order to fill the cache. A transient copy frees each piece once
+            // it has been read, so that copy has to end first.
             pulls.wait_while_transient(&task).await;
         }
         self.bytes = match (self.read.clone(), &self.consumer) {
@@ -248,7 +250,7 @@ impl RangeReader {
                     .await?
             }
             (TaskRead::Blob(request), _) => {
-                let file = self.file().cloned();
+                let file = self.file_download().cloned();
                 let (bytes, truncation) =
                     open::find_or_pull(&pulls, *request, file).boxed().await?;
                 self.truncation = truncation;
@@ -265,7 +267,7 @@ impl RangeReader {
     }
 
     /// Carries out the steps of [`continuation`] until one succeeds. `error` is the failure behind
-    /// `cause`.
+    /// `cause`, or `None` if that cause is no failure.
     async fn recover(
         &mut self,
         cause: Cause,
@@ -355,6 +357,7 @@ impl RangeReader {
         let rest = self.rest();
         let has_sent_nothing = match &self.consumer {
             Consumer::Client(range) => rest.start == range.read.range.start,
+            // Only a takeover depends on this, and only a client's range can have one.
             _ => false,
         };
         Interruption {
@@ -372,6 +375,8 @@ impl RangeReader {
         }
     }
 
+    /// Returns whether the upstream may send the rest of the response after a failure. That needs a
+    /// request with a [`Takeover`], and a response that has begun.
     fn allows_takeover(&self) -> bool {
         self.takeover().is_some_and(Takeover::follows_failures)
     }
@@ -402,7 +407,7 @@ impl RangeReader {
 
     fn leave_cache(&mut self, supplier: Supplier) {
         self.supplier = supplier;
-        if let Some(file) = self.file() {
+        if let Some(file) = self.file_download() {
             file.has_left_cache.store(true, Ordering::SeqCst);
         }
     }
@@ -438,7 +443,7 @@ impl RangeReader {
         Ok(Some(bytes))
     }
 
-    /// Returns the bytes that have not been returned.
+    /// Returns the range that the consumer has yet to get.
     fn rest(&self) -> Range<u64> {
         self.read.rest_after(self.delivered_bytes)
     }
@@ -471,14 +476,14 @@ impl RangeReader {
     /// Returns the request, if this reader is the one that acts on its [`Intent`], such as
     /// `no-cache`. Otherwise the readers of the parts do that, or the agent that this one has
     /// replaced.
-    fn own_request(&self) -> Option<&BlobRequest> {
+    fn request_if_responsible(&self) -> Option<&BlobRequest> {
         match &self.read {
             TaskRead::Blob(request) if self.may_change_supplier() => Some(request),
             _ => None,
         }
     }
 
-    fn file(&self) -> Option<&Arc<Download>> {
+    fn file_download(&self) -> Option<&Arc<Download>> {
         match &self.consumer {
             Consumer::File(download) => Some(download),
             _ => None,

@@ -8,6 +8,7 @@
 use std::iter::once;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::CONTENT_BYTES_MAX;
@@ -36,6 +37,10 @@ use super::{audit, excerpt};
 /// the members, for each of its parts, whether they have that part.
 const CONCURRENT_PLANS_MAX: usize = 32;
 
+/// How long the background read of an excerpt may take, whose only purpose is to have the excerpt
+/// checked.
+const EXCERPT_READ_TIMEOUT: Duration = times::TIMEOUT;
+
 /// Opens the ranges of a request, whose bytes then follow each other in one stream. Most failures
 /// show only in the stream, even before its first bytes.
 ///
@@ -45,21 +50,25 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     if request.length > CONTENT_BYTES_MAX {
         return Err(PullError::unsuited("it is too long"));
     }
-    let further = std::mem::take(&mut request.further);
+    let further_ranges = std::mem::take(&mut request.further);
     let range = request.range.clone();
+    // A *scan* is a series of requests for consecutive ranges. The plan depends on the length of
+    // the scan that this range continues.
     let mut scanned_bytes = None;
-    if further.is_empty() && !request.is_whole() {
+    if further_ranges.is_empty() && !request.is_whole() {
         scanned_bytes = Some(pulls.reads.record_scan(request.task, &range));
     }
     let blob = RequestedBlob::new(pulls, request);
-    if !further.is_empty() {
-        let ranges = once(range).chain(further).collect();
+    if !further_ranges.is_empty() {
+        let ranges = once(range).chain(further_ranges).collect();
         return open_several(blob, ranges).boxed().await;
     }
     let range = PlannedRange::new(blob, range, scanned_bytes).await;
     // The range is the rest of a blob that the cache has stopped storing, because its disk was too
     // slow. The client's first bytes came from that discarded copy. If a newly fetched copy matched
-    // the digest, that would say nothing about those bytes.
+    // the digest, that would say nothing about those bytes. So a client that may not verify the
+    // result (`may_resume`) is left to the upstream. Other clients get the rest only if it can be
+    // read in parts.
     if range.known.is_start_discarded && (range.read.intent.may_resume || range.form != Form::Parts)
     {
         return Err(PullError::unsuited("the cache's disk was too slow"));
@@ -143,6 +152,8 @@ async fn fetch_ahead(
     ranges: &[PlannedRange],
 ) -> Option<impl Send + use<>> {
     let RequestedBlob { pulls, request } = blob;
+    // With `no-cache`, pieces that arrive before their range is opened count as cached, and would
+    // be fetched a second time for the comparison.
     if request.intent.is_fresh {
         return None;
     }
@@ -249,7 +260,7 @@ impl OtherCopy {
             self.blob
                 .pulls
                 .running
-                .spawn_uncancelled(timeout(times::TIMEOUT, read));
+                .spawn_uncancelled(timeout(EXCERPT_READ_TIMEOUT, read));
             return;
         }
         // The first pass reads the copy as it is. The second compares it with the upstream, and
@@ -291,6 +302,8 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
     if rereads {
         // Only a read of all bytes compares the cluster's copy with the digest.
         let mut whole = blob.request_for(Form::Whole, 0..length);
+        // The client's headers, such as `no-cache`, do not apply to the agent's own read. The
+        // client's response has begun, so this read waits for a failing upstream.
         whole.intent = Intent::default();
         whole.is_committed = true;
         let whole = RequestedBlob::new(pulls.clone(), whole);

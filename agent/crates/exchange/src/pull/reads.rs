@@ -5,13 +5,12 @@
 //! is a task of its own. An *excerpt* is a second task with a blob's bytes in small pieces, through
 //! which peers share short ranges.
 //!
-//! `plan` decides later reads from these records. All of them are bounded, and a forgotten entry
-//! costs at most a repeated request.
+//! `plan` decides later reads from these records. All of them are bounded.
 
 use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use darter_common::clock;
 use darter_common::lock::lock;
@@ -34,6 +33,9 @@ const TASKS_MAX: usize = 512;
 
 /// The number of consecutive ranges after which a client is expected to keep reading in order.
 const SCAN_READS_MIN: u32 = 3;
+
+/// How long an upstream that has ignored a range is assumed to send only the whole blob.
+const WHOLE_ONLY_TTL: Duration = times::FORGET_AFTER;
 
 /// The number of files in parts whose length and received bytes are remembered. The oldest is
 /// forgotten.
@@ -161,7 +163,7 @@ impl Reads {
     }
 
     pub(super) fn record_whole_only(&self, task: TaskId) {
-        let until = clock::now() + times::FORGET_AFTER;
+        let until = clock::now() + WHOLE_ONLY_TTL;
         self.with_recent(task, |reads| reads.whole_only_until = Some(until));
     }
 
@@ -175,8 +177,8 @@ impl Reads {
         self.with_recent(task, |reads| reads.was_stream_only = true);
     }
 
-    /// Returns a task's latest audit. Calls `start` for a new one if the task has an excerpt, and
-    /// if its pieces have changed since the last.
+    /// Returns a task's latest audit. Calls `start` for a new one if the task's excerpt has a
+    /// piece, and the `stored` numbers differ from those at the last audit.
     pub(super) fn latest_audit(
         &self,
         task: TaskId,
@@ -197,7 +199,8 @@ impl Reads {
         self.with_recent(task, |reads| reads.audited = StoredPieces::default());
     }
 
-    /// Returns the recently read blob that an excerpt belongs to. Returns any other task unchanged.
+    /// Returns the blob that an excerpt belongs to, or `None` if that blob has not been read
+    /// recently. Returns any other task unchanged.
     pub(super) fn original_of(&self, task: TaskId) -> Option<TaskId> {
         if !excerpt::is_excerpt(&task) {
             return Some(task);
@@ -271,8 +274,9 @@ impl Reads {
         Arc::strong_count(&self.parts_in_use) as u64 - 1
     }
 
-    /// Records a request for a blob. A request without a client, such as one of `darter preheat`,
-    /// counts as one that is not from a container runtime.
+    /// Records whether a request for a blob with a digest comes from a container runtime. A request
+    /// without a client, such as one of `darter preheat`, counts as one that is not from a
+    /// container runtime.
     pub(super) fn record_use(&self, task: TaskId, client: Option<&ClientIdentity>) {
         if task.content().is_none() {
             return;

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use darter_store::{Blob, BlobStatus};
@@ -22,6 +23,9 @@ use super::pulls::Pulls;
 use super::request::BlobRequest;
 use super::run::ENDED_EARLY;
 
+/// How long a report of wrong pieces may take once its response has been dropped.
+const REPORT_TIMEOUT: Duration = times::FORGET_AFTER;
+
 /// A request for fresh bytes, and what this node had before it.
 pub(super) struct Refresh {
     pulls: Arc<Pulls>,
@@ -33,7 +37,8 @@ pub(super) struct Refresh {
 }
 
 impl Refresh {
-    /// Call this before opening the task. Returns `None` if the client accepts the cluster's bytes.
+    /// Call this before opening the task. Returns `None` if the client has not sent `no-cache`, or
+    /// if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
         let read = RangeRead::new(request, request.range.clone());
         let is_checked_by_digest =
@@ -60,6 +65,7 @@ impl Refresh {
             return None;
         }
         let pieces = blob.geometry().pieces();
+        // A pull that was already running may have requested any piece before this request came.
         let earlier_pieces = if self.was_running {
             Bitmap::full(pieces)
         } else {
@@ -89,8 +95,8 @@ pub(super) struct RefreshedRange {
     blob: Arc<Blob>,
     /// The pieces that this node may have received before the request.
     earlier_pieces: Bitmap,
-    /// The upstream's response, from the first piece that was not fetched for this request, and the
-    /// offset at which it ends.
+    /// The open response of the upstream with which the cached bytes are compared, and the offset
+    /// at which it ends.
     response: Option<(RangeBody, u64)>,
     /// Whether the upstream is assumed to serve ranges. It is cleared once the upstream ignores
     /// one.
@@ -112,11 +118,12 @@ impl RefreshedRange {
     ) -> Result<Bytes, UpstreamError> {
         let piece = self.blob.geometry().piece_at(rest.start);
         let received = self.pulls.received(self.blob.task());
-        // A piece that the pull has just fetched from the upstream need not be fetched again.
-        let is_fresh = !self.earlier_pieces.contains(piece)
+        // A piece that the pull has just fetched from the upstream need not be fetched again. A new
+        // piece is known to be such a piece only if no peer has sent the pull anything.
+        let is_just_fetched = !self.earlier_pieces.contains(piece)
             && received.is_some_and(|received| received.from_peers == 0);
         self.response.take_if(|(_, end)| *end == rest.start);
-        if self.response.is_none() && (is_fresh || !self.has_ranges) {
+        if self.response.is_none() && (is_just_fetched || !self.has_ranges) {
             return Ok(cached);
         }
         // The digest is read first, because another request may discard the copy while this one
@@ -129,7 +136,8 @@ impl RefreshedRange {
         let (mut body, end) = match self.response.take() {
             Some(response) => response,
             None => match self.fetch_earlier_pieces(rest.clone()).await {
-                // The upstream would otherwise send the whole file for each range.
+                // The upstream ignores ranges, and would send the whole file for each comparison.
+                // So the client gets the cached bytes unchecked.
                 Err(UpstreamError::NoRange) => {
                     self.has_ranges = false;
                     return Ok(cached);
@@ -170,7 +178,7 @@ impl RefreshedRange {
     }
 
     /// Requests `rest` up to its last piece that is in `self.earlier_pieces`. The pull fetches the
-    /// pieces after that anyway.
+    /// pieces after that anyway. Requests all of `rest` if it has no such piece.
     async fn fetch_earlier_pieces(
         &mut self,
         rest: Range<u64>,
@@ -232,7 +240,7 @@ impl RefreshedRange {
 impl Drop for RefreshedRange {
     fn drop(&mut self) {
         if !self.wrong.is_empty() {
-            let report = tokio::time::timeout(times::FORGET_AFTER, self.report());
+            let report = tokio::time::timeout(REPORT_TIMEOUT, self.report());
             self.pulls.running.spawn(report);
         }
     }

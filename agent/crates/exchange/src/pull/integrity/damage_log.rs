@@ -17,6 +17,9 @@ use darter_tracker::TaskId;
 /// run a failed command again the next day.
 const REFUSAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// How long requests that resume a damaged task with a range that names its end are refused.
+const CLOSED_RANGE_REFUSAL_TTL: Duration = times::FORGET_AFTER;
+
 /// The number of damaged tasks that are remembered. The least recently used is forgotten, and its
 /// clients may then resume.
 const RECORDS_MAX: usize = 4096;
@@ -108,17 +111,17 @@ impl DamageLog {
         FILE.write(&directory, lines.as_bytes())
     }
 
-    /// Returns whether a request for the rest of `task` is refused. `offset` is `None` for a range
-    /// that names its end. Such a range may also come from a new download that fetches the file
-    /// range by range, so it is refused only briefly.
+    /// Returns whether a request for the rest of `task` is refused. `offset` is the start of an
+    /// open-ended range, or `None` for a range that names its end. The latter may also come from a
+    /// new download that fetches the file range by range, so it is refused only briefly.
     pub(super) fn refuses(&self, task: TaskId, offset: Option<u64>, now: Instant) -> bool {
         let Some(record) = self.tasks.get(&task) else {
             return false;
         };
         match offset {
             Some(offset) => offset <= record.resume_offset_max && now < record.until,
-            // This holds for `times::FORGET_AFTER` after the record was made.
-            None => now + REFUSAL_TTL < record.until + times::FORGET_AFTER,
+            // The record was made or last renewed at `record.until - REFUSAL_TTL`.
+            None => now + REFUSAL_TTL < record.until + CLOSED_RANGE_REFUSAL_TTL,
         }
     }
 }
@@ -140,7 +143,7 @@ mod tests {
         assert!(!log.refuses(task, Some(10), now));
         assert!(!log.refuses(other, Some(5), now));
         assert!(log.refuses(task, None, now));
-        assert!(!log.refuses(task, None, now + times::FORGET_AFTER));
+        assert!(!log.refuses(task, None, now + CLOSED_RANGE_REFUSAL_TTL));
         assert!(log.refuses(task, Some(5), now + REFUSAL_TTL / 2));
         assert!(!log.refuses(task, Some(5), now + REFUSAL_TTL));
     }

@@ -38,8 +38,10 @@ pub(in crate::pull) fn record_verified(pulls: &Arc<Pulls>, blob: &Arc<Blob>) {
     }
 }
 
+/// Compares the `statements`, which are what members have signed about each piece of the wrong
+/// copy, with the `verified` copy. Reports the members that have signed something wrong.
 async fn report_culprits(pulls: Arc<Pulls>, verified: Arc<Blob>, statements: Vec<Statement>) {
-    let _open = verified.keep_open().await;
+    let _open_files = verified.keep_open().await;
     let mut culprits = BTreeMap::new();
     for statement in statements {
         let piece = statement.piece;
@@ -54,7 +56,8 @@ async fn report_culprits(pulls: Arc<Pulls>, verified: Arc<Blob>, statements: Vec
         return;
     };
     // A home accepts complaints only from members that are registered for the task.
-    pulls.announce_stored(home, task, false).await;
+    let may_gossip = false;
+    pulls.announce_stored(home, task, may_gossip).await;
     for (peer, piece @ PieceIndex(index)) in culprits {
         tracing::warn!(%task, piece = index, %peer, "a member has signed for wrong bytes");
         let complaint = ClientErrorRequest {

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::Range;
+use std::time::Duration;
 
 use darter_common::clock;
 use darter_common::sizes::Sizes;
@@ -31,6 +32,19 @@ use crate::pull::request::Intent;
 /// The limit on the pieces in one [`DamageNotice`], the message that tells a member of wrong bytes.
 /// A larger copy is represented by a sample.
 const WRONG_PIECES_MAX: usize = 64;
+
+/// The `count` with which a notice goes to every member.
+const ALL_MEMBERS: usize = usize::MAX;
+
+/// How long a member has to reply to a notice. A silent member must not hold up the client.
+const REPLY_TIMEOUT: Duration = times::BACKOFF;
+
+/// How long the reply to a notice waits for the record to reach the disk. The write goes on
+/// afterwards.
+const SAVE_TIMEOUT: Duration = times::SILENCE;
+
+/// How long the search for the holders of a wrong copy may take.
+const SEARCH_TIMEOUT: Duration = times::SILENCE;
 
 /// What is known about wrong bytes.
 #[derive(Default)]
@@ -56,7 +70,8 @@ impl Evidence {
     }
 }
 
-/// Describes a wrong copy of a task. Every copy that has one of these pieces is wrong too.
+/// Describes a wrong copy of a task. Another copy counts as wrong too if it has one of these pieces
+/// with the same digest. `holds_wrong` has the exceptions.
 pub(in crate::pull) struct WrongCopy {
     pub(in crate::pull) task: TaskId,
     pub(in crate::pull) pieces: Vec<(PieceIndex, PieceDigest)>,
@@ -75,8 +90,8 @@ impl WrongCopy {
         }
     }
 
-    /// Returns the pieces to compare with another copy. If that copy's pieces are known, they are
-    /// chosen among those `held`.
+    /// Returns the pieces to compare with another copy. `held` is the pieces of that copy, if they
+    /// are known, and the result then has only such pieces.
     fn sample(&self, held: Option<&Bitmap>) -> Vec<(PieceIndex, PieceDigest)> {
         let pieces = self.pieces.iter().copied();
         let shared = pieces.filter(|(piece, _)| held.is_none_or(|held| held.contains(*piece)));
@@ -102,7 +117,7 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
         copies,
         is_discarded_by_pull,
     } = evidence;
-    let own = if is_discarded_by_pull {
+    let to_discard_here = if is_discarded_by_pull {
         &[][..]
     } else {
         &copies
@@ -117,7 +132,7 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
         let count = if copies.is_empty() {
             rendezvous::HOMES
         } else {
-            usize::MAX
+            ALL_MEMBERS
         };
         notify(pulls, &task, count, notice).await;
     }
@@ -125,14 +140,14 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
         return;
     }
     // This node discards its copies first, because a silent member delays everything below.
-    discard(pulls, own).await;
+    discard(pulls, to_discard_here).await;
     // A client whose own upstream sends erratic bytes must not flood the members with notices.
     let _one_at_a_time = pulls.integrity.broadcast_lock.lock().await;
     let holders = join_all(copies.iter().map(|copy| holders_of(pulls, copy))).await;
     // This node may have fetched the wrong pieces from a peer again in the meantime.
-    discard(pulls, own).await;
+    discard(pulls, to_discard_here).await;
     let notices = copies.iter().zip(&holders).map(|(copy, holders)| {
-        notify_others(pulls, &copy.task, usize::MAX, |member| {
+        notify_others(pulls, &copy.task, ALL_MEMBERS, |member| {
             DamageNotice::WrongPieces {
                 task: copy.task,
                 pieces: copy.sample(holders.get(&member)),
@@ -158,11 +173,14 @@ pub async fn check_resumption(
         notify(pulls, &task, rendezvous::HOMES, notice)
     };
     let refuses = |offset| pulls.integrity.damage.refuses(task, offset, clock::now());
+    // A range that may resume a download is `Open` if it has no end, and `Closed` if it names the
+    // file's last byte. A short range that names the last byte is usually a `LastChunk` instead.
     let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
         Some(Resumption::Open) => ask_homes(Some(range.start)).await,
         Some(Resumption::Closed) => ask_homes(None).await,
         // Most such ranges read an archive's table of contents, and must not wait for other
-        // members. So only this node's record is consulted.
+        // members. So only this node's record is consulted. `refuses(None)` requires that record to
+        // be recent, and the second call that it covers the offset.
         Some(Resumption::LastChunk) => refuses(None) && refuses(Some(range.start)),
         None => false,
     };
@@ -201,12 +219,11 @@ async fn notify_others(
     };
     let ranked = members::ranked(&gossip.current_roster().members, task);
     let notices = ranked.into_iter().take(count).map(|member| {
-        // A silent member must not hold up the client.
         members::ask(
             transport,
             member,
             Open::Damage(notice(member.id)),
-            times::BACKOFF,
+            REPLY_TIMEOUT,
         )
     });
     let replies: Vec<_> = members::ask_many(notices).collect().await;
@@ -224,7 +241,7 @@ pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool 
             let damage = pulls.integrity.damage.clone();
             let now = clock::now();
             damage.record(*task, *resume_offset_max, now);
-            let saved = timeout(times::SILENCE, spawn_blocking(move || damage.save(now)));
+            let saved = timeout(SAVE_TIMEOUT, spawn_blocking(move || damage.save(now)));
             if let Ok(Ok(Err(error))) = saved.await {
                 tracing::warn!(%task, %error, "the record of wrong bytes cannot be saved");
             }
@@ -253,7 +270,7 @@ async fn holders_of(pulls: &Pulls, copy: &WrongCopy) -> BTreeMap<NodeId, Bitmap>
     };
     let findings = pulls
         .find_holders(copy.task)
-        .take_until(sleep(times::SILENCE));
+        .take_until(sleep(SEARCH_TIMEOUT));
     findings.filter_map(holder).collect().await
 }
 
@@ -288,11 +305,12 @@ async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
     let Some(blob) = pulls.context.store.find(task) else {
         return false;
     };
+    // Without an offset, `refuses` holds only shortly after the damage was recorded.
+    let has_recent_damage = pulls.integrity.damage.refuses(*task, None, clock::now());
     // A file without a digest may just have failed the checksum that its S3 store sends with it. A
     // running pull may then be about to store one of the wrong pieces, and no later check would
     // catch that. So the copy counts as wrong already.
-    let is_recent = pulls.integrity.damage.refuses(*task, None, clock::now());
-    if is_recent && task.content().is_none() && pulls.running.get(task).is_some() {
+    if has_recent_damage && task.content().is_none() && pulls.running.get(task).is_some() {
         return true;
     }
     let is_checked = || pulls.running.is_read_whole(task) || pulls.find_complete(task).is_some();

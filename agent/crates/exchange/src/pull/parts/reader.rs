@@ -38,14 +38,22 @@ use crate::pull::{by_digest, clients, ended, uncached};
 /// use all connections to an upstream.
 const PARTS_AHEAD_MAX: usize = 8;
 
-/// The parts ahead of one client take at most the cache's size divided by this.
+/// The parts ahead of one client take at most the cache's size divided by this. One part is allowed
+/// in any case.
 const AHEAD_DIVISOR: u64 = 8;
 
 /// The parts ahead have at most this many times the bytes that the client has read, since the
-/// client may leave early.
+/// client may leave early. One part is allowed in any case.
 const AHEAD_FACTOR: u64 = 64;
 
-/// How long the upstream may take to show whether the file has another length.
+/// How long a part normally waits for cache space.
+const SPACE_TIMEOUT: Duration = times::TIMEOUT;
+
+/// The interval at which a part that waits for cache space tries again.
+const SPACE_RETRY_DELAY: Duration = times::PULSE;
+
+/// How long the upstream may take to show whether the file's length differs from the one in the
+/// request.
 const LENGTH_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One client's read of a file in parts.
@@ -59,13 +67,15 @@ pub(in crate::pull) struct PartsReader {
     next_offset: u64,
     /// How long the next part waits for cache space. It is zero after a part that has found none.
     space_timeout: Duration,
-    /// Verifies the whole file, if it has a digest and the client reads all of it.
+    /// Verifies the whole file, if it has a digest and the client reads all of it. It is taken once
+    /// the last byte has been read.
     digest: Option<FileDigest>,
     /// The offset and the time at which the client began to read, for the summary in the log.
     start_offset: u64,
     started_at: Instant,
     /// The bytes that have not been read yet.
     remaining_bytes: u64,
+    /// The failure that `drop` reports.
     error: Option<PullError>,
     _in_use: PartInUse,
 }
@@ -92,11 +102,12 @@ impl PartsReader {
         let end = truncation.end.await.or(Err(PullError::Stopping))?;
         let start_offset = request.range.start;
         request.range.start = end.offset;
+        // The response has begun, so the client can no longer be sent an error status.
         request.is_committed = true;
         by_digest::record_split(&pulls, request.task, request.length, Form::Parts);
         let file = FileInParts::new(pulls, request);
         file.download.account.resume(&truncation.download.account);
-        let mut reader = Self::start(file, end.hasher, times::TIMEOUT).await?;
+        let mut reader = Self::start(file, end.hasher, SPACE_TIMEOUT).await?;
         reader.start_offset = start_offset;
         reader.started_at = truncation.opened_at;
         Ok(reader.into_stream())
@@ -115,6 +126,8 @@ impl PartsReader {
         } = &file;
         let sees_all_bytes = hasher.is_some() || request.is_whole();
         let expected = request.task.content().filter(|_| sees_all_bytes);
+        // If `is_hashed` is set, pieces from peers are hashed on arrival, so that `FileDigest` can
+        // skip them. With `no-cache` (`is_fresh`), `FileDigest` hashes all bytes itself.
         let is_hashed = expected.is_some() && !request.intent.is_fresh;
         download.is_hashed.store(is_hashed, Ordering::Relaxed);
         let offset = request.range.start;
@@ -129,7 +142,7 @@ impl PartsReader {
             pending_parts: VecDeque::new(),
             pending_parts_max: fitting.clamp(1, PARTS_AHEAD_MAX as u64) as usize,
             next_offset: part_end(offset, pulls.sizes()),
-            space_timeout: times::TIMEOUT,
+            space_timeout: SPACE_TIMEOUT,
             digest,
             start_offset: offset,
             started_at: Instant::now(),
@@ -165,6 +178,7 @@ impl PartsReader {
             self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk.len() as u64);
             return Ok(Some(chunk));
         }
+        // `finish` returns whether the file matches its digest.
         if self.digest.take().is_none_or(FileDigest::finish) {
             return Ok(None);
         }
@@ -244,6 +258,7 @@ impl PartsReader {
         let range = &request.range;
         let part_bytes = pulls.sizes().part_bytes;
         let runs_ahead = download.runs_ahead.load(Ordering::Relaxed);
+        // The upstream's rate limits leave this node one run, which the current part needs.
         if runs_ahead == 0 {
             self.pending_parts.clear();
             return;
@@ -293,7 +308,7 @@ impl PartsReader {
             let bytes = uncached::open(&file.pulls, &part, file.download.clone()).await?;
             return Ok((bytes, None));
         }
-        self.space_timeout = times::TIMEOUT;
+        self.space_timeout = SPACE_TIMEOUT;
         opened
     }
 }
@@ -320,7 +335,8 @@ impl Drop for PartsReader {
     }
 }
 
-/// The bytes of a part, and the copy in the cache that they come from.
+/// The bytes of a part, and the copy in the cache that they come from. The copy is `None` if the
+/// bytes may come from elsewhere.
 type OpenPart = (BlobStream, Option<PartCopy>);
 
 /// A part that is being fetched in the background.
@@ -365,6 +381,7 @@ impl FileInParts {
         BlobRequest {
             range: offset - start..file.range.end.min(end) - start,
             intent: file.intent,
+            // The response has begun by the time that any part but the first is read.
             is_committed: file.is_committed || offset != file.range.start,
             ..BlobRequest::whole(part_id(&file.task, start), end - start, upstream_request)
         }
@@ -379,7 +396,7 @@ impl FileInParts {
             let consumer = Consumer::File(self.download.clone());
             match RangeReader::open(self.pulls.clone(), part.clone().into(), consumer).await {
                 Err(PullError::Full { .. }) if since.elapsed() < space_timeout => {
-                    sleep(times::PULSE).await
+                    sleep(SPACE_RETRY_DELAY).await
                 }
                 opened => break opened?,
             }
@@ -409,7 +426,8 @@ impl FileInParts {
     }
 
     /// Discards all parts after the file has failed its digest, because the digest does not tell
-    /// which one is wrong.
+    /// which one is wrong. Their next pulls use only the upstream. Where `avoid_peers` gets
+    /// `Vec::new`, it has no signatures from which to find the member to blame.
     fn discard_parts(&self) {
         let Self { pulls, request, .. } = self;
         // A checked range begins after the first byte only if `open_rest` has opened it. The

@@ -1,7 +1,7 @@
 //! Decides, without IO, where a read continues after an interruption.
 //!
 //! The reader asks [`continuation`] for one step at a time, and records each step that it has
-//! tried. The steps come in this order:
+//! tried. After a failure, the steps come in this order:
 //!
 //! 1. The same task from another supplier: the successor after a hot restart, or the upstream.
 //! 2. Another form of the blob, from the cache or from the members.
@@ -48,7 +48,7 @@ pub(in crate::pull) struct Interruption {
     pub(in crate::pull) has_successor: bool,
     /// Whether the cache streams the blob without storing it, because its disk was too slow.
     pub(in crate::pull) is_stream_only: bool,
-    /// Whether the upstream may take the response over after any failure.
+    /// Whether the request allows a takeover after a failure.
     pub(in crate::pull) allows_takeover: bool,
     /// The steps that have been tried since the interruption.
     pub(in crate::pull) tried: Vec<Continuation>,
@@ -132,8 +132,8 @@ pub(in crate::pull) enum Supplier {
     Takeover,
 }
 
-/// How far the response has got, since the current task was opened. Until it has begun, the proxy
-/// can still forward the whole request to the upstream.
+/// How far the response has got since the current task was opened. Until the response has begun,
+/// the proxy can still forward the whole request to the upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pull) enum Progress {
     NotBegun,
@@ -153,9 +153,11 @@ pub(in crate::pull) enum Continuation {
     /// Read the rest of the task from the upstream, and log that the cache has failed. The upstream
     /// has this long to respond.
     BypassCache(Duration),
-    /// Read the rest of the task from the successor, which has this long to open it.
+    /// Read the rest of the task from the successor, which has this long to open it. `None` sets no
+    /// limit.
     Successor(Option<Duration>),
-    /// Read the rest of the task from the upstream, which has this long to respond.
+    /// Read the rest of the task from the upstream, which has this long to respond. `None` adds no
+    /// limit to those of the HTTP client.
     Upstream(Option<Duration>),
     /// Ask [`super::plan`] for another form, after this failure of the current one.
     OtherForm(Failure),
@@ -163,7 +165,8 @@ pub(in crate::pull) enum Continuation {
     ReportWrongBytes,
     /// Read the rest of the response from the upstream.
     Takeover,
-    /// No other place is left. After a failure the read ends, and otherwise it stays where it is.
+    /// No other place is left. After a failure the read ends. After a cause that is no failure, it
+    /// goes on with its current stream.
     GiveUp,
 }
 
