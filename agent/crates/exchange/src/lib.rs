@@ -8,10 +8,10 @@
 //! through the `upstream` crate, and stores the bytes with the `store` crate. `vouchers` checks the
 //! signatures of the pieces that this node receives and sends.
 //!
-//! Three modules send requests to other members through [`members`]: [`command`] forwards an
-//! operator's commands, [`member_names`] caches the members' names, and [`reports`] collects their
-//! health. [`traces`] exports spans to a collector, and [`traffic`] counts the bytes received from
-//! each peer.
+//! [`members`] sends requests to other members. With it, [`command`] forwards an operator's
+//! commands, [`member_names`] caches the members' names, and [`reports`] collects their health.
+//! [`traces`] exports spans to a collector, and [`traffic`] counts the bytes received from each
+//! peer.
 //!
 //! The `swarm` crate makes the decisions, and the `transport` crate connects the members.
 

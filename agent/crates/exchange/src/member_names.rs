@@ -24,7 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// names.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// No valid configuration has a longer name or zone. A longer one is ignored.
+/// No valid configuration has a longer name or zone. A response with a longer one is ignored.
 const NAME_BYTES_MAX: usize = 253;
 
 /// The most addresses whose names are remembered. Beyond this, an arbitrary one is forgotten.
@@ -36,7 +36,8 @@ pub struct MemberNames {
     zone: Arc<OnceLock<String>>,
     transport: Transport,
     roster: watch::Receiver<Arc<Roster>>,
-    /// For each member, when it was last asked and what it responded.
+    /// For each member, when it was last asked and its response, or `None` if it has sent no valid
+    /// one.
     responses: Mutex<BTreeMap<NodeId, (Instant, Option<MemberName>)>>,
     /// The last name at each gossip address. It stays after the member has left.
     by_address: Mutex<BTreeMap<SocketAddr, String>>,
@@ -65,7 +66,7 @@ impl MemberNames {
         }
     }
 
-    /// Returns this node's name and zone.
+    /// Returns this node's name and zone. The zone is empty if none is set.
     #[must_use]
     pub fn own(&self) -> MemberName {
         MemberName {
@@ -110,9 +111,9 @@ impl MemberNames {
     fn members_to_ask(&self) -> Vec<Member> {
         let roster = self.roster.borrow().clone();
         let mut responses = lock(&self.responses);
-        responses.retain(|node, (since, response)| {
+        responses.retain(|node, (asked_at, response)| {
             roster.members.contains_key(node)
-                && (response.is_some() || since.elapsed() < RETRY_DELAY)
+                && (response.is_some() || asked_at.elapsed() < RETRY_DELAY)
         });
         roster
             .members

@@ -1,5 +1,5 @@
-//! Sends a request to one member or to many, and keeps a member waiting while this node works on a
-//! slow request of that member.
+//! Sends a request to one member or to many, and sends keepalives to a member while this node works
+//! on a slow request of that member.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -18,6 +18,9 @@ use crate::gossip::Member;
 
 /// Limit on the members that are asked at a time. The others wait for a free slot.
 const CONCURRENT_MEMBERS_MAX: usize = 128;
+
+/// How often a member is told that this node is still working on its request.
+const KEEPALIVE_INTERVAL: Duration = times::BACKOFF;
 
 /// The outcome of a request to a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,7 +107,7 @@ pub async fn respond_with_keepalive<T: Serialize + Sync>(
 ) -> Result<(), NetError> {
     let mut work = pin!(work);
     loop {
-        match timeout(times::BACKOFF, &mut work).await {
+        match timeout(KEEPALIVE_INTERVAL, &mut work).await {
             Ok(reply) => return stream.send_last(&reply).await,
             Err(_) => stream.send(&working).await?,
         }

@@ -53,6 +53,8 @@ macro_rules! tracker_by_messages {
             }
         }
     };
+    // This internal rule generates the methods. Each row has a signature, the variant of `Call` to
+    // send, and the pattern that takes the result out of the expected `Reply`.
     ($($name:ident($request:ident) -> $response:ty, $call:ident, $reply:pat => $value:expr;)*) => {
         $(async fn $name(
             &self,

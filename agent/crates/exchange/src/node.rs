@@ -100,9 +100,9 @@ impl NodeHandle {
         homes: impl FnOnce(Arc<WireTracker>) -> Arc<T>,
     ) -> (Self, JoinHandle<()>) {
         let view = Arc::new(AgentView { me, store, peers });
-        let (pull_sender, pulls) = mpsc::channel(QUEUE_MAX);
-        let (peer_sender, peers) = mpsc::channel(QUEUE_MAX);
-        let (tracker_sender, tracker) = mpsc::channel(QUEUE_MAX);
+        let (pull_sender, pull_inputs) = mpsc::channel(QUEUE_MAX);
+        let (peer_sender, peer_requests) = mpsc::channel(QUEUE_MAX);
+        let (tracker_sender, tracker_events) = mpsc::channel(QUEUE_MAX);
         // This queue carries the calls for which this node is itself the home.
         // One slot is enough, because the loop empties this queue after each call that it starts.
         let (own_home, mut own_calls) = mpsc::channel(1);
@@ -125,9 +125,9 @@ impl NodeHandle {
             peers: PeerRequests(peer_sender),
         };
         let mut inputs = NodeInputs {
-            pulls,
-            peers,
-            tracker,
+            pulls: pull_inputs,
+            peers: peer_requests,
+            tracker: tracker_events,
             gossip: view.gossip().map(|gossip| gossip.events()),
             roster: view.gossip().map(|gossip| gossip.roster()),
         };
@@ -179,8 +179,8 @@ struct NodeLoop<'a, T> {
     pull_changes: SelectAll<BoxStream<'static, PullInput>>,
     /// The pulls that have had an event since the loop last checked which pulls have ended.
     changed: BTreeSet<TaskId>,
-    /// When all pulls are next checked for timeouts.
-    next_timeout_check: Instant,
+    /// When all pulls next do their periodic work, and are checked for having ended.
+    next_maintenance_at: Instant,
     calls: PendingCalls<'a, T>,
     uploads: UploadSignals,
     /// A copy of the node's knowledge of which members respond. Other tokio tasks compute homes
@@ -203,7 +203,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             pulls: BTreeMap::new(),
             pull_changes: SelectAll::new(),
             changed: BTreeSet::new(),
-            next_timeout_check: now,
+            next_maintenance_at: now,
             calls,
             uploads: UploadSignals::default(),
             reachability,
@@ -294,8 +294,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     fn handle_timeout(&mut self) {
         let now = clock::now();
         self.node.handle_timeout(&*self.view, now);
-        if now >= self.next_timeout_check {
-            self.next_timeout_check = now + times::PULSE / 2;
+        if now >= self.next_maintenance_at {
+            self.next_maintenance_at = now + times::PULSE / 2;
             for (task, pull) in &mut self.pulls {
                 pull.maintain(&mut self.node);
                 self.changed.insert(*task);
@@ -306,7 +306,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     fn handle_gossip(&mut self, event: MembershipEvent) {
         match event {
             MembershipEvent::Down(member) => self.node.handle_member_down(member),
-            // A member that has removed a blob is no longer a holder of it.
+            // A member that has removed a blob is no longer a holder of it. `service_down`
+            // unregisters the member from the task, if this node is its home.
             MembershipEvent::Event(signed) => {
                 if let EventBody::Remove { task } = signed.event.body {
                     let request = ServiceDownRequest { task };
@@ -330,6 +331,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     NodeMessage::Call(number, call) => {
                         self.send_call(to, Some(task), number, *call)
                     }
+                    // This node, as a home, replies to an incoming call.
                     NodeMessage::Reply(number, reply) => {
                         send_to_waiter(&mut self.calls.delayed, number, *reply)
                     }
@@ -351,6 +353,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         pull.send_have(&peers, &pieces);
                     }
                 }
+                // Gossip carries only how many quarters of the blob this node has.
                 NodeOutput::Announce(task, geometry, quarters) => {
                     if let Some(pull) = self.pulls.get(&task) {
                         pull.announce(geometry, quarters);
@@ -376,6 +379,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     send_to_waiter(&mut self.uploads.starts, ticket, pieces)
                 }
                 NodeOutput::Stop(ticket) => self.uploads.stop(ticket),
+                // A home has replied to a call from outside the loop.
                 NodeOutput::Replied(number, reply) => {
                     send_to_waiter(&mut self.calls.callers, number, *reply)
                 }
@@ -403,12 +407,15 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     }
 
     /// Publishes a change of the node's reachability to other tokio tasks, and logs when an
-    /// isolation begins or ends. An isolated node reaches no member, and uses only the upstream.
+    /// isolation begins and when a member responds again. An isolated node reaches no member, and
+    /// uses only the upstream.
     fn publish_reachability(&self) {
         let current = self.node.reachability();
         if *self.reachability.borrow() == *current {
             return;
         }
+        // `until` is the end of the latest isolation. It stays set after that time, and becomes
+        // `None` when a member responds.
         let before = self.reachability.borrow().isolation.until();
         match (before, current.isolation.until()) {
             (Some(_), None) => tracing::info!("no longer isolated: a member answers"),

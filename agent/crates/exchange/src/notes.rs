@@ -3,6 +3,7 @@
 //! cache in memory, so any note may be lost.
 
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 use darter_common::expiring::Expiring;
 use darter_swarm::times;
@@ -13,17 +14,20 @@ use darter_tracker::TaskId;
 const NOTES_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 /// Limit on the length of a note. A longer one counts as empty, and so deletes the stored note.
 const NOTE_BYTES_MAX: usize = 2048;
+/// How long a note is kept after it was stored.
+const NOTE_LIFETIME: Duration = times::LONGEST_WAIT;
 
-/// The notes whose home is this node. Each lasts for [`times::LONGEST_WAIT`].
+/// The notes whose home is this node.
 pub(crate) struct Notes(Expiring<TaskId, Vec<u8>>);
 
 impl Notes {
     pub(crate) fn new() -> Self {
-        Self(Expiring::new(NOTES_MAX, times::LONGEST_WAIT))
+        Self(Expiring::new(NOTES_MAX, NOTE_LIFETIME))
     }
 
     /// Handles [`darter_swarm::wire::Open::Note`]: stores `text` if there is one, and returns the
-    /// current note with its age.
+    /// current note with its age. An empty `text` deletes the note, and an empty result means that
+    /// there is no note.
     pub(crate) fn handle(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         match text {
             Some(text) if (1..=NOTE_BYTES_MAX).contains(&text.len()) => self.0.insert(name, text),

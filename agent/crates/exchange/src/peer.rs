@@ -35,7 +35,8 @@ pub enum PeerError {
     /// The peer does not have the piece that it offered.
     #[error("the peer does not have the piece")]
     NotHeld,
-    /// The response does not match the request, or has no valid signature. Nothing was stored.
+    /// The response is missing, does not match the request, or has no valid signature. Nothing was
+    /// stored.
     #[error("the peer sent an invalid response: {0}")]
     Wrong(&'static str),
     /// The peer was unreachable, or the stream broke.
@@ -84,7 +85,8 @@ pub struct OfferedTurn {
 /// the peer serves members with few pieces first. Reuses `turn_stream` from an earlier turn if it
 /// still works.
 ///
-/// # Errors See [`PeerError`]. Returns [`PeerError::NotHeld`] if the peer has nothing of the task.
+/// # Errors
+/// See [`PeerError`]. Returns [`PeerError::NotHeld`] if the peer has nothing of the task.
 pub async fn wait_for_turn(
     transport: &Transport,
     peer: Peer,
@@ -124,8 +126,8 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
             }
             Some(TurnReply::Busy) => return Err(PeerError::Busy),
             Some(TurnReply::NotHeld) => return Err(PeerError::NotHeld),
-            // This may repeat without limit: the swarm detects a silent peer, and waiting costs
-            // nothing.
+            // This may repeat without limit: the `swarm` crate detects a silent peer, and waiting
+            // costs nothing.
             Some(TurnReply::Queued) => {}
             None => return Err(PeerError::Wrong("no answer")),
         }
@@ -146,10 +148,11 @@ pub struct BatchRequest {
 
 /// Fetches pieces from `peer` into `buffer`, which has their total length. The result may be a
 /// prefix of the requested pieces, but has at least the first. Verifies each piece's length and
-/// hash, and that a member has signed for it.
+/// hash, and that a member has signed for it. Also returns the kind of transport that carried the
+/// pieces.
 ///
 /// # Errors
-/// See [`PeerError`]. If one piece fails a check, all are dropped here.
+/// See [`PeerError`]. If one piece fails a check, none is returned.
 pub(crate) async fn fetch_pieces(
     transport: &Transport,
     vouchers: Arc<Vouchers>,
@@ -168,12 +171,17 @@ pub(crate) async fn fetch_pieces(
     let kind = stream.transport_kind();
     let pieces = request.pieces;
     let TurnTicket(ticket) = request.ticket;
-    let is_hashed = request.needs_sha256 && darter_sha256::is_fast();
+    // On a processor on which `darter_sha256` is slow, midstates cost more than they save.
+    let hashes_on_arrival = request.needs_sha256 && darter_sha256::is_fast();
     // The ticket shows whether the peer's release can send midstates and vouchers. Midstates are
     // states of SHA-256 within a piece, with which its eighths can be hashed in parallel. A voucher
     // is one signature for a batch of pieces. `None` asks for neither, `Some(false)` for vouchers,
     // and `Some(true)` for both.
-    let wants_midstates = request.ticket.allows_shortcuts().then_some(is_hashed);
+    let wants_midstates = request
+        .ticket
+        .allows_shortcuts()
+        .then_some(hashes_on_arrival);
+    // `Added` wraps a field that earlier releases lack. With `None`, they understand the message.
     let midstates = Added(wants_midstates);
     let open = match pieces.count {
         1 if wants_midstates.is_none() => Open::Piece {
@@ -201,7 +209,7 @@ pub(crate) async fn fetch_pieces(
         match receive_piece(&mut stream, &mut buffer[length..end]).await {
             Ok(Some((proof, mut shortcuts))) => {
                 // Midstates that this node did not ask for are ignored.
-                shortcuts.midstates.take_if(|_| !is_hashed);
+                shortcuts.midstates.take_if(|_| !hashes_on_arrival);
                 headers.push((piece, proof, shortcuts));
                 length = end;
             }
@@ -216,6 +224,7 @@ pub(crate) async fn fetch_pieces(
     let bytes = buffer.freeze(length);
     let check = move || vouchers.check_batch(&task, &geometry, headers, bytes);
     let checked = run_hashing(length, check).await;
+    // `run_hashing` fails if the agent is stopping.
     let checked = checked.map_err(|_| NetError::Closed)?;
     Ok((checked.map_err(PeerError::Wrong)?, kind))
 }
@@ -240,7 +249,7 @@ async fn receive_piece(
             Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("wrong length")),
             Some(PieceReply::Busy) => return Err(PeerError::Busy),
             Some(PieceReply::NotHeld) => return Err(PeerError::NotHeld),
-            // This may repeat until the swarm's deadline for the piece.
+            // This may repeat until the deadline that the `swarm` crate has set for the piece.
             Some(PieceReply::Queued) => {}
             None => return Ok(None),
         }
@@ -277,6 +286,7 @@ pub async fn open_session(
             Ok((sender, receiver, theirs))
         }
         Ok(Some(_)) => Err(PeerError::Wrong("not an offer for this task")),
+        // A peer declines by ending the stream without an offer.
         Ok(None) | Err(NetError::Abandoned) => Err(PeerError::Declined),
         Err(error) => Err(error.into()),
     }

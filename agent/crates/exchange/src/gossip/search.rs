@@ -46,6 +46,9 @@ const FINDINGS_QUEUED_MAX: usize = 16;
 /// runtime's copy of the blob.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How often a search checks whether the store has finished verifying the runtime's copy.
+const VERIFYING_POLL_INTERVAL: Duration = times::REPEAT_DELAY_MIN;
+
 /// The interval between reports that a blob is still being verified.
 const VERIFYING_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -71,8 +74,9 @@ impl HolderSearch {
         })
     }
 
-    /// Asks all members but `caller`, which is the member that needs the holders. The stream ends
-    /// with [`SearchProgress::Over`], and dropping it ends the search.
+    /// Asks all members but `caller`, which is the member that needs the holders. This node's own
+    /// pieces are reported even if it is the caller. The stream ends with [`SearchProgress::Over`],
+    /// and dropping it ends the search.
     pub(crate) fn find(
         self: &Arc<Self>,
         task: TaskId,
@@ -80,15 +84,15 @@ impl HolderSearch {
     ) -> BoxStream<'static, SearchProgress> {
         let roster = self.view.gossip().map(|gossip| gossip.current_roster());
         let members = roster.iter().flat_map(|roster| roster.members.keys());
-        let (silent, others): (Vec<_>, Vec<_>) = {
-            let mut known = lock(&self.silent);
-            known.retain(|member| self.view.route(*member).is_some());
+        let (silent, responsive): (Vec<_>, Vec<_>) = {
+            let mut silent = lock(&self.silent);
+            silent.retain(|member| self.view.route(*member).is_some());
             let asked = members.copied().filter(|member| *member != caller);
-            asked.partition(|member| known.contains(member))
+            asked.partition(|member| silent.contains(member))
         };
         let findings = self.spawn(|this, findings| async move {
             let awaited = async {
-                this.report_own_and_ask(task, &others, &findings).await;
+                this.report_own_and_ask(task, &responsive, &findings).await;
                 let _ = findings.send(SearchProgress::Settled).await;
             };
             let unawaited = stream::iter(silent)
@@ -99,7 +103,7 @@ impl HolderSearch {
         findings.chain(stream::iter([SearchProgress::Over])).boxed()
     }
 
-    /// Answers [`Open::Search`].
+    /// Answers [`Open::Search`] with this node's pieces, and relays the request to `members`.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         task: TaskId,
@@ -162,7 +166,7 @@ impl HolderSearch {
     }
 
     /// Sends this node's pieces to `findings`. If only the container runtime has the blob, this
-    /// first asks the store to verify that copy, and waits for it.
+    /// first asks the store to import that copy, which verifies it, and waits for the import.
     async fn report_own(&self, task: TaskId, findings: &FindingSender) {
         let started_at = Instant::now();
         let mut reported_at = None;
@@ -175,7 +179,7 @@ impl HolderSearch {
                 self.view.store.request_import(task);
                 let _ = findings.send(SearchProgress::Verifying).await;
             }
-            sleep(times::REPEAT_DELAY_MIN).await;
+            sleep(VERIFYING_POLL_INTERVAL).await;
         }
         let stored = self.view.store.peek(&task);
         if let Some((geometry, have)) = stored.filter(|(_, have)| !have.is_empty()) {
@@ -189,7 +193,7 @@ impl HolderSearch {
         }
     }
 
-    /// Asks `members` in at most [`FAN_OUT`] groups, `at_once` of them at a time.
+    /// Asks `members` in at most [`FAN_OUT`] groups, and at most `at_once` groups at a time.
     fn ask_all<'a>(
         &'a self,
         task: TaskId,
@@ -232,7 +236,7 @@ impl HolderSearch {
     }
 
     /// Asks `member` for its pieces, and has it relay the request to `members`. Returns `false` if
-    /// the request was not relayed, because the member is unknown or does not support searches.
+    /// the member does not support searches, or if it is unknown and `members` is not empty.
     async fn ask(
         &self,
         task: TaskId,
@@ -243,21 +247,22 @@ impl HolderSearch {
         let Some((transport, peer)) = self.view.route(member) else {
             return Ok(members.is_empty());
         };
-        let mut first = pin!(async {
+        let mut first_frame = pin!(async {
             let mut stream = transport.open(peer).await?;
             stream.send_last(&Open::Search { task, members }).await?;
             match stream.receive::<SearchFrame>().await {
+                // A release that does not support searches ends the stream without a frame.
                 Err(NetError::Abandoned) => Ok((stream, None)),
                 frame => Ok::<_, NetError>((stream, frame?)),
             }
         });
-        let (mut stream, mut frame) = match timeout(times::SILENCE, &mut first).await {
-            Ok(first) => first?,
+        let (mut stream, mut frame) = match timeout(times::SILENCE, &mut first_frame).await {
+            Ok(result) => result?,
             Err(_) => {
                 // Later searches do not wait for this member, but this one still accepts a late
                 // response.
                 lock(&self.silent).insert(member);
-                with_member_timeout(first).await?
+                with_member_timeout(first_frame).await?
             }
         };
         lock(&self.silent).remove(&member);

@@ -103,13 +103,14 @@ impl GossipTunnels {
         }
     }
 
-    /// Waits for a datagram, or returns `None` without tunnels. Cancel safe.
+    /// Waits for a datagram. Returns `None` at once if `this` is `None`, which means that gossip
+    /// over TCP is disabled. Cancel safe.
     pub(super) async fn receive(this: Option<&mut Self>) -> Option<TunnelDatagram> {
         this?.received.recv().await
     }
 
-    /// Queues a datagram on the open tunnel `via`, or else on a new tunnel to `to`. Delivery is not
-    /// confirmed.
+    /// Queues a datagram on the tunnel whose remote address is `via` if that is open, or else on a
+    /// new tunnel to `to`. Delivery is not confirmed.
     pub(super) fn send(&self, TcpTransmit { via, to, datagram }: &TcpTransmit) {
         if !self.tunnels.send(*via, datagram) {
             self.tunnels.dial(*to);

@@ -39,7 +39,7 @@ pub(crate) enum TrackerEvent {
 pub struct GossipTracker {
     pub(crate) view: Arc<AgentView>,
     pub(crate) search: Arc<HolderSearch>,
-    /// The tasks that members report to this home as complete.
+    /// The tasks that members report as complete to this node, in its role as their home.
     pub(crate) completed: broadcast::Sender<(TaskId, Geometry)>,
     pub(crate) events: mpsc::Sender<TrackerEvent>,
     /// The loop's latest knowledge of which members respond.
@@ -48,9 +48,9 @@ pub struct GossipTracker {
 }
 
 impl GossipTracker {
-    /// Returns the homes to try for a task, best first. This node is always included as a last
-    /// resort. Members that recently failed to respond are skipped. The list is empty while this
-    /// node is isolated (see [`Self::is_isolated`]).
+    /// Returns the homes to try for a task, best first. Members that recently failed to respond are
+    /// skipped, and this node is the last resort. While this node is isolated (see
+    /// [`Self::is_isolated`]), the list is empty.
     #[must_use]
     pub fn homes(&self, task: &TaskId) -> Vec<NodeId> {
         let reachability = self.reachability.borrow().clone();
@@ -71,6 +71,7 @@ impl GossipTracker {
             .iter()
             .take(PRECONNECTED_BLOBS_MAX)
             .filter_map(|task| self.home(task));
+        // `received` counts only the packets of live connections.
         let not_connected: BTreeSet<NodeId> = homes
             .filter(|home| self.view.received(*home) == 0)
             .collect();
@@ -85,13 +86,15 @@ impl GossipTracker {
         }
     }
 
-    /// Subscribes to the tasks that members report to this home as complete.
+    /// Subscribes to the tasks that members report as complete to this node, in its role as their
+    /// home.
     #[must_use]
     pub fn completed(&self) -> broadcast::Receiver<(TaskId, Geometry)> {
         self.completed.subscribe()
     }
 
-    /// Asks all members for a complete copy of a task, and returns its length.
+    /// Asks all members for a complete copy of a task, and returns its length. Returns `None` if no
+    /// member reports one within [`times::SILENCE`].
     pub(crate) async fn search_length(&self, task: TaskId) -> Option<u64> {
         let search = self.search.find(task, self.view.me);
         let mut search = pin!(search.take_until(tokio::time::sleep(times::SILENCE)));
@@ -106,8 +109,8 @@ impl GossipTracker {
         }
     }
 
-    /// Returns whether this node is isolated: it has failed to reach every member that it tried,
-    /// and uses only the upstream for a while.
+    /// Returns whether this node is isolated: it has failed to reach several members in a row, and
+    /// uses only the upstream for a while.
     #[must_use]
     pub fn is_isolated(&self) -> bool {
         self.reachability

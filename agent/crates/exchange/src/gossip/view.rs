@@ -40,6 +40,7 @@ impl AgentView {
         let all = roster
             .iter()
             .flat_map(|roster| roster.members.values().chain([&roster.me]));
+        // Zone 0 means no zone.
         all.filter(|member| member.zone != 0)
             .map(|member| (member.id, member.zone))
             .collect()
@@ -49,6 +50,7 @@ impl AgentView {
 impl NodeView for AgentView {
     fn members(&self) -> usize {
         let gossip = self.gossip();
+        // The roster's `members` do not include this node.
         gossip.map_or(0, |gossip| gossip.roster.borrow().members.len()) + 1
     }
 

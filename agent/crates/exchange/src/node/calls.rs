@@ -90,6 +90,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 self.send_call(home, None, number, *call);
             }
             TrackerEvent::Abandoned => {
+                // The event does not say which caller has stopped waiting.
                 self.calls.callers.retain(|number, caller| {
                     let is_gone = caller.is_closed();
                     if is_gone {
@@ -107,6 +108,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         match outcome.reply {
             Ok(mut reply) => {
                 if let Some((pull, step)) = outcome.task.and_then(|task| self.pull(&task)) {
+                    // The pull removes a pause from the reply if it has another client to use.
                     pull.inspect_reply(&mut reply, step.node);
                 }
                 self.node.handle_reply(number, reply, now);
@@ -116,7 +118,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 self.node
                     .handle_unanswered(number, reason, &*self.view, now);
             }
-            Err(refusal) => self.node.handle_reply(number, Reply::Failed(refusal), now),
+            Err(error) => self.node.handle_reply(number, Reply::Failed(error), now),
         }
     }
 
@@ -132,6 +134,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let wire = self.calls.wire.clone();
         let pull = task.and_then(|task| self.pulls.get(&task));
         if let Some(pull) = pull {
+            // The node does not know the pull's clients, so the pull adds what the home needs to
+            // know about the one whose URL and credentials it uses.
             pull.add_client_to_call(&mut call);
         }
         // The token counts this call as in progress until it is dropped, so that the pull can wait

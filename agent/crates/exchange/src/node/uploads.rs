@@ -24,12 +24,13 @@ pub(super) struct UploadSignals {
     pub(super) offers: BTreeMap<TurnTicket, oneshot::Sender<Option<PieceIndex>>>,
     /// Tells a stream that an upload slot is free, and which pieces to send.
     pub(super) starts: BTreeMap<TurnTicket, oneshot::Sender<PieceRange>>,
-    /// Stops an upload when it is dropped. Nothing is ever sent on it.
+    /// Dropping one of these senders stops its upload. Nothing is ever sent on them.
     stops: BTreeMap<TurnTicket, oneshot::Sender<Infallible>>,
 }
 
 impl UploadSignals {
-    /// Cancels a turn, whichever stage it has reached.
+    /// Drops the senders of a turn. That cancels an unfinished turn, whichever stage it has
+    /// reached.
     pub(super) fn stop(&mut self, ticket: TurnTicket) {
         self.offers.remove(&ticket);
         self.starts.remove(&ticket);
@@ -64,15 +65,16 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 let (offer, stream) = *session;
                 drop(reply.send(self.open_session(peer, offer, stream)));
             }
-            PeerRequest::RequestTurn(peer, task, holds, reply) => {
-                let ticket = node.handle_turn_request(peer, task, holds, view, now);
+            PeerRequest::RequestTurn(peer, task, piece_count, reply) => {
+                let ticket = node.handle_turn_request(peer, task, piece_count, view, now);
                 drop(reply.send(ticket.map(|ticket| self.uploads.queue(ticket))));
             }
+            // The upload rate limit is delaying the offer of this turn.
             PeerRequest::TurnDelayed(ticket) => node.handle_turn_delayed(ticket, now),
             PeerRequest::DeclineTurn(ticket) => node.handle_pass(ticket, view, now),
             PeerRequest::UseTurn(peer, task, ticket, pieces, reply) => {
-                let taken = node.handle_piece_request(peer, task, ticket, pieces, view, now);
-                drop(reply.send(taken.map(|()| self.uploads.permit(ticket))));
+                let accepted = node.handle_piece_request(peer, task, ticket, pieces, view, now);
+                drop(reply.send(accepted.map(|()| self.uploads.permit(ticket))));
             }
             PeerRequest::Uploaded(ticket, duration) => {
                 node.handle_uploaded(ticket, duration, view, now);

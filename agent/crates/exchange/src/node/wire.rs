@@ -23,7 +23,8 @@ pub(super) type OwnCall = (Call, oneshot::Sender<Reply>);
 /// The [`darter_tracker::Tracker`] that sends calls to other members.
 pub(super) struct WireTracker {
     pub(super) view: Arc<AgentView>,
-    /// The node's loop empties this queue after each call that it starts.
+    /// The queue for the calls whose home is this node. The node's loop empties it after each call
+    /// that it starts.
     pub(super) own_home: mpsc::Sender<OwnCall>,
 }
 
@@ -36,8 +37,8 @@ impl WireTracker {
             queued.map_err(|_| TrackerError::Overloaded)?;
             return reply.await.map_err(unreachable);
         }
-        let route = self.view.route(home).ok_or("it is not a known member");
-        let (transport, peer) = route.map_err(unreachable)?;
+        let target = self.view.route(home).ok_or("it is not a known member");
+        let (transport, peer) = target.map_err(unreachable)?;
         let reply = timeout(CALL_TIMEOUT, peer::call(transport, peer, call)).await;
         let reply = reply.map_err(|_| unreachable("no answer in time"))?;
         reply.map_err(unreachable)

@@ -31,7 +31,9 @@ pub(crate) struct Download {
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
     pub(super) runs_ahead: AtomicUsize,
-    /// Whether the agent checks a file in parts against its digest while the client reads it.
+    /// Whether the agent checks a file in parts against its digest while the client reads it. The
+    /// pulls of its parts then hash pieces from peers on arrival. It stays `false` for a client
+    /// that has sent `no-cache`.
     pub(super) is_hashed: AtomicBool,
     /// Whether the client has got bytes of any part from the agent that has replaced this one, or
     /// straight from the upstream.
@@ -144,7 +146,8 @@ impl ByteAccount {
     ) {
         let mut counts = lock(&self.counts);
         let since = counts.sampled_at.replace(now).unwrap_or(pull_started_at);
-        // Samples come twice per `times::PULSE`. A longer gap is time in which no piece was needed.
+        // Samples come twice per `times::PULSE`. Any gap beyond one `PULSE` is time in which no
+        // piece was needed.
         let elapsed = now.saturating_duration_since(since).min(times::PULSE);
         counts.waits.add(wait, elapsed.as_millis() as u64);
     }
@@ -191,15 +194,18 @@ impl ByteAccount {
 pub struct EndedPull {
     /// The task.
     pub task: String,
-    /// The repository, or the file.
+    /// The repository without its registry, or the file's host and path.
     pub what: String,
-    /// The repository with its registry, and with the tag if known.
+    /// The repository with its registry, and with the tag if known. For a file, it is the file's
+    /// host and path.
     pub name: String,
     /// The end time (RFC 3339).
     pub ended: String,
     /// The end time in milliseconds since 1970. It is 0 in the records of release 0.4.0 and before.
     pub ended_unix_ms: u64,
-    /// The length of the blob or file.
+    /// The length of the blob or file. For a file in parts, it is the length of the requested
+    /// range. It is 0 for a pull that is still running, and for a file of unknown length that has
+    /// failed.
     pub bytes: u64,
     /// The duration in milliseconds.
     pub ms: u64,

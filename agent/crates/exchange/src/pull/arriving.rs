@@ -19,7 +19,8 @@ use darter_tracker::PieceIndex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Readers are woken after this many new bytes, or for fewer bytes after `NOTIFY_INTERVAL`.
+/// A chunk wakes the waiting readers if, since the last wake-up, this many bytes have arrived or
+/// `NOTIFY_INTERVAL` has passed.
 const NOTIFY_BYTES: usize = 256 * 1024;
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -51,7 +52,8 @@ struct PartialPiece {
     chunks: Vec<Bytes>,
     /// The bytes received since readers were last woken.
     unnotified_bytes: usize,
-    /// The time from which any new chunk wakes the readers.
+    /// The time from which any new chunk wakes the readers. It is `None` before the first wake-up,
+    /// which is not delayed.
     notify_at: Option<Instant>,
 }
 
@@ -81,7 +83,8 @@ impl ArrivingPieces {
         }
     }
 
-    /// Waits, without a timeout, for bytes of `piece` from `offset`.
+    /// Waits, without a timeout, for bytes of `piece` from `offset`, which counts from the start of
+    /// the piece.
     pub(super) async fn bytes_from(&self, piece: PieceIndex, offset: u64) -> Bytes {
         let mut changes = self.changes.subscribe();
         loop {
@@ -196,14 +199,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn wake_ups_are_batched() {
         let arriving = ArrivingPieces::default();
-        let part = Bytes::from(vec![7; NOTIFY_BYTES / 4]);
+        let chunk = Bytes::from(vec![7; NOTIFY_BYTES / 4]);
         let arrival = arriving.begin(PieceIndex(0));
         let mut changes = arriving.changes.subscribe();
-        arrival.push(&part);
+        arrival.push(&chunk);
         assert!(!changes.has_changed().unwrap(), "no reader is waiting");
-        let mut notified = |times| {
+        // Has a reader wait, pushes this many chunks, and returns whether the reader is woken.
+        let mut notified = |chunks| {
             assert_eq!(arriving.chunk_or_await(PieceIndex(0), u64::MAX), None);
-            (0..times).for_each(|_| arrival.push(&part));
+            (0..chunks).for_each(|_| arrival.push(&chunk));
             let notified = changes.has_changed().unwrap();
             changes.mark_unchanged();
             notified

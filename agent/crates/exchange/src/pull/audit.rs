@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use darter_store::Blob;
 use darter_swarm::times;
@@ -24,6 +25,9 @@ use super::piece_ranges::{bytes_of, has_range};
 use super::pulls::Pulls;
 use super::reads::{Audit, StoredPieces};
 
+/// Limit on the time for reading and hashing the bytes of one audit.
+const AUDIT_TIMEOUT: Duration = times::LONGEST_WAIT;
+
 /// Ranges of stored copies that together make up a blob.
 type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
@@ -34,8 +38,9 @@ pub(super) fn after_pull(pulls: &Arc<Pulls>, pulled: TaskId) {
     }
 }
 
-/// Returns a task's latest audit. A new one starts if the task has an excerpt and new pieces. It
-/// runs in the background, so that no client can cancel it.
+/// Returns a task's latest audit, if it has had one. A new audit starts if the task has an excerpt,
+/// and the numbers of stored pieces have changed since the last audit. An audit runs in the
+/// background, so that no client can cancel it.
 pub(super) fn latest(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     // Without a digest there is nothing to compare with.
     task.content()?;
@@ -81,7 +86,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
     for copy in &copies {
         open_files.push(copy.keep_open().await);
     }
-    let matches = timeout(times::LONGEST_WAIT, matches(digest, slices)).await;
+    let matches = timeout(AUDIT_TIMEOUT, matches(digest, slices)).await;
     let is_complete = pulls.find_complete(&task).is_some();
     match matches {
         Ok(Ok(true)) if is_complete => {
@@ -90,6 +95,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
             let _ = spawn_blocking(move || store.remove(&excerpt_task)).await;
         }
         Ok(Ok(false)) => {
+            // A client that has received wrong bytes may try to resume at any offset up to this.
             let resume_offset_max = Some(wrong_bytes::resume_offset_max(
                 excerpt.geometry(),
                 pulls.sizes(),
@@ -103,6 +109,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
                     .collect()
             });
             let copies = copies.await.unwrap_or_default();
+            // The bytes that are fetched again need an audit, even if they are as many pieces.
             pulls.reads.forget_audited_pieces(task);
             let evidence = Evidence {
                 resume_offset_max,
@@ -111,6 +118,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
             };
             wrong_bytes::found_wrong(pulls, task, evidence).await;
         }
+        // The bytes are right but the blob is incomplete, or reading has failed or timed out.
         _ => {}
     }
 }
@@ -124,6 +132,7 @@ async fn matches(digest: Digest, slices: Slices) -> Result<bool, PullError> {
             digest.update(bytes).await?;
         }
     }
+    // `FileDigest` treats all slices as one part. Ending that part finishes the hashing.
     digest.end_part().await?;
     Ok(digest.finish())
 }

@@ -5,6 +5,9 @@
 //! a second task for short ranges. The IDs of those tasks are hashes, and cannot be traced back to
 //! the digest. So a task is added to `split_tasks`, a list that is saved on disk, once it is read
 //! in either of those forms. The IDs of its parts and its excerpt are computed from that entry.
+//!
+//! `TaskId::content` is the digest of a task's bytes. `TaskId::digest` is the ID itself, which has
+//! the form of a digest. The two are equal only for a blob that is named by its digest alone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +22,12 @@ use super::parts::parts_of;
 use super::plan::Form;
 use super::pulls::Pulls;
 
-/// A removal looks for at most this many parts, or 1 TiB.
+/// At most this many of a task's parts are looked up in the cache. They make up 1 TiB.
 const SEARCHED_PARTS_MAX: u64 = 8192;
 
 /// How long the list of split tasks waits after a new excerpt before it is saved. Many excerpts
-/// start together, and each save writes the whole list. A crash in this time forgets the newest.
+/// start together, and each save writes the whole list. A crash in this time loses the newest
+/// entries.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns whether `task` has the content of the blob `name`, but is shared only among the clients
@@ -48,6 +52,7 @@ pub(super) fn record_split(pulls: &Arc<Pulls>, task: TaskId, length: u64, form: 
         return;
     }
     let is_delayed = form != Form::Parts;
+    // A delayed save that is already waiting will include this task.
     if is_delayed && !split_tasks.begin_delay() {
         return;
     }
@@ -104,6 +109,7 @@ impl Pulls {
         let excerpts = excerpts.filter(|excerpt| store.peek(excerpt).is_some());
         let tasks = parts.chain(excerpts).chain(named.iter().copied());
         let removals: Vec<_> = tasks.map(|task| store.remove(&task)).collect();
+        // Once nothing is left, the record of each file's length and received bytes goes too.
         if !removals.contains(&Removal::InUse) {
             self.reads.forget_large_files(&named);
         }

@@ -31,6 +31,10 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(20);
 /// The delay from which a response counts as slow. A busy registry takes a few seconds.
 const SLOW_RESPONSE: Duration = Duration::from_secs(10);
 
+/// A client's repeated request causes a probe only if it comes more than this long after the
+/// request that the upstream has not responded to.
+const REPEAT_GAP_MIN: Duration = times::BACKOFF;
+
 /// A client of a pull.
 #[derive(Clone, Debug)]
 pub(crate) struct PullClient {
@@ -75,6 +79,7 @@ impl PullClient {
 /// has one name for both.
 pub(super) fn short_and_full_name(request: &UpstreamRequest) -> [String; 2] {
     match RegistryPath::parse(request.url.path()) {
+        // Only a file has a `version`, and its path may look like a registry's.
         Some(path) if request.version.is_none() && !path.name.is_empty() => {
             let name = path.display_repository(authority(request));
             let (_registry, short) = name.split_once('/').unwrap_or_default();
@@ -125,8 +130,8 @@ struct QueuedClient {
     has_failed: bool,
     /// Whether a request is testing if the upstream answers this client.
     is_probed: bool,
-    /// The time at which the client last repeated its request to this agent. Sending a probe for
-    /// the client clears this field.
+    /// The time at which the client last repeated its request to this agent, or at which the pull
+    /// did so for neighbours that wait. Sending a probe for the client clears this field.
     asked_again_at: Option<Instant>,
 }
 
@@ -140,12 +145,13 @@ pub(super) struct PullClients {
     /// The number of consecutive responses, up to the last, that were slow to begin.
     slow_responses: u32,
     /// The [`PullClient::key`] of the client whose request last failed with no other client to
-    /// replace it. A pause that this node reports to the home names this key.
+    /// replace it. A pause that this node reports to the home names this key, unless it concerns a
+    /// run that still waits for its response.
     pub(super) last_paused_key: UpstreamKey,
 }
 
 impl PullClients {
-    /// Adds a client. Returns whether it is new, and first in the queue.
+    /// Adds a client. Returns whether it is both new and first in the queue.
     pub(super) fn add(&mut self, client: PullClient, now: Instant) -> bool {
         if self.record_request(&client, now) {
             return false;
@@ -261,7 +267,7 @@ impl PullClients {
             let is_due = if known.client.is_same(silent) {
                 // The home pauses this client while its request gets no response, so `ready_at`
                 // does not count.
-                known.asked_again_at > Some(since + times::BACKOFF)
+                known.asked_again_at > Some(since + REPEAT_GAP_MIN)
             } else {
                 known.ready_at <= now
             };
@@ -305,9 +311,9 @@ impl PullClients {
         };
     }
 
-    /// Returns the URL and headers for the next request, if those of all clients will still work
-    /// much later. That is not so if credentials expire, or if a request is for only a part of a
-    /// file.
+    /// Returns the URL and headers with which the rest of the blob can be fetched much later, in
+    /// parts. Returns `None` if the credentials of any client expire, if any request is itself for
+    /// a part of a file, or if [`Self::may_be_last`] holds.
     pub(super) fn long_lived_request(&self, now: SystemTime) -> Option<&UpstreamRequest> {
         for known in &self.queue {
             let request = &known.client.request;
@@ -337,15 +343,17 @@ impl PullClients {
             is_replaceable(request)
                 || expires_in.map_or(may_expire, |remaining| remaining < EXPIRY_MARGIN)
         };
+        // Once the upstream has rejected one client, the other clients' credentials are expected to
+        // expire soon too.
         self.has_refusal
             || self.slow_responses > 1
             || self.best().is_some_and(|best| is_last(&best.request))
     }
 
-    /// Returns whether the pull may fetch *tails*. A file that can be replaced is fetched with one
-    /// response, and a tail is a further request for the file's last pieces, which speeds that up.
-    /// A request whose headers are signed (`verbatim`) gets no tails. Its response may have a
-    /// checksum header, which is verified only if that response is read to its end.
+    /// Returns whether the pull may start *tail runs*. A file that can be replaced is fetched with
+    /// one response, and a tail run speeds that up with a further request for the file's last
+    /// pieces. A request whose headers are signed (`verbatim`) gets no tail runs. Its response may
+    /// have a checksum header, which is verified only if that response is read to its end.
     pub(super) fn may_fetch_tails(&self) -> bool {
         let allows_tails =
             |request: &UpstreamRequest| is_replaceable(request) && request.verbatim.is_none();
@@ -353,13 +361,14 @@ impl PullClients {
     }
 }
 
-/// Returns whether the request is for a whole file that has no digest, and so may be replaced.
+/// Returns whether the request is for a whole file that the upstream may replace. Content that is
+/// named by its digest has no `version`, and a `FileVersion::Fixed` never changes.
 fn is_replaceable(request: &UpstreamRequest) -> bool {
-    let has_no_digest = matches!(
+    let may_change = matches!(
         request.version,
         Some(FileVersion::Tag(_) | FileVersion::Modified(_))
     );
-    has_no_digest && request.part.is_none()
+    may_change && request.part.is_none()
 }
 
 #[cfg(test)]
@@ -414,9 +423,9 @@ mod tests {
             if number == CLIENTS_MAX {
                 clients.add(pull_client("alice"), now);
             }
-            let mut job = upstream_request("bob");
-            job.headers.insert(AUTHORIZATION, number.into());
-            clients.add(PullClient::new(job), now);
+            let mut request = upstream_request("bob");
+            request.headers.insert(AUTHORIZATION, number.into());
+            clients.add(PullClient::new(request), now);
         }
         assert!(clients.position(&pull_client("alice")).is_some());
     }
@@ -450,7 +459,7 @@ mod tests {
             };
             PullClient::new(upstream_request).key
         };
-        // a:1, a:2 and b:1
+        // These encode the user names and passwords `a:1`, `a:2` and `b:1`.
         let [one, other_password, other_user] = ["Basic YTox", "Basic YToy", "Basic Yjox"];
         assert_eq!(key("r", one), key("r", other_password));
         assert_ne!(key("r", one), key("r", other_user));

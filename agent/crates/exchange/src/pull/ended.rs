@@ -15,6 +15,7 @@ use super::pulls::{PullContext, Pulls};
 
 /// Logs, traces and records the end of a pull. A file that is pulled in slices with a task each
 /// (*parts*, or *segments* if its length is unknown) gets one such report for all of their pulls.
+/// Such a file has no `snapshot`.
 pub(super) fn report(
     pulls: &Pulls,
     task: &TaskId,
@@ -75,7 +76,7 @@ impl Pulls {
         self.history.summaries()
     }
 
-    /// Returns the records that the running pulls would have if they ended now, without a length.
+    /// Returns the records that the running pulls would have if they ended now. Their `bytes` is 0.
     pub async fn unfinished(&self) -> Vec<EndedPull> {
         let mut snapshots = self.running.snapshots().await;
         // The pull of each part of a file has the counts of all parts, so one snapshot per file is
@@ -112,7 +113,8 @@ impl Pulls {
         self.reads.large_file(task)
     }
 
-    /// Returns whether the cache has all of a blob or file, once any pull of it has ended.
+    /// Returns whether the cache has all of a blob or file. Waits for the running pulls of it or of
+    /// its parts to end.
     pub async fn has_cached(&self, task: TaskId, length: u64) -> bool {
         if self.is_complete_after_pull(&task).await {
             return true;

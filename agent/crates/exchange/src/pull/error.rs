@@ -7,8 +7,8 @@ use darter_upstream::UpstreamError;
 /// The reason that a pull has failed. Verified pieces stay in the cache and a retry resumes from
 /// them, except after `Poisoned`.
 ///
-/// After a hot restart, the new agent sends it as JSON to the old agent, whose release may differ.
-/// So the serialised names must stay as they are.
+/// After a hot restart, the new agent sends this error as JSON to the old agent, whose release may
+/// differ. So the serialised names must stay as they are.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum PullError {
     /// The swarm cannot handle the blob, for example because it is empty or has too many pieces.
@@ -21,7 +21,7 @@ pub enum PullError {
     /// The upstream has replaced the content. Forward the request to it.
     #[error("the swarm cannot handle the blob: {reason}")]
     Replaced {
-        /// The difference that showed it.
+        /// What has changed: the version or the length.
         reason: String,
     },
     /// The upstream refuses the requests of all clients of this pull, and no peer delivers. Another
@@ -100,6 +100,7 @@ impl From<UpstreamError> for PullError {
         let reason = error.to_string();
         match (error.error_class(), error) {
             (_, UpstreamError::Changed | UpstreamError::OtherLength) => Self::Replaced { reason },
+            // The bytes differ from the checksum in the upstream's response header.
             (_, UpstreamError::Mismatch) => Self::Poisoned,
             (ErrorClass::Unsuited, _) => Self::Unsuited { reason },
             (ErrorClass::WholeOnly, _) => Self::NoRange,
@@ -112,6 +113,7 @@ impl From<StoreError> for PullError {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Poisoned => Self::Poisoned,
+            // Bytes that a client got straight from the upstream differ from the stored piece.
             StoreError::Differs => Self::Damaged,
             StoreError::Full { .. } => Self::Full {
                 reason: error.to_string(),

@@ -11,8 +11,8 @@ use darter_tracker::{Geometry, PieceSize, TaskId};
 /// alike, so a change of the piece size needs a new value here.
 const CONTEXT: &str = "darter: the excerpt of a blob or file";
 
-/// Begins the ID of every excerpt, so that any node can recognise an excerpt by its ID, and use the
-/// small piece size for it.
+/// Begins the hash in the ID of every excerpt, so that any node can recognise an excerpt by its ID,
+/// and use the small piece size for it.
 const PREFIX: [u8; 8] = [0xec; 8];
 
 /// Returns the ID of a task's excerpt.
@@ -23,6 +23,7 @@ pub(super) fn task_of(task: &TaskId) -> TaskId {
 }
 
 pub(super) fn is_excerpt(task: &TaskId) -> bool {
+    // `TaskId::file` puts a prefix of its own before the hash, so `PREFIX` is not at the start.
     let mut windows = task.digest().as_bytes().windows(PREFIX.len());
     task.content().is_none() && windows.any(|window| window == PREFIX)
 }

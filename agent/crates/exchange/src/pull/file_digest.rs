@@ -30,7 +30,8 @@ const JOB_BYTES: usize = 512 << 10;
 /// Limit on the chunks of one job, since a small chunk may keep a large buffer alive.
 const JOB_CHUNKS_MAX: usize = 16;
 
-/// A part in the cache, and its version before the client read any of it.
+/// A part in the cache, and its version before the client read any of it. The digests of the part's
+/// pieces do not change while its version stays the same.
 pub(super) struct PartCopy {
     blob: Arc<Blob>,
     version: BlobVersion,
@@ -52,7 +53,8 @@ impl PartCopy {
         }
     }
 
-    /// Takes from `bytes` what the current piece lacks. Returns that piece if it is then full.
+    /// Takes from `bytes` what the current piece lacks. Returns that piece if it is then full. A
+    /// shorter last piece never becomes full, and is hashed when the part ends.
     fn fill(&mut self, bytes: &mut Bytes) -> Option<(PieceIndex, Vec<Bytes>)> {
         let size = self.blob.geometry().piece_size().bytes() as usize;
         let count = bytes.len().min(size - self.chunks_bytes);
@@ -178,6 +180,7 @@ impl FileDigest {
     /// Waits for the running job, and starts another if chunks wait.
     async fn start_job(&mut self) -> Result<(), PullError> {
         if let Some(job) = self.job.take() {
+            // Tokio cancels a blocking job only when it shuts down.
             let (hasher, recorded) = job.await.map_err(|_| PullError::Stopping)?;
             self.hasher = hasher;
             self.recorded.extend(recorded);
@@ -188,6 +191,7 @@ impl FileDigest {
             self.job = Some(tokio::task::spawn_blocking(move || {
                 let mut recorded = BTreeMap::new();
                 for (piece, chunks) in &waiting {
+                    // `record` hashes the chunks, and returns their midstates if it can.
                     let midstates = hasher.record(chunks);
                     if let (Some(piece), Some(midstates)) = (piece, midstates) {
                         recorded.insert(*piece, PieceMidstates::for_part(midstates, chunks));

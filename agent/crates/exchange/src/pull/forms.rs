@@ -24,6 +24,12 @@ use super::pulls::Pulls;
 use super::request::BlobRequest;
 use super::{by_digest, excerpt, prefetch};
 
+/// How long the first part of a range waits for cache space.
+const SPACE_TIMEOUT: Duration = times::TIMEOUT;
+
+/// How long a plan waits for each call to the home.
+const HOME_CALL_TIMEOUT: Duration = times::BACKOFF;
+
 /// One range of a client's request, with the form and the check against the digest that the planner
 /// has chosen.
 pub(super) struct PlannedRange {
@@ -34,7 +40,8 @@ pub(super) struct PlannedRange {
     pub(super) check: Check,
     /// The greatest offset that the client can reach before the digest is checked. If the digest
     /// then does not match, the response is aborted, and a client that resumes the download does so
-    /// at or below this offset.
+    /// at or below this offset. It is `u64::MAX`, which covers any offset, unless the range is read
+    /// from the whole blob.
     pub(super) resume_offset_max: u64,
 }
 
@@ -73,6 +80,7 @@ impl PlannedRange {
                 .reads
                 .record_whole_only(self.blob.request.task);
         }
+        // The cached searches are from before the failure, so the members are asked again.
         if self.read.suits_excerpt(self.blob.sizes()) {
             self.blob.forget_searches(rest);
         }
@@ -113,7 +121,7 @@ impl PlannedRange {
     pub(super) fn space_timeout(&self) -> Duration {
         // After a failure the client has waited already, and its upstream can respond instead.
         if self.known.failed.is_empty() {
-            times::TIMEOUT
+            SPACE_TIMEOUT
         } else {
             Duration::ZERO
         }
@@ -202,6 +210,8 @@ impl RequestedBlob {
             verifies_first: store.verifies_before_stream(),
             ..Knowledge::default()
         };
+        // A slow disk has made this node stream the blob without storing it, and the client now
+        // asks for the rest.
         known.is_start_discarded = read.range.start > 0
             && read.intent.is_open_ended
             && pulls.reads.was_stream_only(*task)
@@ -301,7 +311,8 @@ impl RequestedBlob {
         }
     }
 
-    /// Asks all peers for their pieces of a task, and returns the union.
+    /// Asks all members for their pieces of a task, and returns the union of those that are
+    /// reported within [`times::SILENCE`]. Pieces of another `geometry` do not count.
     async fn search(&self, task: TaskId, geometry: Geometry) -> Bitmap {
         let mut held = Bitmap::new(geometry.pieces());
         let deadline = Box::pin(sleep(times::SILENCE));
@@ -349,15 +360,18 @@ impl RequestedBlob {
             return false;
         };
         let request = RegisterRequest::new(task, None, None);
-        let Ok(Ok(response)) = timeout(times::BACKOFF, tracker.register(home, request)).await
+        let Ok(Ok(response)) = timeout(HOME_CALL_TIMEOUT, tracker.register(home, request)).await
         else {
             return false;
         };
-        // The registration was only a question, so it is withdrawn unless a pull has started.
+        // The registration was only a question, so `service_down` cancels it unless a pull has
+        // started.
         if self.pulls.running.get(&task).is_none() {
-            let withdrawn = tracker.service_down(home, ServiceDownRequest { task });
-            let _ = timeout(times::BACKOFF, withdrawn).await;
+            let cancellation = tracker.service_down(home, ServiceDownRequest { task });
+            let _ = timeout(HOME_CALL_TIMEOUT, cancellation).await;
         }
+        // The `neighbours` are other members with which the home would have this node exchange
+        // pieces.
         let is_same_length = response
             .geometry
             .is_some_and(|geometry| geometry.length() == length);

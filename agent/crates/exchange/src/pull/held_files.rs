@@ -12,7 +12,7 @@ use super::error::PullError;
 use super::parts::{parts_of, tasks_of};
 use super::pulls::Pulls;
 
-/// A download, and the file that has its bytes.
+/// A downloaded blob or file, and the file outside the cache that has its bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct HeldDownload<'a> {
     /// The download's task.
@@ -25,7 +25,8 @@ pub struct HeldDownload<'a> {
 
 impl Pulls {
     /// Returns the tasks in which the cache has all of a download: the download's own task, or the
-    /// tasks of the parts into which a large file is split.
+    /// tasks of the parts into which a large file is split. Returns `None` if any bytes are
+    /// missing.
     #[must_use]
     pub fn cached_tasks(&self, task: TaskId, length: u64) -> Option<Vec<TaskId>> {
         if self.find_complete(&task).is_some() {
@@ -76,7 +77,8 @@ impl Pulls {
     /// their pieces, as it would if it had fetched them from the upstream.
     ///
     /// # Errors
-    /// Returns an error if the file's disk or the cache's disk fails.
+    /// Returns an error if the file's disk or the cache's disk fails, or if a task's length allows
+    /// no piece layout.
     pub async fn serve_from_file(&self, file: HeldDownload<'_>) -> Result<(), PullError> {
         for (task, length, location) in self.locations(file) {
             if self.context.store.is_in_held_file(&task) {
@@ -97,12 +99,14 @@ impl Pulls {
         Ok(())
     }
 
-    /// Stops serving a download from a file that has turned out to be damaged. Blocking.
+    /// Stops serving a download from its file, because the file is damaged or is about to be
+    /// renamed. Blocking.
     pub fn stop_serving_from_file(&self, task: TaskId, length: u64) {
         let store = &self.context.store;
         let tasks = tasks_of(task, length, self.sizes());
         for (task, _) in tasks {
             if store.is_in_held_file(&task) {
+                // This discards the task, and reports the removal so that peers learn of it.
                 store.withdraw(&task);
             }
         }

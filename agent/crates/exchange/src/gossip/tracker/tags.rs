@@ -19,6 +19,13 @@ use super::GossipTracker;
 /// How many members receive a tag's updates: its home, and the next member in rank.
 const NOTIFIED_HOMES: usize = 2;
 
+/// Limit on a whole lookup, including the time that it waits for another member's request to the
+/// registry.
+const LOOKUP_TIMEOUT: Duration = times::GONE;
+
+/// Limit on the delay that a home may ask for before the lookup is repeated.
+const RETRY_DELAY_MAX: Duration = times::SILENCE;
+
 /// The members that store resolved tags for the cluster.
 #[async_trait]
 pub trait TagHomes: Send + Sync {
@@ -60,14 +67,16 @@ impl TagHomes for GossipTracker {
                     }) => {
                         return (age < max_age).then_some((resolved, age));
                     }
+                    // Another member is asking the registry for this tag.
                     Reply::Tag(TagAnswer::Wait { retry_after }) => {
-                        sleep(retry_after.min(times::SILENCE)).await
+                        sleep(retry_after.min(RETRY_DELAY_MAX)).await
                     }
+                    // This includes `TagAnswer::Ask`, which means that the tag is not cached.
                     _ => return None,
                 }
             }
         };
-        timeout(times::GONE, lookup).await.ok().flatten()
+        timeout(LOOKUP_TIMEOUT, lookup).await.ok().flatten()
     }
 
     async fn tell(&self, tag: TagId, update: TagUpdate) -> bool {
