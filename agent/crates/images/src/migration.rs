@@ -30,29 +30,29 @@ pub(crate) async fn migrate(fact_store: &FactStore, content: &ContentStore) {
     let mut claims = Vec::new();
     for (scope, facts) in &scopes {
         let listed = listed_blobs(facts, content).await;
-        // A blob of an untrusted registry is cached for its repository alone, so a claim to it
-        // gives no access to another repository. The facts of such a repository have no
-        // `Subject::Name`. That alone does not prove that the registry is untrusted, because facts
-        // from other members lack the name too.
+        // A blob of an untrusted registry is *unshared*: it is cached for its repository alone, so
+        // a claim to it gives no access to another repository. The facts of such a repository have
+        // no `Subject::Name`. A missing name alone does not prove that the registry is untrusted,
+        // because facts from other members lack the name too.
         let is_unshared = |digest| image_repository(facts).is_none() && unshared.contains(&digest);
         for blob in blobs(facts) {
             if !listed.checked.contains(&blob.digest) && !is_unshared(blob.digest) {
                 // The runtime has the blob, but not through any manifest of this repository.
-                let is_foreign = content.stored_at(blob).await.is_some()
+                let is_unlisted_runtime_blob = content.stored_at(blob).await.is_some()
                     && !listed.in_runtime.contains(&blob.digest);
-                let was_pulled = !is_foreign && content.has_all(&[blob]).await;
+                let was_pulled = !is_unlisted_runtime_blob && content.has_all(&[blob]).await;
                 claims.push((scope, blob, was_pulled));
             }
         }
         in_images.extend(listed.checked);
     }
-    let mut suspect = Vec::new();
+    let mut to_erase = Vec::new();
     for (scope, blob, was_pulled) in claims {
         if in_images.contains(&blob.digest) || !was_pulled {
-            suspect.push((scope, Subject::Blob(blob.digest)));
+            to_erase.push((scope, Subject::Blob(blob.digest)));
         }
     }
-    fact_store.erase_values(suspect);
+    fact_store.erase_values(to_erase);
 }
 
 /// Returns the blobs that a repository's facts have ever had.
@@ -73,7 +73,7 @@ fn blobs(facts: &BTreeMap<Subject, Fact>) -> Vec<ImageContent> {
 struct ListedBlobs {
     /// The blobs whose presence in the repository the registry has checked on push.
     checked: BTreeSet<Digest>,
-    /// Those of manifests that the runtime has pulled.
+    /// All blobs that are listed in the manifests that the runtime has pulled.
     in_runtime: BTreeSet<Digest>,
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use crate::content::tests::{content, entry, image, move_to_cache, move_to_task, store};
 
     #[tokio::test]
-    async fn an_artifact_s_claim_ends_only_in_a_file_that_an_earlier_release_has_written() {
+    async fn an_artifact_s_claim_is_erased_only_in_a_file_of_an_earlier_release() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path();
         let content = content(folder.path());
@@ -135,6 +135,8 @@ mod tests {
         let task = TaskId::claimed(unshared.digest.as_bytes().try_into().unwrap(), [1; 16]);
         move_to_task(&content, unshared, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
+        // Each row has a repository, the blob that it lists, and whether the fact about that blob
+        // stays. Only the repositories that begin with `r/` get a `Subject::Name`.
         let repositories = [
             ("r/image", layer, true),
             ("r/forged-layer", layer, false),
@@ -193,6 +195,8 @@ mod tests {
         };
         fact_store.save().await;
         assert_eq!(after_start().await, [true; 10]);
+        // Written in this way, the file lacks the entry by which `FactStore::save` marks it as
+        // migrated.
         let unmarked = fact_store.read_all(ScopedFacts::clone);
         saved::write(FILE, path, &unmarked).await.unwrap();
         assert_eq!(after_start().await, repositories.map(|(.., stays)| stays));

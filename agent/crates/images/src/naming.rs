@@ -26,7 +26,9 @@ const FILE: SavedFile = SavedFile {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
     pub(crate) name: ImageName,
+    /// When the name got its target.
     pub(crate) named_at: SystemTime,
+    /// The target.
     pub(crate) root: ImageContent,
 }
 
@@ -64,7 +66,8 @@ impl NamingTimes {
                 // stored.
                 None => stored_at(root).await.unwrap_or(image.created_at),
             };
-            // A name that was removed and added again has a new `created_at`.
+            // A name that was removed and added again has a new `created_at`. No name can have got
+            // its target after the last update of its record.
             let named_at = earliest.max(image.created_at).min(image.updated_at);
             known.insert(key, (root.digest, named_at));
             records.push(ImageRecord {
@@ -96,8 +99,9 @@ mod tests {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
-    /// Dates one record in an agent that has just started. The manifest `target` was stored at that
-    /// many seconds.
+    /// Dates one record in an agent that has just started. `target` fills the manifest's digest,
+    /// and is also the second at which the manifest was stored. `times` has `created_at` and
+    /// `updated_at`.
     async fn named_at(folder: &tempfile::TempDir, target: u8, times: [u64; 2]) -> SystemTime {
         let image = RuntimeImage {
             namespace: "k8s.io".to_owned(),

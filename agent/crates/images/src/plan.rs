@@ -79,7 +79,8 @@ pub enum PlanError {
     /// It has no layer, or too many.
     #[error("it does not have 1 to {LAYERS_MAX} layers")]
     LayerCount,
-    /// A layer is not a plain, gzip or zstd archive in the image's repository.
+    /// A layer is empty, has an unusable digest, or is not a plain, gzip or zstd archive in the
+    /// image's repository.
     #[error("one of its layers is foreign, encrypted, empty or of an unknown type")]
     Layer,
 }
@@ -88,13 +89,13 @@ pub enum PlanError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum UnpackState {
-    /// The node waits until containerd has finished a pull, or another image is unpacked.
+    /// The node waits for a pull of containerd to end, or for the unpacking of another image.
     Waiting,
     /// It is fetching and unpacking.
     Working {
-        /// The layers that are ready.
+        /// The number of layers that are ready.
         done: usize,
-        /// All layers.
+        /// The number of all layers.
         layers: usize,
     },
     /// All snapshots are ready.
@@ -170,7 +171,8 @@ impl UnpackPlan {
             return Err(PlanError::DiffIds);
         }
         let layer = |(entry, diff_id): (&ManifestEntry, &String)| {
-            // A pusher could name another repository's private blob as a foreign layer.
+            // A pusher could name another repository's private blob as a *foreign* layer, which the
+            // manifest says is stored elsewhere, and which the registry therefore does not check.
             if !is_in_repository(entry) {
                 return Err(PlanError::Layer);
             }
@@ -183,7 +185,7 @@ impl UnpackPlan {
             })
         };
         let layers = manifest.layers.iter().zip(&config.rootfs.diff_ids);
-        // An architecture's baseline variant is the same platform as no variant.
+        // An architecture's default variant is the same platform as no variant.
         let variant = config.variant.filter(|variant| {
             let pair = (config.architecture.as_str(), variant.as_str());
             !matches!(pair, (_, "") | ("amd64", "v1") | ("arm64", "v8"))
@@ -209,6 +211,7 @@ impl UnpackPlan {
         for layer in &self.layers {
             let is_archive = layer.length > 0 && LAYER_TYPES.contains(&layer.media_type.as_str());
             let blob = if is_archive {
+                // Only a task that is named by its blob's digest can be a layer.
                 layer.task.content()
             } else {
                 None
@@ -234,7 +237,8 @@ impl UnpackPlan {
     }
 
     /// Returns whether the image is for this node's platform. containerd also runs an image that
-    /// names no platform, such as one that `crane append` builds without a base.
+    /// names no platform, such as one that `crane append` builds without a base. An image for a
+    /// variant other than the default, such as `amd64/v3`, counts as another platform's.
     pub(crate) fn is_native(&self) -> bool {
         match self.platform.split_once('/') {
             Some(("linux" | "", architecture)) => ["", own_architecture()].contains(&architecture),
@@ -248,7 +252,8 @@ impl UnpackStep<'_> {
     ///
     /// A lowest layer's chain ID is its diff ID. A forged layer could therefore consist of the
     /// short text whose hash is another image's chain ID, and replace that image's snapshot. That
-    /// text is shorter than a tar header, so such lengths are refused.
+    /// text is shorter than a tar header, so such lengths are refused, except for that of an empty
+    /// archive.
     pub(crate) fn accepts(&self, digest: &str, bytes: u64) -> bool {
         digest == self.layer.diff_id.to_string() && !(1..TAR_BLOCK_BYTES).contains(&bytes)
     }
@@ -319,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn images_that_containerd_would_treat_otherwise_are_refused() {
+    fn malformed_and_unsupported_images_are_refused() {
         let encrypted = format!("{}+encrypted", LAYER_TYPES[1]);
         for (key, value) in [
             ("urls", json!(["https://r.example/"])),
@@ -381,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_baseline_variant_is_the_plain_platform() {
+    fn a_default_variant_is_the_plain_platform() {
         for (architecture, variant, platform) in [
             ("arm64", "v8", "linux/arm64"),
             ("amd64", "", "linux/amd64"),

@@ -33,16 +33,17 @@ pub(crate) struct PulledImage {
     pub(crate) root: Digest,
     /// The repository at the server that has served it.
     pub(crate) scope: Scope,
-    /// Whether any node has `root`, the image's manifest or index. Otherwise a client may only have
-    /// looked the image up.
+    /// Whether any node has `root`, the image's manifest or index. If none has, the client has
+    /// perhaps looked the image up without downloading it.
     pub(crate) has_root: bool,
     /// If the root is an index, those of its manifests that some node has, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
     /// The manifests of which every blob is on some node. An index counts if one of its platforms
     /// does.
     pub(crate) complete: BTreeSet<Digest>,
-    /// The nodes that have a whole platform of it.
+    /// The nodes that have all manifests and blobs for at least one of the image's platforms.
     pub(crate) nodes: Nodes,
+    /// The length of the manifests and blobs of all platforms whose manifest some node has.
     pub(crate) bytes: u64,
 }
 
@@ -94,7 +95,7 @@ pub(crate) fn repositories<'a>(
 }
 
 /// Returns the name that a node has recorded. Only the nodes that have pulled from a trusted
-/// registry record one.
+/// registry record one. Only the repository is recorded, so the tag is a placeholder.
 fn recorded_name(facts: &BTreeMap<Subject, Fact>) -> Option<ImageName> {
     let (registry, path) = image_repository(facts)?.split_once('/')?;
     ImageName::new(registry, path, "latest")
@@ -130,6 +131,7 @@ impl PulledRepository {
     ) -> Vec<PulledImage> {
         let mut images = Vec::new();
         for (subject, fact) in &self.facts {
+            // A narrow tag is a tag as it resolves for clients that accept no index.
             let reference = match subject {
                 Subject::Tag(tag) | Subject::NarrowTag(tag) => tag.clone(),
                 Subject::Manifest(digest) => digest.to_string(),
@@ -141,6 +143,8 @@ impl PulledRepository {
             };
             let is_recent_tag = name.tag().is_some() && is_recent(fact.confirmed_at);
             let image = self.locate(name, root, holdings, entries);
+            // A fact has no value once the registry has withdrawn it. Such an image is listed only
+            // if the nodes still have all of one platform.
             let is_in_use = fact.value().is_some() && (image.has_root || is_recent_tag);
             if is_in_use || !image.complete.is_empty() {
                 images.push(image);
@@ -149,6 +153,7 @@ impl PulledRepository {
         images
     }
 
+    /// Finds out which nodes have which of an image's manifests and blobs.
     fn locate(
         &self,
         name: ImageName,
@@ -215,6 +220,7 @@ impl PulledRepository {
         listed
     }
 
+    /// Returns what a manifest lists, or `None` if no node has the manifest.
     fn entries_of<'a>(
         &self,
         manifest: ImageContent,
@@ -233,7 +239,8 @@ impl PulledRepository {
         }
     }
 
-    /// Returns the task in which the repository's own pulls store a manifest or blob.
+    /// Returns the task in which the repository's own pulls store a manifest or blob. An untrusted
+    /// registry's repository has no task for a SHA-512 digest.
     fn own_task(&self, digest: Digest) -> Option<TaskId> {
         if self.is_trusted {
             Some(TaskId::blob(digest))

@@ -27,6 +27,7 @@ pub(crate) fn manifests(
                 continue;
             };
             records.extend(facts.iter().filter_map(|(subject, fact)| {
+                // A narrow tag is a tag as it resolves for clients that accept no index.
                 let reference = match subject {
                     Subject::Tag(tag) | Subject::NarrowTag(tag) => tag.clone(),
                     Subject::Manifest(digest) => digest.to_string(),
@@ -61,6 +62,7 @@ pub(crate) fn had_blob(fact_store: &FactStore, repository: &str, digest: Digest)
 /// The image is in a *shared repository*, whose images the nodes serve even if the registry lacks
 /// them. The image keeps the time at which it got its name.
 pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
+    // These facts come from other nodes and not from a registry, so their scope has no server.
     let scope = Scope {
         server: String::new(),
         repository: image.name.repository().to_owned(),
@@ -92,15 +94,17 @@ pub(crate) async fn copy_to(fact_store: &FactStore, member: Member, image: &Imag
         Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),
         Subject::Name => true,
         subject => {
+            // Of the grants for single images, only those for this image are sent.
             let pulled = subject.pulled_image();
             subject.is_replicated() && pulled.is_none_or(|image| digests.contains(&image))
         }
     };
     let mut copies: BTreeMap<Scope, Vec<Subject>> = BTreeMap::new();
     fact_store.read_all(|scopes| {
-        let own = scopes.iter();
-        let own = own.filter(|(_, facts)| image_repository(facts) == Some(image.name.repository()));
-        for scope in own.flat_map(|(scope, _)| [scope.clone(), scope.root()]) {
+        let of_repository = scopes
+            .iter()
+            .filter(|(_, facts)| image_repository(facts) == Some(image.name.repository()));
+        for scope in of_repository.flat_map(|(scope, _)| [scope.clone(), scope.root()]) {
             let facts = scopes.get(&scope).into_iter();
             let subjects = facts.flat_map(BTreeMap::keys).filter(belongs);
             let subjects = subjects.filter(|subject| subject.password(&scope).is_none());

@@ -1,4 +1,5 @@
-//! Finds an image in the cluster.
+//! Finds an image in the cluster. A *search* here is for an image's name, and not for the holders
+//! of a task.
 //!
 //! Nodes do not gossip the names of images, so removing an image needs no message. Each name has a
 //! home, as each blob does. That member queries all members on demand and shares the result among
@@ -50,14 +51,16 @@ impl ImageSearch {
         Self {
             inventory,
             members,
+            // A request waits for a running survey of the same name without a time limit.
             surveying: SingleFlight::new(Duration::MAX),
             surveyed: Expiring::new(CACHED_MAX, SURVEY_LIFETIME),
             found: Expiring::new(CACHED_MAX, FOUND_LIFETIME),
         }
     }
 
-    /// Returns the latest image that has this tag, or a manifest or blob with this digest. If the
-    /// home does not reply, this node runs the survey.
+    /// Returns the most recently named image that has the tag in `name`, or that contains a
+    /// manifest or blob with the digest in `name`. This node runs the survey if it is the home, or
+    /// if the home does not reply.
     pub(crate) async fn latest(&self, name: &ImageName) -> Option<Image> {
         match self.query_home(name).await {
             Some(found) => found.filter(|image| image.resolve(name).is_some()),
@@ -65,7 +68,8 @@ impl ImageSearch {
         }
     }
 
-    /// Like [`Self::latest`], for a client that is about to pull the image.
+    /// Like [`Self::latest`], for a client that is about to pull the image. This also records the
+    /// image's facts, and remembers the image for [`Self::find_recent`].
     pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
         let image = self.latest(name).await?;
         recorded::record_found(&self.inventory.facts, &image);

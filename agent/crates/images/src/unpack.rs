@@ -33,7 +33,7 @@ use crate::plan::{UnpackPlan, UnpackState};
 /// The most images that a node unpacks or has queued. Further ones are refused.
 const ORDERS_MAX: usize = 16;
 
-/// The time for one image, including its waits for other images and for pulls.
+/// The time for one image, including its waits for other images and for containerd's pulls.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How long containerd has to respond to a query, or to remove snapshots.
@@ -48,6 +48,7 @@ pub(crate) struct Unpacker {
     config: UnpackConfig,
     /// containerd's socket and the directory of its blobs; `None` if unpacking is off.
     paths: Option<(PathBuf, PathBuf)>,
+    /// The agent's own pulls, through which it reads the layers.
     pulls: Arc<Pulls>,
     /// One permit for each image that is being unpacked or is queued.
     job_permits: Semaphore,
@@ -123,7 +124,8 @@ impl Unpacker {
         }
     }
 
-    /// Connects to containerd, or returns why this node cannot unpack.
+    /// Connects to containerd, or returns why this node cannot unpack. The returned job is not tied
+    /// to an image, and does nothing until it is run.
     async fn connect(&self) -> Result<UnpackJob, String> {
         let (socket, blobs) = self.paths.as_ref().ok_or("unpack.enabled is not set")?;
         let ask = async {
@@ -165,8 +167,8 @@ impl Unpacker {
         tokio::join!(unpack_ahead, self.sweep());
     }
 
-    /// Returns whether this node has a container of the image's repository, and has not pulled the
-    /// image.
+    /// Returns whether this node has a container of the image's repository, and containerd has not
+    /// pulled the image.
     async fn is_likely_to_run(&self, plan: &UnpackPlan) -> io::Result<bool> {
         let runtime = self.connect().await.map_err(io::Error::other)?.runtime;
         let images = runtime.container_images(plan.name.path()).await?;

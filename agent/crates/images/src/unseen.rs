@@ -2,10 +2,10 @@
 //! registry to confirm each (see `confirm`). A name's *target* is the digest of the manifest or
 //! index that it points to.
 //!
-//! The names are saved on disk, so that a restart repeats no refused request. Each also has the
-//! time at which containerd named the image. If the time of the confirmation counted instead, an
-//! old image would look newly pulled, and would displace the latest ones that the `keep` setting
-//! retains.
+//! The names are saved on disk, so that a restart of the agent does not repeat a request that the
+//! registry has refused. Each also has the time at which containerd named the image. If the time of
+//! the confirmation counted instead, an old image would look newly pulled, and would displace the
+//! latest ones that the `keep` setting retains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -31,6 +31,7 @@ const FILE: SavedFile = SavedFile {
 struct UnseenName {
     target: Digest,
     named_at: SystemTime,
+    /// The default time means that the registry has never been asked.
     asked_at: WallTime,
 }
 
@@ -50,17 +51,17 @@ impl UnseenNames {
         }
     }
 
-    /// Updates the names from containerd's images, latest first. `known` has the names that a
-    /// registry has served. Such a name is not added, but stays if it is already tracked with the
-    /// same target.
-    pub(crate) fn update(&self, images: &[Image], known: &BTreeSet<ImageName>) {
+    /// Updates the names from containerd's `images`, which must be sorted latest first. `confirmed`
+    /// has the names that a registry has served. Such a name is not added, but stays if it is
+    /// already tracked with the same target.
+    pub(crate) fn update(&self, images: &[Image], confirmed: &BTreeSet<ImageName>) {
         let mut names = lock(&self.names);
         let before = std::mem::take(&mut *names);
         for image in images {
             for (name, target) in targets(image) {
                 let asked_at = match before.get(&name) {
                     Some(earlier) if earlier.target == target => earlier.asked_at,
-                    _ if known.contains(&name) => continue,
+                    _ if confirmed.contains(&name) => continue,
                     _ => WallTime::default(),
                 };
                 names.entry(name).or_insert(UnseenName {
@@ -104,7 +105,8 @@ impl UnseenNames {
     }
 }
 
-/// Returns an image's own name and those of its manifests, each with its target.
+/// Returns an image's own name, and a name by digest for each of its manifests, each with its
+/// target.
 pub(crate) fn targets(image: &Image) -> Vec<(ImageName, Digest)> {
     let own = image.root().map(|root| (image.name.clone(), root.digest));
     let manifests = image.contents.iter().filter(|item| item.manifest.is_some());

@@ -6,7 +6,7 @@
 pub(crate) struct ImagePattern {
     /// In lower case. Each `*` stands for any part of one label.
     host: String,
-    /// Empty for port 443, because darter's image names omit it.
+    /// Empty if the text has no port. Also empty for 443, because darter's image names omit it.
     port: String,
     /// Empty, or with its leading slash.
     path: String,

@@ -29,7 +29,7 @@ const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// How much of a provider's last message an error quotes.
 const MESSAGE_CHARS_MAX: usize = 400;
 
-/// A word of this length in a message may be a token. An AWS secret key is this long.
+/// A word of at least this length in a message may be a token. An AWS secret key is this long.
 const TOKEN_CHARS_MIN: usize = 40;
 
 /// A provider does not get the agent's environment variables that begin with one of these. A
@@ -65,7 +65,8 @@ pub(crate) enum CacheScope {
     Global,
 }
 
-/// Why a run gave no response. A later run may succeed. No message quotes the standard output.
+/// Why the program gave no response. It may succeed the next time. No error quotes the standard
+/// output.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PluginError {
     #[error("cannot be run: {0}")]
@@ -77,7 +78,8 @@ pub(crate) enum PluginError {
     #[error("failed with {status}{}", message.as_deref().unwrap_or_default())]
     Failed {
         status: ExitStatus,
-        /// The provider's last message, in parentheses.
+        /// The provider's last message, in parentheses. `None` if it has printed none, or if the
+        /// message may contain a password.
         message: Option<String>,
     },
     #[error("printed an invalid response: {0}")]
@@ -100,7 +102,8 @@ struct AuthJson {
     password: Option<String>,
 }
 
-/// A running provider. Dropping it kills the provider and the processes that it has started.
+/// A running provider. Dropping it before the provider is reaped kills the provider and the
+/// processes that it has started.
 struct ProcessGroup(Child);
 
 /// Omits the arguments and variables, which may be secret.
@@ -118,7 +121,7 @@ impl Plugin {
         patterns.any(|pattern| pattern.matches(repository))
     }
 
-    /// Runs the program for `repository`. The kubelet also sends the name without tag or digest.
+    /// Runs the program for `repository`. Like the kubelet, this sends no tag or digest.
     pub(crate) async fn run(&self, repository: &str) -> Result<PluginResponse, PluginError> {
         let request = json!({
             "kind": "CredentialProviderRequest",
@@ -219,7 +222,7 @@ fn is_inherited(variable: &OsStr) -> bool {
     !prefixes.any(|prefix| name.starts_with(prefix.as_bytes()))
 }
 
-/// Reads up to one byte more than is allowed.
+/// Reads up to one byte more than `OUTPUT_BYTES_MAX`, so that the caller can detect an excess.
 async fn read_limited(pipe: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut limited = pipe.take(OUTPUT_BYTES_MAX + 1);
@@ -233,17 +236,17 @@ fn last_message(messages: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(messages);
     let line = text.trim().lines().next_back()?;
     let lower_case = line.to_ascii_lowercase();
-    let marks = ["password", "secret", "basic ", "bearer "];
-    if marks.iter().any(|mark| lower_case.contains(mark)) {
+    let hints = ["password", "secret", "basic ", "bearer "];
+    if hints.iter().any(|hint| lower_case.contains(hint)) {
         return None;
     }
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"+/=_-".contains(c);
     let mut masked = String::new();
-    for piece in line.split_inclusive(is_separator) {
-        let word = piece.trim_end_matches(is_separator);
+    for span in line.split_inclusive(is_separator) {
+        let word = span.trim_end_matches(is_separator);
         let is_token = word.len() >= TOKEN_CHARS_MIN;
         masked += if is_token { "[redacted]" } else { word };
-        masked += &piece[word.len()..];
+        masked += &span[word.len()..];
     }
     Some(format!(" ({:.MESSAGE_CHARS_MAX$})", sanitized(&masked)))
 }

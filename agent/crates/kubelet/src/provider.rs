@@ -21,21 +21,21 @@ use tracing::{info, warn};
 use crate::keyring::Keyring;
 use crate::plugin::{CacheScope, Plugin, PluginError, PluginResponse};
 
-/// A password is *recent* up to this age, and cannot have expired yet. This is also the pause after
-/// a failed run.
+/// A password or a response is *recent* up to this age, and is assumed not to have expired yet.
+/// After a failed run, the next run for the same registry is also delayed by this time.
 pub(crate) const RECENT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// The size of each table. A full table evicts the least recently used, which costs another run.
 const ENTRIES_MAX: usize = 256;
 
-/// The run for a registry that no caller has seen finish. It is a Tokio task, so that a slow
-/// provider finishes, and a hung one is logged, even if every caller gives up first.
+/// A registry's latest run, until a caller has seen that run finish. It is a Tokio task, so that a
+/// slow provider finishes, and a hung one is logged, even if every caller gives up first.
 type PendingRun = Option<AbortOnDropHandle<()>>;
 
 #[derive(Debug)]
 pub(crate) struct Provider {
     state: Arc<ProviderState>,
-    /// The lock of each registry. Its holder may start a run.
+    /// The lock of each registry. Only the caller that holds it may start a run.
     run_locks: LruTable<String, Arc<tokio::sync::Mutex<PendingRun>>, ENTRIES_MAX>,
 }
 
@@ -48,6 +48,7 @@ struct ProviderState {
     recent_passwords: Expiring<HeaderValue>,
     /// The registries for which a run has failed recently.
     failures: Expiring<String>,
+    /// The cause and the remedy of the last failure. The next successful run clears it.
     problem: Mutex<Option<String>>,
 }
 
@@ -105,7 +106,7 @@ impl Provider {
 
     /// Returns the response for `repository`, or `None` if the provider fails. `refused` is a
     /// password that a registry has just refused, if any. A cached response then counts only if it
-    /// is recent or has another password.
+    /// is recent, or if it has not expired and has another password.
     pub(crate) async fn response(
         &self,
         repository: &str,
@@ -135,6 +136,7 @@ impl Provider {
 }
 
 impl ProviderState {
+    /// Returns the newest response that covers `repository`, even if it has expired.
     fn cached(&self, repository: &str) -> Option<Arc<CachedResponse>> {
         let scopes = [CacheScope::Image, CacheScope::Registry, CacheScope::Global];
         let keys = scopes.map(|scope| cache_key(scope, repository));
@@ -172,7 +174,8 @@ impl ProviderState {
         }
     }
 
-    /// Sets the problem, and logs it if the provider had none.
+    /// Sets the problem, and logs it if the provider had none. `registry` is `None` if the error
+    /// does not stem from a run.
     fn report(&self, error: &PluginError, registry: Option<&str>) {
         let remedy = match error {
             PluginError::Io(_) => {

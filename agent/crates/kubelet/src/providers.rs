@@ -69,7 +69,8 @@ impl CredentialProviders {
         self.first_password(repository, None).await
     }
 
-    /// Finds out whether the registry may have refused `refused` because it has expired.
+    /// Finds out whether `refused`, a password that the registry has just refused, may have
+    /// expired. If so, returns the password that replaces it.
     pub async fn renew(&self, repository: &str, refused: &HeaderValue) -> Renewal {
         let mut providers = self.matching(repository);
         let renewal = if providers.any(|provider| provider.has_just_issued(refused)) {
@@ -87,7 +88,8 @@ impl CredentialProviders {
         renewal
     }
 
-    /// Returns the cause of a failure and its remedy. A provider's next success clears its problem.
+    /// Returns why the configuration is unusable or a provider fails, and the remedy. A provider's
+    /// next success clears its problem.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let of_provider = || self.providers.iter().find_map(Provider::problem);

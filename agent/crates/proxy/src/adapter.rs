@@ -28,11 +28,11 @@ const REDIRECTS_MAX: usize = 1024;
 
 /// The protocol of one kind of upstream.
 ///
-/// The lifetime bounds of `async_trait` would keep the compiler from caching that these futures are
-/// `Send`, which doubles this crate's build.
+/// The methods box their futures without `async_trait`. Its lifetime bounds would keep the compiler
+/// from caching that these futures are `Send`, which doubles this crate's build time.
 pub(crate) trait Adapter: Send + Sync {
-    /// Asks the upstream, or the cache of grants, what the item is and whether the client may have
-    /// it. Content is only described here, and opened later.
+    /// Asks the upstream, or the cache of grants, what the requested item is and whether the client
+    /// may have it. Content is only described here, and opened later.
     fn describe<'a>(
         &'a self,
         client_request: &'a ClientRequest,
@@ -63,6 +63,7 @@ pub(crate) trait Adapter: Send + Sync {
     }
 
     /// Returns a reply that replaces the failure of the client's own request, or else that failure.
+    /// This is not called for a failed request to a pull-through cache.
     fn recover<'a>(&'a self, _: &'a ClientRequest, failure: Failure) -> BoxFuture<'a, Outcome> {
         Box::pin(async move { Err(failure) })
     }
@@ -86,11 +87,13 @@ pub(crate) struct Services {
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) monitor: UpstreamMonitor,
+    /// The keys with which the agent signs and seals URLs, tokens and passwords.
     pub(crate) realm: Arc<RealmKeys>,
     pub(crate) sealed_urls: SealedUrls,
     /// The hashed targets of redirects from files that are served through the swarm. Such a target
     /// is served in the same way, whatever the rules say about its URL.
     pub(crate) redirects: LruTable<blake3::Hash, (), REDIRECTS_MAX>,
+    /// This node's pulls, through which content is read from the swarm.
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -120,6 +123,7 @@ pub(crate) struct Content {
     pub(crate) kind: ContentKind,
     /// The request that fetches it from its upstream.
     pub(crate) upstream_request: UpstreamRequest,
+    /// What the client means by its ranges and its other headers, such as resuming a download.
     pub(crate) intent: Intent,
     /// Its task in the swarm, or `None` if it may not be shared.
     pub(crate) task: Option<TaskId>,
@@ -135,7 +139,8 @@ pub(crate) struct Content {
 /// The kinds of [`Content`] that are opened differently.
 pub(crate) enum ContentKind {
     Blob {
-        /// The client, whose next layers may be prefetched.
+        /// The client, whose next layers may be prefetched. `None` if the URL has a query, which
+        /// may contain further credentials.
         client: Option<ClientIdentity>,
         /// Whether the registry has confirmed that this client gets the blob. If it has not, wrong
         /// bytes may be a sign-in page, which some registries send for any digest, and not a
@@ -151,7 +156,7 @@ pub(crate) enum ContentKind {
 /// An upstream's confirmation that the client may read some content, with its description of that
 /// content.
 pub(crate) struct Grant {
-    /// `None` if the upstream reports none.
+    /// `None` if the upstream reports no length.
     pub(crate) length: Option<u64>,
     pub(crate) headers: HeaderMap,
 }

@@ -94,7 +94,7 @@ pub(crate) struct Authorizer {
 
 impl Authorizer {
     /// Creates an authorizer with an empty cache. Passwords are hashed under `secrets`, which are
-    /// the cluster's.
+    /// the cluster's. `credentials_ttl` is the setting `login_ttl`, if the operator has set it.
     pub(crate) fn new(
         upstream: Arc<Upstream>,
         facts: Arc<FactStore>,
@@ -121,7 +121,8 @@ impl Authorizer {
             .resolve(repository, Principal::of(client));
         if let IdentityProof::Delegated { signed_in_at } = &mut principal.proof {
             let Repository { registry, name, .. } = repository;
-            // Tokens are cached under the repository's name without its `name_suffix`.
+            // Tokens are cached under the repository's name without its `name_suffix`, which begins
+            // with `?`.
             let name = name.split('?').next().unwrap_or_default();
             *signed_in_at = self.upstream.signed_in_at(registry, name, client);
         }
@@ -194,7 +195,8 @@ impl Authorizer {
         let repository = &query.repository;
         let has_timeout = !repository.allows_stale() && self.knows(repository, query.item);
         // Only a GET proves access to a blob. A manifest gets a HEAD, because a registry counts its
-        // GET as a pull. So does a blob of a repository that has just proved to be public.
+        // GET as a pull. A blob gets a HEAD too if the client is anonymous and the repository has
+        // just proved to be public.
         let by_get =
             !query.item.is_manifest && !self.blob_grants.is_public(repository, query.identity);
         let item = query.item;
@@ -242,7 +244,9 @@ impl Authorizer {
         access_result
     }
 
-    /// Records that the repository has the item that a response describes.
+    /// Records that the repository has the item that a response describes. For an anonymous client,
+    /// callers also date it back to the issue of the client's token (see
+    /// `Principal::confirmation_times`).
     fn record_content(
         &self,
         repository: &Repository,
@@ -274,7 +278,8 @@ impl Authorizer {
 
     /// Records that the registry has served a client's request that was sent `at`, and how the
     /// client had signed in. During an outage, the agent asks the next client to sign in the same
-    /// way. `image` is the manifest that the client has been served.
+    /// way. `image` is the digest of the served manifest, if the client may get a lasting grant for
+    /// that image.
     pub(crate) fn record_served(
         &self,
         repository: &Repository,
@@ -331,7 +336,8 @@ impl Authorizer {
         join_all(refusals).await;
     }
 
-    /// Returns the time of the client's grant, if it has one.
+    /// Returns the time of the client's cached grant, even if that grant has expired or the client
+    /// has been refused since.
     pub(crate) fn granted_at(
         &self,
         request: &UpstreamRequest,
@@ -347,7 +353,7 @@ impl Authorizer {
     }
 
     /// Parses a manifest that the registry served to a request sent `at`, and grants the client its
-    /// blobs for a minute.
+    /// blobs for a minute. If the body is not an image's manifest, the result lists no blobs.
     ///
     /// Call this only for the registry's own 200 response to a GET whose URL has no query. A query
     /// may contain credentials.
@@ -485,7 +491,7 @@ impl Authorizer {
         }
     }
 
-    /// Returns whether a result for this client and manifest is cached.
+    /// Returns whether a grant or a refusal for this client and manifest is cached.
     pub(crate) fn has_cached_access(
         &self,
         repository: &Repository,
@@ -523,6 +529,8 @@ impl Authorizer {
         if was_known {
             self.cache().forget(repository, item);
         }
+        // A manifest is withdrawn even if this node has no fact about it. The withdrawal also ends
+        // the facts that other members have.
         if was_known || item.is_manifest {
             self.outage_grants.withdraw(repository, item.subject());
         }
@@ -543,15 +551,17 @@ impl Authorizer {
     ) -> ImageManifest {
         let manifest = ImageManifest::parse(content_type, body).unwrap_or_default();
         let principal = self.principal(repository, client);
-        let own = self
+        let manifest_fact = self
             .outage_grants
             .get(repository, &Subject::Manifest(digest));
-        if own.value().is_some() {
-            self.record_blobs(repository, &manifest, own.first_confirmed_at);
-            self.record_blobs(repository, &manifest, own.confirmed_at);
+        if manifest_fact.value().is_some() {
+            self.record_blobs(repository, &manifest, manifest_fact.first_confirmed_at);
+            self.record_blobs(repository, &manifest, manifest_fact.confirmed_at);
         }
         match self.manifest_granted_at(repository, client, digest) {
             Some(at) => self.grant_blobs(repository, &principal, &manifest, at),
+            // In an outage, the client's access to what the manifest lists may rest on its grant
+            // for the image, so the manifest is recorded as their parent.
             None => {
                 self.outage_grants
                     .record_children(repository, principal.identity, digest, body)

@@ -32,7 +32,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// running pull is about to reuse.
 const EXPIRY_DELAY: Duration = Duration::from_secs(10 * 60);
 
-/// The longest wait for pulls to end. Some nodes never stop pulling.
+/// The longest wait for pulls to end. The job then goes on, because some nodes never stop pulling.
 const WAIT_MAX: Duration = Duration::from_secs(3 * 60);
 
 /// The number of times that pulls may interrupt the work on one layer. After that, the job goes on
@@ -42,8 +42,8 @@ const RESTARTS_MAX: usize = 3;
 /// The number of attempts to copy one layer from peers.
 const COPY_ATTEMPTS: usize = 3;
 
-/// The pause between those attempts.
-const COPY_RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The delay between those attempts.
+const COPY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason that a job has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -67,13 +67,15 @@ pub(super) enum JobError {
 pub(super) struct UnpackJob {
     pub(super) runtime: RuntimeClient,
     pub(super) disks: RuntimeDisks,
+    /// The agent's own pulls, through which it reads the layers.
     pub(super) pulls: Arc<Pulls>,
+    /// How long an unpacked image waits for its pull (`unpack.ttl`).
     pub(super) ttl: Duration,
 }
 
 impl UnpackJob {
-    /// Unpacks the missing layers, unless the disk gets too full. Nothing stays of an image that is
-    /// not finished.
+    /// Unpacks the missing layers, unless the disk gets too full. An unfinished image gets no lease
+    /// of its own, so containerd collects its snapshots once the work leases are deleted.
     pub(super) async fn run(
         &self,
         steps: &[UnpackStep<'_>],
@@ -87,7 +89,8 @@ impl UnpackJob {
         ended.and(self.sweep().await.map_err(JobError::from))
     }
 
-    /// Deletes leases until [`LeaseView::next_ended`] names none.
+    /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_ended`] chooses
+    /// them.
     pub(super) async fn sweep(&self) -> io::Result<()> {
         let pulled = if self.leases().await?.images(Duration::ZERO).is_empty() {
             BTreeSet::new()
@@ -122,7 +125,7 @@ impl UnpackJob {
             return Ok(());
         }
         let work_lease = self
-            .lease_image(leases::new_work_id(), JOB_TIMEOUT, steps)
+            .lease_layers(leases::new_work_id(), JOB_TIMEOUT, steps)
             .await?;
         self.check_disk(&work_lease).await?;
         let mut missing = self.missing(steps).await?;
@@ -148,7 +151,7 @@ impl UnpackJob {
             missing = left;
         }
         let superseded = self.leases().await?.of_image(top);
-        self.lease_image(leases::new_image_id(top), self.ttl, steps)
+        self.lease_layers(leases::new_image_id(top), self.ttl, steps)
             .await?;
         for id in superseded {
             self.runtime.delete_lease(id).await?;
@@ -163,11 +166,12 @@ impl UnpackJob {
         if self.disks.can_measure_snapshots().await {
             return Ok(());
         }
-        let probe = Bytes::from(leases::new_work_id());
-        let digest = sha256(&probe);
-        let length = probe.len() as u64;
+        // The ID serves only as content that no earlier blob has.
+        let test_blob = Bytes::from(leases::new_work_id());
+        let digest = sha256(&test_blob);
+        let length = test_blob.len() as u64;
         leased_client
-            .write_blob(digest, length, stream::iter([Ok(probe)]))
+            .write_blob(digest, length, stream::iter([Ok(test_blob)]))
             .await?;
         if self.disks.has_blob(digest).await {
             Ok(())
@@ -225,7 +229,7 @@ impl UnpackJob {
             let chunks = content::open(&self.pulls, task, length, 0..length).await;
             let chunks = chunks.map_err(io::Error::other)?.map_err(io::Error::other);
             match leased_client.write_blob(step.blob, length, chunks).await {
-                Err(_) if attempts < COPY_ATTEMPTS => sleep(COPY_RETRY_PAUSE).await,
+                Err(_) if attempts < COPY_ATTEMPTS => sleep(COPY_RETRY_DELAY).await,
                 written => return written,
             }
             attempts += 1;
@@ -272,7 +276,7 @@ impl UnpackJob {
     }
 
     /// Creates a lease for the layers and snapshots of an image.
-    async fn lease_image(
+    async fn lease_layers(
         &self,
         id: String,
         time: Duration,

@@ -17,11 +17,12 @@ use crate::containerd::RuntimeLease;
 const IMAGE_PREFIX: &str = "darter-image-";
 const WORK_PREFIX: &str = "darter-work-";
 
-/// The agent pauses its work only for another program's lease of at least this age. A pull with
+/// The agent interrupts its work only for another program's lease of at least this age. A pull with
 /// nothing to unpack, or the creation of a container, holds its lease for less than this.
 const PULL_AGE_MIN: Duration = Duration::from_millis(400);
 
-/// An older lease does not count as a pull. The lease of a killed pull stays for a day.
+/// A lease of this age or more does not count as a pull. The lease of a killed pull stays for a
+/// day.
 const PULL_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The most unpacked images that wait for their pulls. Beyond that, the oldest are dropped.
@@ -40,9 +41,11 @@ impl LeaseView {
         Self { leases, now }
     }
 
-    /// Returns the lease to delete next: first work leases, then those of images whose top snapshot
-    /// is in `pulled`, then the oldest image lease. That last one must have outlived `ttl`, unless
-    /// the disk is full or there are more than `IMAGES_MAX` image leases. No job may be running.
+    /// Returns the lease to delete next: first work leases, then those of images that containerd
+    /// has pulled, whose top snapshots are in `pulled`, then the oldest image lease. That last one
+    /// must have outlived `ttl`, unless the disk is full or there are more than `IMAGES_MAX` image
+    /// leases. Every work lease counts as ended, so the caller must make sure that no job is using
+    /// one.
     ///
     /// With containerd 1.6, deleting a lease can make a running pull fail. So while a pull may be
     /// running, a lease is returned only if the disk is full.
@@ -158,6 +161,7 @@ mod tests {
         let old = (&*old, 5000);
         let work = (&*work, 10);
         let pull = ("pull", 10);
+        // The lease of a killed pull.
         let stale = ("stale", 3_600_000);
         for (leases, ttl, pulled, is_full, expected) in [
             (vec![new, old, stale], 9, None, false, None),

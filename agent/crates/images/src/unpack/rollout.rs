@@ -52,7 +52,8 @@ const WATCHED_MAX: usize = 64;
 /// The number of announced images that are remembered. A forgotten one may be announced again.
 const SEEN_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
-/// The number of announced images that may wait on this node. Further ones are not unpacked ahead.
+/// The number of announced images that may wait on this node. Further ones are not unpacked ahead
+/// of their pulls.
 const QUEUED_MAX: usize = 16;
 
 /// Announces and receives the images of rolling updates.
@@ -60,6 +61,7 @@ pub(crate) struct Rollouts {
     repositories: Repositories,
     inventory: Arc<Inventory>,
     members: MemberClient,
+    /// The images that were recently announced, each as its repository and its top snapshot.
     seen: Expiring<(String, Digest)>,
     queue: mpsc::Sender<UnpackPlan>,
     queued: tokio::sync::Mutex<mpsc::Receiver<UnpackPlan>>,
@@ -137,6 +139,8 @@ impl Rollouts {
         };
         self.wait_until_stored(config).await;
         let config = content.read(config).await?;
+        // Only a trusted registry's repositories have a recorded name, and their blobs are shared
+        // under their plain digests.
         let task = |digest| Some(TaskId::blob(digest));
         let plan = UnpackPlan::new(name.clone(), &manifest, &config, task);
         plan.inspect_err(log).ok()
@@ -153,9 +157,11 @@ impl Rollouts {
     }
 
     async fn announce(&self, plan: UnpackPlan) {
-        if !self.is_new(&plan) {
+        if !self.record_if_unseen(&plan) {
             return;
         }
+        // The inner `None` means that this node is the home. A home replies `false` if its
+        // configuration does not set `unpack` for the repository.
         if let Some(&Some(home)) = self.members.homes(plan.name.repository()).first() {
             let told = self
                 .members
@@ -167,9 +173,10 @@ impl Rollouts {
         self.broadcast(&plan).await;
     }
 
-    /// Queues an image that a member has announced. Returns whether it is new here.
+    /// Queues an image that a member has announced. Returns `false` if this node has seen the image
+    /// recently, or does not unpack the images of its repository.
     pub(crate) fn receive(&self, plan: &UnpackPlan) -> bool {
-        let is_new = self.is_enabled_for(plan) && self.is_new(plan);
+        let is_new = self.is_enabled_for(plan) && self.record_if_unseen(plan);
         if is_new && self.queue.try_send(plan.clone()).is_err() {
             let reason = format!("{QUEUED_MAX} images are waiting already");
             log_skipped(&plan.name, &reason);
@@ -189,7 +196,7 @@ impl Rollouts {
     }
 
     /// Returns whether the image has not been seen recently, and records it as seen.
-    fn is_new(&self, plan: &UnpackPlan) -> bool {
+    fn record_if_unseen(&self, plan: &UnpackPlan) -> bool {
         let Some(chain_id) = plan.chain_id() else {
             return false;
         };

@@ -34,8 +34,8 @@ struct DiskUsage {
 }
 
 impl RuntimeDisks {
-    /// Returns whether these layers are likely to fit. Without any, returns whether enough is free
-    /// now.
+    /// Returns whether these layers are likely to fit. If `steps` is empty, returns whether enough
+    /// is free now.
     pub(super) async fn have_room(&self, steps: &[UnpackStep<'_>]) -> io::Result<bool> {
         let lengths = steps.iter().map(|step| step.layer.length);
         let needed = lengths

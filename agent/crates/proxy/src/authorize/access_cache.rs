@@ -75,10 +75,13 @@ impl AccessCache {
         requested_at: Instant,
         now: Instant,
     ) {
-        // A result that is not cached still replaces the previous one, and expires at once.
+        // A result that cannot be cached still replaces the previous one, with a placeholder that
+        // expires at once.
         let access_result = cacheable(access_result).unwrap_or(AccessResult::PassThrough);
         let expires_at = match &access_result {
             AccessResult::Granted { .. } => requested_at + GRANT_TTL,
+            // The registry objects to the form of this one request, which says nothing about the
+            // client's access.
             _ if access_result.is_about_request() => return,
             // This includes a missing blob. If the blob is pushed right afterwards, the grant from
             // a manifest that lists it replaces this refusal.
@@ -108,8 +111,8 @@ impl AccessCache {
         self.refused.put((repository.scope(), identity), now);
     }
 
-    /// Returns the time of the registry's last response to a query, or of its last refusal of the
-    /// client.
+    /// Returns when the request for a query's cached result was sent, or when the registry last
+    /// refused the client, whichever is later.
     pub(super) fn last_response_at(&self, query: &AccessQuery) -> Option<Instant> {
         let access_result = self.access_results.peek(query);
         access_result
@@ -124,7 +127,8 @@ impl AccessCache {
         });
     }
 
-    /// Returns when the registry was asked, if the cached result is a grant.
+    /// Returns when the registry was asked, if the cached result is a grant. That grant may have
+    /// expired, and the client may have been refused since.
     pub(super) fn granted_at(&self, query: &AccessQuery) -> Option<Instant> {
         let entry = self.access_results.peek(query)?;
         entry.value.is_grant().then_some(entry.decided_at)

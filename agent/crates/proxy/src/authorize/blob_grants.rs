@@ -1,5 +1,5 @@
-//! Tracks which clients may read a repository's blobs. These clients are the *readers*. Only a
-//! reader's grant for a manifest also covers the blobs that the manifest lists.
+//! Tracks which clients may read a repository's blobs. Only such a client's grant for a manifest
+//! also covers the blobs that the manifest lists.
 //!
 //! A token with the scope `pull` covers both manifests and blobs, and so does anonymous access to a
 //! public repository. A registry judges any other credentials for each request: ECR serves
@@ -29,7 +29,7 @@ pub(crate) struct BlobGrants(LruTable<(Repository, OutageIdentity), BlobAccess, 
 
 #[derive(Default)]
 struct BlobAccess {
-    /// When the identity was last served a byte of a blob.
+    /// When the identity was last served a byte of a blob. That proves its access for `GRANT_TTL`.
     read_at: Option<Instant>,
     /// Its deferred manifests, newest first, each with the time of its request.
     manifests: Vec<(Digest, Instant)>,
@@ -42,7 +42,8 @@ impl BlobGrants {
     }
 
     /// Returns whether a grant from the time `at` is deferred until the client is served a byte of
-    /// a blob. If so, `manifest` is kept until [`Self::insert`] returns it.
+    /// a blob. If so, and if the grant is for a `manifest`, that manifest is kept until
+    /// [`Self::insert`] returns it.
     pub(super) fn defers(
         &self,
         repository: &Repository,
@@ -54,6 +55,8 @@ impl BlobGrants {
             IdentityProof::Delegated { signed_in_at } => signed_in_at.is_some(),
             proof => matches!(proof, IdentityProof::IssuedToken { .. }),
         };
+        // An identity without image grants is anonymous, or is a token with an expiry. Neither has
+        // to prove its access to blobs.
         if has_token || !client.identity.has_image_grants() {
             return false;
         }

@@ -3,10 +3,10 @@
 //! `latest` can move to another file that has the same validator.
 //!
 //! The signature of a signed URL changes with each request, so its query parameters are left out.
-//! They are recognised by their names, which can go wrong in two ways. If another parameter is left
-//! out, two files share a task only if their validators are equal too. If a signature's parameter
-//! is kept, each request gets a task of its own, until the operator names that parameter in a
-//! rule's `filter`.
+//! They are recognised by their names, which can go wrong in two ways. If a parameter that is no
+//! part of a signature is left out, two files share a task only if their validators are equal too.
+//! If a signature's parameter is kept, each request gets a task of its own, until the operator
+//! names that parameter in a rule's `filter`.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
@@ -41,9 +41,10 @@ const SIGNATURE_NAMES: [&str; 12] = [
 
 /// Writes the destinations into the headers of a check's result, unless the redirects have changed
 /// no more than the scheme or a signature.
-pub(super) fn record(headers: &mut HeaderMap, requested: &Uri, own: &Uri, last: &Uri) {
+pub(super) fn record(headers: &mut HeaderMap, requested: &Uri, last_on_server: &Uri, last: &Uri) {
+    // The upstream may have sent a header of this name.
     headers.remove(DESTINATION);
-    let destinations = [own, last].map(stable_form);
+    let destinations = [last_on_server, last].map(stable_form);
     let requested = stable_form(requested);
     if destinations.iter().all(|url| *url == requested) {
         return;
@@ -116,7 +117,7 @@ mod tests {
     #[test]
     fn only_a_redirect_to_another_file_has_destinations() {
         let requested = "http://a.example/latest".parse().unwrap();
-        for (own, last, expected) in [
+        for (on_server, last, expected) in [
             ("a.example/latest", "a.example/latest?sig=1", &[][..]),
             ("a.example/1", "a.example/1", &["a.example/1"; 2]),
             (
@@ -125,10 +126,11 @@ mod tests {
                 &["a.example/1", "b.example/"],
             ),
         ] {
-            let [own, last] = [own, last].map(|url| format!("https://{url}").parse().unwrap());
+            let [on_server, last] =
+                [on_server, last].map(|url| format!("https://{url}").parse().unwrap());
             let forged = (DESTINATION, HeaderValue::from_static("forged"));
             let mut headers = HeaderMap::from_iter([forged]);
-            record(&mut headers, &requested, &own, &last);
+            record(&mut headers, &requested, &on_server, &last);
             assert_eq!(take(&mut headers), expected);
             assert!(headers.is_empty());
         }

@@ -2,9 +2,9 @@
 //! reads right after it.
 //!
 //! Requests count as one client's if they have the same URL and headers, apart from the range. A
-//! request is always checked if it has no range, an open-ended or long one, or `no-cache`. It then
-//! also discards the cached check for its URL and credentials, as does any request other than a
-//! GET.
+//! request is always checked if it has no range, an open-ended one, ranges of over 1 MiB in all, or
+//! `no-cache`. It then also discards the cached check for its URL and credentials, as does any
+//! request other than a GET.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -35,9 +35,9 @@ pub(crate) struct FileChecks {
     /// The last check for each [`UpstreamRequest::key`].
     checks: Mutex<GrantCache<blake3::Hash, Arc<FileCheck>>>,
     /// Has two kinds of entry. The hash of a server and credentials maps to `true` if the server
-    /// has accepted those credentials. An [`UpstreamRequest::key`] maps to `false` if that request
-    /// was just refused. The table grants nothing: it only chooses between HEAD and GET for a
-    /// check.
+    /// has accepted those credentials. An [`UpstreamRequest::key`] maps to `false` if the last
+    /// check of that request was refused. The table grants nothing: it only chooses between HEAD
+    /// and GET for a check.
     pub(crate) accepted: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
 }
 
@@ -59,8 +59,9 @@ impl Default for FileChecks {
 }
 
 impl FileChecks {
-    /// Returns a grant that covers the request, or else the result of `ask`. `by_get` says whether
-    /// the check must be a GET, in which case no earlier HEAD covers it.
+    /// Returns a grant that covers the request, or else the result of `ask`, which checks with the
+    /// upstream. `by_get` says whether the check must be a GET, in which case no earlier HEAD
+    /// covers it.
     pub(crate) async fn check(
         &self,
         request: &UpstreamRequest,
@@ -76,10 +77,10 @@ impl FileChecks {
         let (check, expires_at) = self.join_check(request.key(), fingerprint(request, by_get));
         let mut ask = Box::pin(ask);
         // Only the first of concurrent requests asks here, and the others wait for its grant.
-        let mut own = None;
-        let first = async || reusable(own.insert(ask.as_mut().await));
+        let mut own_result = None;
+        let first = async || reusable(own_result.insert(ask.as_mut().await));
         let grant = check.grant.get_or_init(first).await.clone();
-        match (own, grant) {
+        match (own_result, grant) {
             (Some(access_result), _) => access_result,
             (None, Some(access_result)) if Instant::now() < expires_at => access_result,
             _ => ask.await,
@@ -124,7 +125,8 @@ fn reusable(access_result: &AccessResult) -> Option<AccessResult> {
     let AccessResult::Granted { headers, .. } = access_result else {
         return None;
     };
-    // Without a version, a fetch would not notice a change.
+    // Without a version, such as an `ETag`, a later fetch would not notice that the file has
+    // changed since this check.
     let is_reusable = FileVersion::from_response(headers).is_some()
         && !CacheControl::from_headers(headers).needs_revalidation
         && !headers.contains_key(http::header::SET_COOKIE);
