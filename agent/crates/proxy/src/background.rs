@@ -6,7 +6,7 @@ use darter_common::lock::lock;
 use tokio::task::JoinSet;
 use tracing::Instrument as _;
 
-/// A bounded set of tasks. Dropping it aborts them.
+/// A bounded set of Tokio tasks. Dropping it aborts them.
 pub(crate) struct BackgroundTasks {
     tasks: Mutex<JoinSet<()>>,
     count_max: usize,

@@ -277,7 +277,7 @@ mod tests {
         (received, None)
     }
 
-    fn cut(body: ResponseBody) -> (Vec<u8>, Option<AbortError>) {
+    fn read_until_abort(body: ResponseBody) -> (Vec<u8>, Option<AbortError>) {
         let (received, error) = read(body);
         (received, error.map(|it| *it.downcast().unwrap()))
     }
@@ -296,7 +296,7 @@ mod tests {
         ] {
             let body = counted(streamed(chunks(&["ab", "c", "", "de"]), length), drop);
             assert_eq!(body.size_hint().exact(), length);
-            assert_eq!(cut(body), (received.into(), error));
+            assert_eq!(read_until_abort(body), (received.into(), error));
         }
     }
 
@@ -315,7 +315,7 @@ mod tests {
         let digest = "sha256:88d4266fd4e6338d13b845fcf289579d209c897823b9217da3e161936f031589";
         let check = |texts, length| {
             let checked = verified(chunks(texts), digest.parse().unwrap(), length);
-            cut(streamed(checked, length))
+            read_until_abort(streamed(checked, length))
         };
         assert_eq!(check(&["ab", "", "cd", ""], None), ("abcd".into(), None));
         let long = check(&["ab", "cx", "e", "f"], Some(4));

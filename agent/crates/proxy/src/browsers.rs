@@ -1,4 +1,4 @@
-//! Keeps web pages away from the agent's own origin.
+//! Keeps web pages away from the agent's own web origin, which is its scheme, host and port.
 //!
 //! All mirrored hosts and all endpoints share that origin. A page that one of them serves could
 //! otherwise read from all the others, with this node's address and the agent's credentials.
@@ -8,7 +8,8 @@ use http::header::{CONTENT_SECURITY_POLICY, HeaderMap, HeaderName, HeaderValue};
 
 use crate::outcome::Refusal;
 
-/// Names the site that made a browser send a request, or `none` if the user did (Fetch Metadata).
+/// Says how the page that made a browser send a request relates to its target, such as
+/// `cross-site`. It is `none` if the user caused the request (Fetch Metadata).
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");

@@ -45,7 +45,7 @@ pub(crate) struct ClientRequest {
     pub(crate) upstream_request: UpstreamRequest,
     pub(crate) quirks: Quirks,
     pub(crate) cache_control: CacheControl,
-    /// The body, until it is forwarded.
+    /// The body, if the request has one. The inner value is `None` once the body has been taken.
     pub(crate) body: Option<Arc<Mutex<Option<ProxyBody>>>>,
     pub(crate) item: Item,
     /// The URL as the client wrote it.
@@ -94,7 +94,8 @@ pub(crate) struct RequestNotes {
     /// Whether the client got no stale response because the registry has blocked the image: it
     /// refuses that one manifest to clients that may read the repository.
     pub(crate) is_blocked: AtomicBool,
-    /// The explanation of either case for `darter why`, once the request has failed.
+    /// The explanation of `is_stale_denied` or `is_blocked` for `darter why`, once the request has
+    /// failed.
     pub(crate) why_withheld: OnceLock<&'static str>,
     /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
     /// slow does not count.
@@ -120,7 +121,8 @@ pub(crate) enum Item {
     File,
     /// A path on this model hub.
     Hub(Arc<Endpoint>),
-    /// A path on this package index, or a package that it links to.
+    /// A path on this package index, or a package that it links to. There is a `LinkProof` only for
+    /// a package, and only if the client is not known to be on this machine.
     Index(Arc<Endpoint>, Option<Box<LinkProof>>),
     /// Any request to an S3 store.
     S3,
@@ -182,20 +184,24 @@ impl ClientRequest {
     /// Returns the properties of the request that affect how the swarm serves it.
     pub(crate) fn intent(&self) -> Intent {
         let range = range::requested(self.headers());
-        // Some clients send `no-cache` with every download, so it asks for nothing special.
-        let is_quirk = self.quirks.has(Quirk::AlwaysNoCache) && range == RangeRequest::Whole;
+        // Some clients send `no-cache` with every download. From them, it is ignored unless the
+        // request has a range.
+        let ignores_no_cache =
+            self.quirks.has(Quirk::AlwaysNoCache) && range == RangeRequest::Whole;
         Intent {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::VerifiesContent),
             resumes_closed: self.quirks.has(Quirk::ResumesWithClosedRange),
-            is_fresh: self.cache_control.no_cache && !is_quirk,
+            is_fresh: self.cache_control.no_cache && !ignores_no_cache,
             keeps_copy: self.keeps_copy,
         }
     }
 
     /// Returns whether the client uses the agent as a mirror of a registry.
     pub(crate) fn is_mirrored(&self) -> bool {
+        // The request that the agent sends to a pull-through cache for a client of the HTTP proxy
+        // has `links` too, but is anonymized.
         self.resource().is_some() && self.links.is_some() && !self.is_anonymized()
     }
 
@@ -228,7 +234,8 @@ impl ClientRequest {
         body.unwrap_or_else(ProxyBody::empty)
     }
 
-    /// Returns whether a pull-through cache (`via`) is asked in place of the registry.
+    /// Returns whether a pull-through cache (`via`) is asked in place of the registry. The result
+    /// is meaningful only for a request to a registry.
     pub(crate) fn is_at_pull_through_cache(&self) -> bool {
         self.is_anonymized() || self.is_mirrored() && self.named != self.contacted
     }
@@ -240,17 +247,18 @@ impl ClientRequest {
     }
 
     /// Returns the item's human-readable name and its host, for the records of requests that
-    /// `darter status` and `darter why` show.
+    /// `darter status` and `darter why` show. The name is empty for a request to the agent's realm,
+    /// and for one to a registry that names no blob, manifest or tag.
     pub(crate) fn requested_item(&self, names: &TaskNames) -> RequestedItem {
         let host = self.contacted.authority();
         let (name, is_image) = match &self.item {
             Item::Registry(path) => {
-                // The client does not know of the pull-through cache, so the name is that of its
-                // own registry.
-                let own = self
+                // The client does not know of the pull-through cache, so the name is that of the
+                // registry that it has named.
+                let named = self
                     .named_repository()
                     .filter(|_| self.is_at_pull_through_cache());
-                let repository = own.unwrap_or_else(|| path.display_repository(&host));
+                let repository = named.unwrap_or_else(|| path.display_repository(&host));
                 let name = match &path.resource {
                     Resource::Blob(digest) | Resource::Manifest(digest) => {
                         names.image_of(digest).unwrap_or(repository)
@@ -272,7 +280,8 @@ impl ClientRequest {
     }
 }
 
-/// The description of a file beyond its URL. `darter get` sends it form-encoded in a header.
+/// The description of a file beyond its URL. `darter get` sends it form-encoded in a header. The
+/// filter may instead come from the operator's rule, and the digest from a package index's link.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FileHints {
     /// Whether the client has sent the header of `darter get`.
@@ -338,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_marker_header_is_parsed_and_removed() {
+    fn the_header_of_darter_get_is_parsed_and_removed() {
         let hex = "ab".repeat(32);
         let form = format!(
             "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1"

@@ -45,6 +45,7 @@ impl Registries for Proxy {
 
     async fn head(&self, name: &ImageName) -> HeadResult {
         let Some(head) = manifest_request(name) else {
+            // No request can be built for this name, so a retry would change nothing.
             return HeadResult::Responded;
         };
         match timeout(TIMEOUT, Box::pin(send(&self.pipeline, head))).await {
@@ -55,6 +56,7 @@ impl Registries for Proxy {
                 Some(ErrorClass::Limited(pause) | ErrorClass::Overloaded(pause)) => {
                     HeadResult::Failed(pause)
                 }
+                // Zero means that the registry has asked for no pause.
                 _ => HeadResult::Failed(Duration::ZERO),
             },
             Err(_) => HeadResult::Failed(Duration::ZERO),
@@ -80,8 +82,9 @@ async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
 }
 
 /// Builds the HEAD that containerd would send to its mirror. `no-cache` keeps the agent from
-/// answering it from its own caches. `NO_FALLBACK` says that this client never turns to the
-/// registry behind a pull-through cache, which the operator may have ruled out.
+/// answering it from its own caches. If a pull-through cache fails, `NO_FALLBACK` keeps the agent
+/// from probing the registry behind it, because the operator may have ruled out requests to that
+/// registry.
 fn manifest_request(name: &ImageName) -> Option<Parts> {
     let digest = name.digest().map(|digest| digest.to_string());
     let reference = name.tag().or(digest.as_deref())?;

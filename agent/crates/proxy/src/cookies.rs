@@ -21,9 +21,10 @@ fn prefix(upstream: &Server) -> Vec<u8> {
 /// Adds the upstream's prefix to the cookies that a response sets.
 pub(crate) fn add_prefixes(response: &mut HeaderMap, upstream: &Server) {
     for (_, value) in response.iter_mut().filter(|(name, _)| *name == SET_COOKIE) {
-        if let Ok(marked) = HeaderValue::from_bytes(&[&prefix(upstream), value.as_bytes()].concat())
+        if let Ok(prefixed) =
+            HeaderValue::from_bytes(&[&prefix(upstream), value.as_bytes()].concat())
         {
-            *value = marked;
+            *value = prefixed;
         }
     }
 }

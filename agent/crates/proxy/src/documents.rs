@@ -52,7 +52,8 @@ const SAVED_HEADERS: [&str; 14] = [
     "x-repo-commit",
 ];
 
-/// Returns the stored form of a response whose body has this length and digest.
+/// Returns the stored form of a response whose body has this length and, if it is known, this
+/// digest.
 pub(crate) fn to_saved_response(
     status: StatusCode,
     headers: &HeaderMap,
@@ -85,8 +86,8 @@ pub(crate) fn headers(saved: &SavedResponse) -> HeaderMap {
 }
 
 /// Returns the same response, and saves its body once that has streamed completely. `record` then
-/// gets the stored form and the body. If the body is too long or cannot be decoded, `record` gets
-/// the body's first bytes as the error.
+/// gets the stored form and the body. If the body is too long, does not fit into the budget of
+/// buffers, or cannot be decoded, `record` gets the body's first bytes as the error.
 pub(crate) fn save_while_streaming(
     services: &Services,
     repository: &Repository,

@@ -52,7 +52,7 @@ impl Adapter for FileAdapter<'_> {
             let services = self.services;
             let client = client_request.headers();
             let hints = &client_request.hints;
-            let pass = async |reason| {
+            let bypass = async |reason| {
                 let reply = services
                     .forwarder
                     .forward(client_request, Some(reason))
@@ -70,10 +70,10 @@ impl Adapter for FileAdapter<'_> {
             if let Some(reason) = client_request.bypass
                 && (reason != MissReason::Unruled || !is_redirect_target)
             {
-                return pass(reason).await;
+                return bypass(reason).await;
             }
             if !range::requested(client).is_supported() || client_request.has_any(&CONDITIONS) {
-                return pass(MissReason::Unusual).await;
+                return bypass(MissReason::Unusual).await;
             }
             if hints.digest.is_some() {
                 // If the client names the file's digest, the requests for its pieces do not compare
@@ -104,10 +104,13 @@ impl Adapter for FileAdapter<'_> {
                 {
                     return Err(Failure::refused_by_upstream(response));
                 }
-                AccessResult::Refused(_) => return pass(MissReason::Unusual).await,
-                AccessResult::PassThrough => return pass(MissReason::Unsuited).await,
+                AccessResult::Refused(_) => return bypass(MissReason::Unusual).await,
+                AccessResult::PassThrough => return bypass(MissReason::Unsuited).await,
                 AccessResult::Unavailable(error) => return Err(error.into()),
             };
+            // The check has added two things to the headers: the URLs to which the file's redirects
+            // have led (`destinations`), and in `Content-Location` the path to which the upstream
+            // has redirected within its own server, if that URL has no query.
             let destinations = destination::take(&mut headers);
             let without_filtered = |url: &String| name::strip_parameters(url, &hints.filter, false);
             let destinations = Vec::from_iter(destinations.iter().map(without_filtered));
@@ -117,19 +120,20 @@ impl Adapter for FileAdapter<'_> {
                 return Ok(Reply::redirect(location).into());
             }
             if is_html(&headers) || !if_match_holds(client, &headers) {
-                return pass(MissReason::Unusual).await;
+                return bypass(MissReason::Unusual).await;
             }
             // `darter get`, and a client that knows the digest, want the file's exact bytes. They
             // check its digest or its version themselves.
             let client_verifies = hints.is_from_darter_get || hints.digest.is_some();
             let is_short = length.is_some_and(|length| length <= TEXT_BYTES_MAX);
             if !client_verifies && is_short && is_compressed_for(client, &headers) {
-                return pass(MissReason::Unsuited).await;
+                return bypass(MissReason::Unsuited).await;
             }
             let mut upstream_request = client_request.upstream_request.clone();
             upstream_request.version = FileVersion::from_response(&headers);
             let earlier =
                 length.and_then(|length| earlier::name(&upstream_request, hints, &headers, length));
+            // Without a task, the file may not be shared, and `open` reads it from the upstream.
             let mut task = name::for_version(&upstream_request, hints, &headers, length);
             let digest = task.and_then(|task| task.content());
             if let Some(last) = destinations.last().filter(|_| digest.is_none()) {
@@ -145,7 +149,7 @@ impl Adapter for FileAdapter<'_> {
                 upstream_request.version = None;
             }
             // A client that does not verify the file might resume an aborted download, and join two
-            // versions of the file.
+            // versions of the file. `aborts` selects the errors after which the guard refuses that.
             let guard = VersionGuard {
                 name: name::for_any_version(&upstream_request),
                 aborts: if client_verifies {
@@ -154,9 +158,9 @@ impl Adapter for FileAdapter<'_> {
                     |error| matches!(error, PullError::Replaced { .. })
                 },
             };
-            // If the task's name leaves out the client's credentials, for either of these two
-            // reasons, `access::describe` has already made a GET for this client. Otherwise it may
-            // only have made a HEAD, and `access::is_granted` must prove the access.
+            // In both of these cases the task's name leaves out the client's credentials, so
+            // `access::describe` has already made a GET for this client. Otherwise it may only have
+            // made a HEAD, and `access::is_granted` must prove the access.
             let is_access_proven =
                 needs_get || name::is_shared_as_public(&upstream_request, &headers);
             let content = Content {
@@ -176,15 +180,16 @@ impl Adapter for FileAdapter<'_> {
                 && !access::is_granted(services, &content, opened_at).await
             {
                 drop(reply);
-                return pass(MissReason::Unusual).await;
+                return bypass(MissReason::Unusual).await;
             }
             Ok(reply.into())
         })
     }
 }
 
-/// Returns the path to which the upstream redirects, for a client that would resume there. By the
-/// time it resumes, its original URL may lead to the next version.
+/// Returns the path to which the upstream redirects, if the agent should redirect the client there
+/// too. Some clients resume a download at a redirect's target. That keeps them on one version,
+/// whereas their original URL may lead to the next version by then.
 fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) -> Option<String> {
     let path = target?.to_str().ok()?.to_owned();
     let resumes_at_target = client_request.quirks.has(Quirk::ResumesAtRedirectTarget);
@@ -205,6 +210,7 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
 fn refusal_applies_to_client(status: StatusCode, request: &UpstreamRequest) -> bool {
     let is_unsigned = |value: String| value.starts_with("basic ") || value.starts_with("bearer ");
     matches!(status.as_u16(), 401 | 404 | 410)
+        // A delegation is not among the headers, so `is_unsigned` cannot judge it.
         && request.auth.delegation().is_none()
         && list_elements(&request.headers, &AUTHORIZATION).all(is_unsigned)
 }

@@ -28,7 +28,9 @@ pub(crate) struct UpstreamResponse<B = Incoming> {
     pub(crate) response: Response<B>,
     /// The URL that it came from, after redirects.
     pub(crate) url: Uri,
-    /// The error class and the status at the end of any redirects. `None` if there is no error.
+    /// The error class and the status at the end of any redirects. `None` if there is no error. If
+    /// a redirect has led to a failure at another server, `response` is the first redirect (see
+    /// `Forwarder::read`).
     pub(crate) error: Option<(ErrorClass, StatusCode)>,
 }
 
@@ -64,10 +66,11 @@ impl<B> UpstreamResponse<B> {
     }
 }
 
-/// A response that is no error, and a copy of its body unless the body is too long to buffer.
+/// A response that is no error, and a copy of its body unless that could not be buffered.
 type BufferedResponse = (Response<ResponseBody>, Option<Bytes>);
 
-/// Sends requests to upstreams, except the swarm's requests for pieces.
+/// Sends the adapters' requests to upstreams. The checks of `authorize` and the swarm's requests
+/// for pieces do not go through it.
 pub(crate) struct Forwarder {
     upstream: Arc<Upstream>,
     metrics: Arc<Metrics>,
@@ -157,8 +160,8 @@ impl Forwarder {
     }
 
     /// Reads a successful response into memory, if it has at most `bytes_max` and the budget of
-    /// buffers allows that. Any other response is streamed, beginning with the bytes that were
-    /// read.
+    /// buffers allows that. Otherwise the response is streamed, beginning with the bytes that were
+    /// read. A response with an error class is returned as a failure.
     pub(crate) async fn buffer(
         &self,
         mut upstream_response: UpstreamResponse,
@@ -212,8 +215,8 @@ impl Forwarder {
     where
         B: hyper::body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
-        let passed = self.metrics.forwarded_bytes.clone();
-        let count = move |count| _ = passed.inc_by(count);
+        let forwarded_bytes = self.metrics.forwarded_bytes.clone();
+        let count = move |count| _ = forwarded_bytes.inc_by(count);
         let response = upstream_response
             .response
             .map(|inner| body::counted(inner, count));

@@ -21,8 +21,8 @@ use crate::outcome::Refusal;
 /// 7.8).
 ///
 /// It also closes after an `Expect` with an empty body. hyper sends no `100 Continue` for that, and
-/// botocore 1.29.27 then reuses that response's status for the connection's next request with an
-/// `Expect`. Version 1.45.11 does not.
+/// botocore 1.29.27 then reuses the status of this request's final response for the connection's
+/// next request with an `Expect`. Version 1.45.11 does not.
 /// <https://github.com/boto/botocore/blob/1.29.27/botocore/awsrequest.py>
 pub(crate) fn closes_connection<B: Body>(request: &Request<B>) -> bool {
     let has = |name| request.headers().contains_key(name);
@@ -47,6 +47,7 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
 
 /// Checks that a request is safe to forward.
 pub(crate) fn check<B: Body>(request: &Request<B>) -> Result<(), Refusal> {
+    // The listener adds this extension only if the connection has sent an ambiguous head.
     if request.extensions().get::<AmbiguousFraming>().is_some() {
         return Err(Refusal::Malformed(
             "a request must not have both a length and chunks",

@@ -12,10 +12,10 @@ use tokio::time::Instant;
 /// cache is full, it evicts the least recently used entry, and that client is checked again.
 pub(crate) struct GrantCache<K: Hash + Eq, V>(LruCache<K, CachedGrant<V>>);
 
-/// One response, and the time for which it is valid.
+/// One response, which may also be a refusal, and the time for which it is valid.
 pub(crate) struct CachedGrant<V> {
     pub(crate) value: V,
-    /// The time as of which the upstream has confirmed it.
+    /// The time as of which the response states the upstream's decision.
     pub(crate) decided_at: Instant,
     pub(crate) expires_at: Instant,
 }

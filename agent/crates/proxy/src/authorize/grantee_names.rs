@@ -116,7 +116,7 @@ impl PasswordHasher {
     }
 
     /// Returns an identity's names in a repository, and computes the slow hash if necessary. Any
-    /// work that was deferred for that hash is done first.
+    /// work that was deferred for that hash is done first. There are no names if the hash fails.
     pub(super) async fn names(
         &self,
         repository: &Repository,

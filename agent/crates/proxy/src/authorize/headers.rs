@@ -34,7 +34,8 @@ pub(crate) fn default_blob_headers(digest: &Digest) -> HeaderMap {
     headers
 }
 
-/// Like [`default_blob_headers`], for a manifest. The response may be for a tag, which can move.
+/// Like [`default_blob_headers`], for a manifest. There is no `Cache-Control`, because the response
+/// may be for a tag, which can move.
 pub(crate) fn default_manifest_headers(digest: &Digest, kind: ManifestType) -> HeaderMap {
     let mut headers = default_blob_headers(digest);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(media_type(kind)));
@@ -46,8 +47,8 @@ pub(crate) fn default_manifest_headers(digest: &Digest, kind: ManifestType) -> H
 pub(crate) fn known_manifest_type(headers: &HeaderMap) -> Option<ManifestType> {
     let value = headers.get(CONTENT_TYPE)?.to_str().ok()?;
     let essence = value.split(';').next()?.trim();
-    let is_named = |(name, _): &(&str, _)| essence.eq_ignore_ascii_case(name);
-    let (_, kind) = MANIFEST_TYPES.into_iter().find(is_named)?;
+    let is_essence = |(name, _): &(&str, _)| essence.eq_ignore_ascii_case(name);
+    let (_, kind) = MANIFEST_TYPES.into_iter().find(is_essence)?;
     Some(kind)
 }
 
@@ -87,7 +88,7 @@ pub(crate) fn named_digest(headers: &HeaderMap) -> Option<Digest> {
     headers.get(DIGEST)?.to_str().ok()?.parse().ok()
 }
 
-/// Returns whether a response is a web page or a feed.
+/// Returns whether a response is HTML or any kind of XML, such as a package feed.
 pub(crate) fn is_web_page(headers: &HeaderMap) -> bool {
     list_elements(headers, &CONTENT_TYPE).any(|kind| kind.contains("html") || kind.contains("xml"))
 }

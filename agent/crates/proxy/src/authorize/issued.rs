@@ -11,12 +11,13 @@ use tokio::time::Instant;
 use super::principal::{IdentityProof, OutageIdentity, Principal};
 use super::query::Repository;
 
-/// The number of entries. A token usually has two. The least recently used is evicted, and its
-/// token then counts as one that was not fetched through the agent.
+/// The number of entries. A token usually has two: one for its repository, and one for all others.
+/// The least recently used entry is evicted, and its token then counts as one that was not fetched
+/// through the agent.
 const TOKENS_MAX: usize = 16384;
 
 /// How long a token identifies its client after it has expired. Clients refresh a token only when
-/// they are challenged, and no registry does that in an outage.
+/// they are challenged, and a registry that is down sends no challenge.
 const EXPIRED_TOKEN_TTL: Duration = Duration::from_secs(3600);
 
 /// What is known about one token.
@@ -76,7 +77,8 @@ impl IssuedTokens {
         };
         Principal {
             // In a repository for which the token was not requested, the token is an identity of
-            // its own, even if it claims to be anonymous.
+            // its own, even if it claims to be anonymous. The expiry of 0 gives its grants the
+            // shortest lifetime (see `OutageGrants::grant`).
             identity: match for_this_repository {
                 Some(_) => token.identity,
                 None => OutageIdentity::Token(principal.credential, 0),
@@ -84,6 +86,7 @@ impl IssuedTokens {
             proof: IdentityProof::IssuedToken {
                 is_valid_for_repository: for_this_repository.is_some()
                     && now < token.expires
+                    // This is false if the token's own `exp` claim has passed.
                     && principal.speaks_for_identity(),
                 was_accepted,
                 requested_at: token.requested_at,

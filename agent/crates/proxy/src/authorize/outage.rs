@@ -55,6 +55,8 @@ const IMAGE_LEVELS: usize = 3;
 /// The rules by which one request is judged in an outage.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StaleTerms {
+    /// The policy for this request. It may be stricter than the configured one, because a rate
+    /// limit that the client has provoked must not widen its access.
     pub(crate) policy: WhenRegistryDown,
     /// Whether the grants of the node identity count for the client, besides the client's own. The
     /// *node identity* is the cloud role behind the passwords of the kubelet's credential
@@ -64,7 +66,8 @@ pub(crate) struct StaleTerms {
 
 /// The decision on whether a client may have a registry's content in an outage.
 pub(crate) enum StaleAccess {
-    /// The client may have it. The fact is the registry's last description of the content.
+    /// The client may have it. The fact is the registry's last description of the content. For the
+    /// empty blob, the fact is empty.
     Granted(Fact),
     /// The outage policy (`when_registry_down`) does not give it to this client.
     Withheld,
@@ -76,6 +79,8 @@ pub(crate) enum StaleAccess {
 pub(crate) struct OutageGrants {
     pub(crate) facts: Arc<FactStore>,
     hasher: Arc<PasswordHasher>,
+    /// The setting `login_ttl`, if the operator has set it: the greatest age of a grant to
+    /// credentials. With zero, only anonymous grants are recorded.
     credentials_ttl: Option<Duration>,
     /// For each blob or manifest, the manifest that lists it, if the same client has got that
     /// manifest in an outage. This lets a grant for an image extend to the image's blobs.
@@ -172,7 +177,8 @@ impl OutageGrants {
         let value = match identity {
             // The agent cannot tell which user a token belongs to. A later refusal of that user
             // would come with another token, and could not be traced to this grant. So the grant
-            // must end by itself.
+            // must end by itself, when the token expires. It lasts no longer than a repository's
+            // grant to credentials, but at least as long as this node would cache it.
             OutageIdentity::Token(_, expires) => FactValue::Until(
                 unix_time(expires).clamp(
                     at.plus(GRANT_TTL),
@@ -202,13 +208,13 @@ impl OutageGrants {
                         at,
                     );
                 }
-                // The value of the image's grant is the name that the credentials have for the
-                // registry as a whole. So the grant ends when the registry rejects those
+                // The value of the image's grant, `owner`, is the name that the credentials have
+                // for the registry as a whole. So the grant ends when the registry rejects those
                 // credentials.
                 if let Some((image, owner)) = image.zip(name.at_registry.as_grant_owner()) {
                     facts.record(&scope, Subject::image_access(grantee, image), owner, at);
-                    let password = Subject::Access(name.at_registry);
-                    facts.record(&scope.root(), password, FactValue::Yes, at);
+                    let registry_access = Subject::Access(name.at_registry);
+                    facts.record(&scope.root(), registry_access, FactValue::Yes, at);
                 }
             }
         };
@@ -232,6 +238,8 @@ impl OutageGrants {
         let at = WallTime::now();
         let withdraw = move |names: Vec<GranteeName>| {
             for name in names {
+                // A registry's root has an empty name, so there `in_repository` equals
+                // `at_registry`.
                 facts.withdraw(&scope, Subject::Access(name.in_repository), at);
             }
         };
@@ -326,8 +334,9 @@ impl OutageGrants {
         let lineage = std::iter::successors(Some(digest), parent).take(IMAGE_LEVELS);
         request.images = lineage.skip(usize::from(is_blob)).collect();
 
-        // This node usually knows a blob from its manifest. Any other content is always looked
-        // up, because another member may have seen it deleted.
+        // The other members are not asked about a blob that this node knows, usually from its
+        // manifest. They are always asked about any other content, because another member may have
+        // seen it deleted.
         let is_known_blob =
             |subject: &Subject| is_blob && self.get(repository, subject).value().is_some();
         let to_fetch = subject.iter().filter(|subject| !is_known_blob(subject));
@@ -399,8 +408,8 @@ impl OutageGrants {
             .any(|grant| self.get(repository, grant).value().is_some())
     }
 
-    /// Returns whether a fact has a value that is younger than `credentials_ttl`, which is
-    /// `login_ttl` in the configuration.
+    /// Returns whether a fact has a value that is younger than `credentials_ttl`. Without that
+    /// setting, a value of any age counts.
     pub(crate) fn is_recent(&self, fact: &Fact) -> bool {
         fact.value().is_some()
             && self

@@ -41,7 +41,8 @@ pub(crate) enum OutageIdentity {
     /// Any client with a token that the token service issues without credentials.
     AnonymousToken,
     /// The clients with this token, which the agent cannot trace to any credentials. The number is
-    /// the Unix time at which the token expires.
+    /// the Unix time at which the token expires, or 0 if the agent does not rely on the token's
+    /// expiry.
     Token(CredentialHash, u64),
     /// The clients with this password or other lasting secret, whatever token they have got for it.
     Credentials(CredentialHash),
@@ -145,9 +146,9 @@ impl Principal {
                 OutageIdentity::Node,
                 IdentityProof::Delegated { signed_in_at: None },
             )
-        } else if let Some(own) = request.undelegated() {
+        } else if let Some(undelegated) = request.undelegated() {
             (
-                OutageIdentity::at_realm(&own),
+                OutageIdentity::at_realm(&undelegated),
                 IdentityProof::Delegated { signed_in_at: None },
             )
         } else if bearer_token(headers).is_some() {
@@ -158,6 +159,7 @@ impl Principal {
             let identity = match claims.exp {
                 _ if is_anonymous_token(request, &claims) => OutageIdentity::AnonymousToken,
                 Some(expires) => OutageIdentity::Token(credential, expires),
+                // A token without a readable expiry counts as a lasting secret.
                 None => OutageIdentity::Credentials(credential),
             };
             (identity, IdentityProof::ForeignToken { has_expired })
@@ -212,7 +214,8 @@ impl Principal {
     ///
     /// In an outage, an anonymous grant covers only content that was known by the grant's time.
     /// That time is when the client's token was issued, which precedes the request. For an
-    /// anonymous client the content is therefore dated back to that time too.
+    /// anonymous client there are therefore two times: that of the grant, to which the content is
+    /// dated back, and then `at`.
     pub(crate) fn confirmation_times(&self, at: Instant) -> impl Iterator<Item = Instant> + use<> {
         let earlier = self
             .identity
@@ -264,6 +267,7 @@ impl Principal {
                 vec![self.identity]
             }
             IdentityProof::Delegated { .. } => self.identity.equivalents(),
+            // The registry objects to this one token, and not to the identity behind it.
             _ if says("invalid_token") => Vec::new(),
             IdentityProof::IssuedToken { was_accepted, .. }
                 if was_accepted && !says("insufficient_scope") =>
@@ -332,9 +336,10 @@ mod tests {
                 .identity
                 .is_anonymous()
         };
-        let hub = bearer(r#"{"iss":"auth.docker.io","sub":"","access":[]}"#);
+        let docker_hub = bearer(r#"{"iss":"auth.docker.io","sub":"","access":[]}"#);
         assert!(
-            is_anonymous(&[]) && is_anonymous(&[("user-agent", "docker"), ("authorization", &hub)])
+            is_anonymous(&[])
+                && is_anonymous(&[("user-agent", "docker"), ("authorization", &docker_hub)])
         );
         assert!(is_anonymous(&[(
             "authorization",
@@ -345,7 +350,7 @@ mod tests {
             bearer(r#"{"iss":"auth.docker.io"}"#),
             bearer(r#"{"iss":"git.example.org","sub":""}"#),
             bearer("{}"),
-            hub.replace("Bearer", "Basic"),
+            docker_hub.replace("Bearer", "Basic"),
             "Bearer opaque".to_owned(),
             "Bearer a.b.c".to_owned(),
         ] {
@@ -355,11 +360,11 @@ mod tests {
             );
         }
         assert!(!is_anonymous(&[
-            ("authorization", &hub),
+            ("authorization", &docker_hub),
             ("cookie", "session=1")
         ]));
         assert!(!is_anonymous(&[
-            ("authorization", &hub),
+            ("authorization", &docker_hub),
             ("authorization", "Basic alice")
         ]));
     }

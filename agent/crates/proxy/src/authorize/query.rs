@@ -21,7 +21,8 @@ pub(crate) struct Repository {
     /// The server that is asked for it.
     pub(crate) registry: Server,
     /// The name between `/v2/` and `/blobs/`, such as `library/alpine`, and any
-    /// [`UpstreamRequest::name_suffix`].
+    /// [`UpstreamRequest::name_suffix`]. If the path does not begin with `/v2/`, the name includes
+    /// the path's start. An empty name stands for the registry as a whole.
     pub(crate) name: String,
     /// The value of `when_registry_down` for this server.
     pub(crate) policy: WhenRegistryDown,
@@ -89,8 +90,8 @@ impl Repository {
         self.policy != WhenRegistryDown::Deny
     }
 
-    /// Returns a task for a digest that no other repository shares. `context` is the hash's domain
-    /// separator.
+    /// Returns this repository's task for a digest. No other repository shares that task. `context`
+    /// is the hash's domain separator. Returns `None` for a SHA-512 digest.
     pub(crate) fn task(&self, context: &str, digest: Digest) -> Option<TaskId> {
         scoped_task(context, &self.scope(), digest)
     }
@@ -136,11 +137,12 @@ impl RepositoryItem {
     }
 }
 
-/// The result of an authorization check. Only tests can print it, since its headers may be secret.
+/// The result of an authorization check. For a file, its upstream takes the registry's place. Only
+/// tests can print it, since its headers may be secret.
 #[derive(Clone)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) enum AccessResult {
-    /// The client may read the blob.
+    /// The client may read the blob, manifest or file.
     Granted {
         /// The length in bytes, never zero. Unverified until the registry's first ranged response.
         length: u64,
@@ -162,6 +164,7 @@ pub(crate) enum AccessResult {
 }
 
 impl AccessResult {
+    /// Returns whether this is a registry's grant. `UnknownLength` occurs only for files.
     pub(super) fn is_grant(&self) -> bool {
         matches!(self, Self::Granted { .. })
     }
@@ -183,7 +186,7 @@ pub(super) struct AccessQuery {
     pub(super) identity: OutageIdentity,
     /// The item includes its kind, because a registry need not serve its manifests as blobs.
     pub(super) item: RepositoryItem,
-    /// Whether only the registry's response to a GET of a manifest answers it. A registry whose
+    /// Whether the query needs the registry's response to a GET of the manifest. A registry whose
     /// vulnerability scanner blocks an image may refuse that GET, and still answer a HEAD.
     pub(super) needs_get: bool,
 }

@@ -55,7 +55,8 @@ impl Activity {
         }
     }
 
-    /// Returns the time of the last read or write. It is never `None`, but has the type of
+    /// Returns the time of the last read, write or end of a request. The result is never `None`,
+    /// but the function needs the type of
     /// [`ConnectionLimits::idle_since`](super::slots::ConnectionLimits::idle_since).
     pub fn silent_since(&self) -> Option<Instant> {
         Some(lock(&self.state).last_io)
@@ -161,7 +162,8 @@ impl<I> WatchedConnection<I> {
         }
     }
 
-    /// Sets the action before an aborted connection is closed.
+    /// Sets the action that runs before an aborted connection is closed. The proxy uses it to make
+    /// the close send a TCP reset.
     pub(crate) fn on_abort(&mut self, action: fn(&I)) {
         self.on_abort = action;
     }

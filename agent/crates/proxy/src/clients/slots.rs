@@ -25,8 +25,9 @@ pub struct ConnectionLimits {
     pub slots_per_address: usize,
     /// Returns since when a client has been idle. Idle clients are evicted when others are waiting.
     pub idle_since: fn(&Activity) -> Option<Instant>,
-    /// How long a client must be idle before it can be evicted. A keep-alive connection between two
-    /// requests can be evicted sooner, after [`NEXT_REQUEST_MAX`].
+    /// How long a client must be idle before it can be evicted. For a keep-alive connection between
+    /// two requests, [`NEXT_REQUEST_MAX`] applies instead, because a client in the middle of a job
+    /// sends its next request within that time.
     pub evictable_after: Duration,
     /// How long a client may stop reading before it is disconnected, even if no others are waiting.
     pub stall_timeout: Duration,
@@ -139,14 +140,14 @@ impl<C> ConnectionSlots<C> {
             return None;
         }
         // A waiting client whose address is at its limit gains nothing from another address's slot.
-        let any_eligible = self
+        let any_waiting_below_limit = self
             .waiting
             .iter()
             .any(|(client, _)| self.is_below_limit(client.ip()));
         let candidates = self
             .occupied
             .values()
-            .filter(|slot| any_eligible || !self.is_below_limit(slot.client));
+            .filter(|slot| any_waiting_below_limit || !self.is_below_limit(slot.client));
         let evictable_at = |slot: &ConnectionSlot| {
             let unused = slot
                 .activity

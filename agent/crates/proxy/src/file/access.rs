@@ -34,6 +34,8 @@ pub(super) async fn describe(
     file: &UpstreamRequest,
     by_get: bool,
 ) -> AccessResult {
+    // This table has `true` for an account that its server has accepted, and `false` for the key of
+    // a request whose last check was refused.
     let accepted = &services.authorizer.files.accepted;
     let server = file.url.host().unwrap_or_default().as_bytes();
     let account = blake3::keyed_hash(file.credential_hash().as_bytes(), server);
@@ -50,10 +52,12 @@ pub(super) async fn describe(
         AccessResult::Granted { headers, .. } | AccessResult::UnknownLength { headers } => {
             accepted.insert(account, true);
             let needs_get = by_get || name::is_shared_as_public(file, headers);
+            // The check may only have been a HEAD, and its response has shown that a GET is needed.
             if needs_get && !by_get && !may_be_refused {
                 return check_file(&services.upstream, file, true).await;
             }
-            // Only a HEAD has the checksums of the whole file.
+            // The GET was for one byte, so it lacks the checksums of the whole file. A HEAD has
+            // them.
             if is_new_password
                 && !needs_get
                 && let head @ AccessResult::Granted { .. } =
@@ -73,9 +77,9 @@ pub(super) async fn describe(
 /// Returns whether the client may read `file`, which the swarm began to open at `started_at`.
 pub(super) async fn is_granted(services: &Services, file: &Content, started_at: Instant) -> bool {
     let request = &file.upstream_request;
-    let fetches = &services.upstream.fetched_at;
-    let searches = &services.authorizer.file_reads;
-    let search = async {
+    let fetched_at = &services.upstream.fetched_at;
+    let checks_in_flight = &services.authorizer.file_reads;
+    let check = async {
         let note = read_note(services, request).shared();
         if let Ok(Some(at)) = timeout(NOTE_TIMEOUT, note.clone()).await {
             return Some(at);
@@ -89,14 +93,14 @@ pub(super) async fn is_granted(services: &Services, file: &Content, started_at: 
             else => None,
         }
     };
-    let read_at = match fetches.get(&request.key()) {
+    let read_at = match fetched_at.get(&request.key()) {
         Some(at) if at.elapsed() < GRANT_TTL => Some(at),
-        _ => searches.share(request.key(), search).await,
+        _ => checks_in_flight.share(request.key(), check).await,
     };
     let Some(read_at) = read_at else {
         return false;
     };
-    fetches.insert(request.key(), read_at);
+    fetched_at.insert(request.key(), read_at);
     // The note is written only if the upstream has sent bytes since this request began. An earlier
     // time tells the other members nothing new.
     if read_at >= started_at {
@@ -125,18 +129,19 @@ async fn read_note(services: &Services, request: &UpstreamRequest) -> Option<Ins
 /// sign-in page.
 async fn read_first_byte(services: &Services, file: &Content) -> Option<Instant> {
     let grant = file.grant.as_ref().ok()?;
-    let mut more = HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0"))]);
+    let mut extra_headers = HeaderMap::from_iter([(RANGE, HeaderValue::from_static("bytes=0-0"))]);
     // An upstream without ranges would send the whole file, so it gets a condition. A server sends
     // a 304 only after it has authorized the client (RFC 9110, 13.2.1). A date would not do as the
     // condition, because an older sign-in page would meet it too.
     let has_ranges = list_elements(&grant.headers, &ACCEPT_RANGES).any(|unit| unit == "bytes");
     let tag = grant.headers.get(ETAG).filter(|_| !has_ranges);
-    more.extend(tag.map(|tag| (IF_NONE_MATCH, tag.clone())));
+    extra_headers.extend(tag.map(|tag| (IF_NONE_MATCH, tag.clone())));
     let upstream = &services.upstream;
     let requested_at = Instant::now();
-    let followed = upstream.follow(&Method::GET, &file.upstream_request, Some(more));
+    let followed = upstream.follow(&Method::GET, &file.upstream_request, Some(extra_headers));
     let followed = followed.await.ok()?;
     let has_length = grant.length.is_none() || grant.length == followed.blob_length();
-    let has_tag = tag.is_some() && followed.response.status() == StatusCode::NOT_MODIFIED;
-    (has_tag || has_length && followed.has_version(&file.upstream_request)).then_some(requested_at)
+    let is_not_modified = tag.is_some() && followed.response.status() == StatusCode::NOT_MODIFIED;
+    (is_not_modified || has_length && followed.has_version(&file.upstream_request))
+        .then_some(requested_at)
 }

@@ -2,10 +2,10 @@
 //! still finds such files in its cache.
 //!
 //! That name covers the whole URL with its signature, and more of the headers. It is therefore at
-//! least as specific as the one from `name`, and gives no client access to anything more. But the
-//! earlier name does not show which digest a client has given, or which query parameters the client
-//! has chosen to filter out. A client can choose both freely, so a request with either has no
-//! earlier name.
+//! least as specific as the current one from `name::for_version`, and gives no client access to
+//! anything more. But the earlier name does not show which digest a client has given, or which
+//! query parameters the client has chosen to filter out. A client can choose both freely, so a
+//! request with either has no earlier name.
 
 use darter_common::cache_control::CacheControl;
 use darter_tracker::TaskId;
@@ -25,7 +25,8 @@ const FORMER_CREDENTIALS: [&str; 6] = [
     "x-goog-api-client",
 ];
 
-/// Returns the earlier name of a file. The caller has checked that the file may be shared.
+/// Returns the earlier name of a file. The caller may use it only if the file has a current name
+/// too, which shows that the file may be shared.
 pub(super) fn name(
     request: &UpstreamRequest,
     hints: &FileHints,

@@ -1,8 +1,9 @@
 //! Decides which file requests share a task, by HTTP's rules for shared caches (RFC 9111, 3).
 //!
 //! A *name* here is the hash that identifies a task. A client's description of a file (`FileHints`)
-//! grants no access. Its digest, identifier and filter are all part of the task name, so different
-//! values or a different URL lead to a different task.
+//! grants no access. Whatever the agent uses of it (the digest, the identifier and the client's own
+//! filter) is part of the task name, so different values or a different URL lead to a different
+//! task.
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;
@@ -81,6 +82,8 @@ pub(crate) fn for_version(
         name.add_field(filter.join("&").as_bytes());
     }
     if let Some(digest) = digest {
+        // Only a SHA-256 digest fits into a task ID, where pulls can check the bytes against it. A
+        // SHA-512 digest is only hashed into the name.
         if let Some(claimed_task) = claimed_task(digest, &name.hasher) {
             return Some(claimed_task);
         }
@@ -185,7 +188,7 @@ fn parameter_name(pair: &str) -> &str {
 }
 
 /// Removes the query parameters that `filter` names. With `strips_signature`, it also removes those
-/// of a signature.
+/// of a signature. If there were any, the result has the prefix `signed `, and is no longer a URL.
 pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: bool) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();

@@ -22,8 +22,8 @@ pub(crate) const HEADERS_MAX: usize = 100;
 /// practice.
 pub(crate) const HEADER_BYTES_MAX: usize = 32 * 1024;
 
-/// Whether a connection has sent a head with both a length and a transfer coding. The flag also
-/// affects other requests received in the same read.
+/// Whether a connection has sent a head with both a length and a transfer coding. Valid requests
+/// that arrived in the same read as that head are refused too.
 #[derive(Clone, Default)]
 pub(crate) struct AmbiguousFraming {
     seen: Arc<AtomicBool>,
@@ -124,7 +124,7 @@ fn parse_head(bytes: &[u8], ambiguous: &AmbiguousFraming) -> Option<(usize, Scan
         Ok(httparse::Status::Partial) => return None,
         Err(_) => return Some((bytes.len(), ScanState::Done)),
     };
-    // A `HeaderName` equals its text in any case.
+    // Comparing a `HeaderName` with text ignores upper and lower case.
     let find = |name: HeaderName| request.headers.iter().find(|header| name == header.name);
     let next = match (find(TRANSFER_ENCODING), find(CONTENT_LENGTH)) {
         (Some(_), length) => {
@@ -147,6 +147,7 @@ mod tests {
     use super::*;
 
     const GET: &str = "GET / HTTP/1.1\r\nhost: h\r\n\r\n";
+    /// A head that frames its body twice: by a transfer coding and by a length.
     const TWICE: &str = "POST / HTTP/1.1\r\nTransfer-encoding: x\r\ncontent-LENGTH: y\r\n\r\n";
 
     /// Feeds `text` to a scanner in chunks of `step` bytes and returns its flag.
@@ -183,7 +184,7 @@ mod tests {
             (body, false),
             // The last request on its connection.
             (chunked, false),
-            // The library rejects these.
+            // hyper rejects these.
             (format!("no request\r\n\r\n{TWICE}"), false),
             (
                 format!("POST / HTTP/1.1\r\ncontent-length: +5\r\n\r\n{TWICE}"),
