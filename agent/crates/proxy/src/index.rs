@@ -41,8 +41,8 @@ pub(crate) struct IndexRequest<'a> {
     /// The servers to which the index is known to link.
     pub(crate) hosts: &'a Arc<LinkedHosts>,
     pub(crate) index: &'a Arc<Endpoint>,
-    /// The page that must link to the package's server. It is `None` for a local client, which may
-    /// reach any host, and for a request that is not for a package.
+    /// The page that must link to the package's server. It is `None` for a client that is known to
+    /// be on this machine, which may reach any host, and for a request that is not for a package.
     pub(crate) proof: Option<&'a LinkProof>,
 }
 
@@ -52,7 +52,7 @@ impl Adapter for IndexRequest<'_> {
         client_request: &'a ClientRequest,
     ) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
-            if let Some(proof) = self.pending_proof() {
+            if let Some(proof) = self.link_to_check() {
                 self.check_link(proof).await?;
             }
             if !client_request.is_get() {
@@ -69,6 +69,8 @@ impl Adapter for IndexRequest<'_> {
                 |kind: String| kind.starts_with("text/html") || kind.contains("vnd.pypi.simple");
             let is_page = client_request.url().path().ends_with('/')
                 || list_elements(client_request.headers(), &ACCEPT).any(is_page_type);
+            // A URL with a digest is a package's, and one outside the index's base path is not one
+            // of its pages. Both are served as files.
             if let Some(links) = &client_request.links
                 && is_page
                 && client_request.hints.digest.is_none()
@@ -87,7 +89,8 @@ impl Adapter for IndexRequest<'_> {
     }
 
     /// Redirects the client to a package's own server if that has refused the agent. The client may
-    /// have credentials for that server, but it sends them only there.
+    /// have credentials for that server, but it sends them only there. Those that it has sent to
+    /// the agent are for the index, and were removed (`is_anonymized`).
     fn recover<'a>(
         &'a self,
         client_request: &'a ClientRequest,
@@ -99,7 +102,7 @@ impl Adapter for IndexRequest<'_> {
                 .is_some_and(|status| matches!(status.as_u16(), 401 | 403 | 404));
             if may_need_credentials
                 && client_request.is_anonymized()
-                && self.pending_proof().is_none()
+                && self.link_to_check().is_none()
             {
                 return Ok(Reply {
                     served_from: redirect_bypass(),
@@ -112,9 +115,9 @@ impl Adapter for IndexRequest<'_> {
 }
 
 impl<'a> IndexRequest<'a> {
-    /// Returns the page to check, unless the index is already known to link to the package's
-    /// server.
-    fn pending_proof(&self) -> Option<&'a LinkProof> {
+    /// Returns the package's server and the page that must link to it, unless the index is already
+    /// known to link to the package's server.
+    fn link_to_check(&self) -> Option<&'a LinkProof> {
         self.proof
             .filter(|proof| !self.hosts.contains(&proof.server))
     }
@@ -127,19 +130,22 @@ impl<'a> IndexRequest<'a> {
         retain_headers(headers, |name| !CONDITIONS.contains(name));
         headers.insert(ACCEPT, HeaderValue::from_static(PAGE_TYPES));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+        // No client gets this page, so its links need no origin of the agent. Only a page that is
+        // being rewritten has `ServedFrom::Other`.
         match self.page(request, "").await {
             Ok(reply) if reply.served_from == ServedFrom::Other => {
                 let mut page = Limited::new(reply.response, SEARCHED_BYTES_MAX);
                 // Rewriting the page records the servers that it links to. Its bytes are discarded.
-                while self.pending_proof().is_some() && matches!(page.frame().await, Some(Ok(_))) {}
+                while self.link_to_check().is_some() && matches!(page.frame().await, Some(Ok(_))) {}
             }
-            // The client can retry after these, so they must not look like a final refusal.
+            // The client can retry after an outage or a challenge, so these must not look like a
+            // final refusal.
             Err(failure) if failure.is_outage() || failure.challenge().is_some() => {
                 return Err(failure);
             }
             _ => {}
         }
-        match self.pending_proof() {
+        match self.link_to_check() {
             Some(proof) => Err(Refusal::Forbidden {
                 host: proof.server.clone(),
             }
@@ -154,6 +160,7 @@ impl<'a> IndexRequest<'a> {
         rewrite::request_rewritable(&mut request.headers);
         let forwarder = &self.services.forwarder;
         let upstream = &self.services.upstream;
+        // The last argument of `read` says whether it follows redirects.
         let upstream_response = forwarder.read(&Method::GET, &request, true).await?;
         // The agent lacks any credentials that the client has for another server, and that server
         // may list other packages for those credentials. So the client gets the redirect after all.
@@ -177,6 +184,8 @@ impl<'a> IndexRequest<'a> {
             Some(mut page)
                 if kind.contains("json") || response.status() == StatusCode::NOT_MODIFIED =>
             {
+                // JSON of another media type is no list of files (PEP 691), and may have a
+                // project's description.
                 page.has_user_text = !kind.contains("vnd.pypi.simple");
                 // In `{"files": [{...}]}`, each file lies inside one object and one array.
                 rewrite::entries(response, EntryScanner::json(2), move |file| {

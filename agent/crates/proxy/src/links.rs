@@ -3,8 +3,8 @@
 //!
 //! A client resolves relative URLs against the agent's URL, and the result no longer says which
 //! upstream is meant. Its next request, with its credentials, could then go to a different server.
-//! This module therefore resolves every URL. URLs on the same server are mapped back to the
-//! client's form, others become absolute, and invalid ones are dropped.
+//! This module therefore resolves every URL. URLs on the same server are mapped to paths of the
+//! agent where possible, others become absolute, and invalid ones are dropped.
 
 use darter_upstream::{Upstream, resolve};
 use http::Uri;
@@ -29,7 +29,7 @@ pub(crate) struct LinkMap {
     pub(crate) prefix: String,
     /// The path on the server below which URLs can be mapped.
     pub(crate) base_path: String,
-    /// The registry as the client named it.
+    /// The registry as the client named it in the `ns` parameter. Mapped URLs repeat it.
     pub(crate) namespace: Option<String>,
 }
 

@@ -74,8 +74,8 @@ pub enum ListenerKind {
     Mirror(Server),
     /// Serves only the endpoints and S3, for programs that an environment variable points here.
     Endpoints,
-    /// Serves only local clients that name their server, for an agent in pass-through mode, which
-    /// has no usable configuration and only forwards requests.
+    /// Serves only local clients that use the agent as an HTTP proxy. It is for an agent in
+    /// pass-through mode, which has no usable configuration and only forwards requests.
     PassThrough,
 }
 
@@ -174,8 +174,9 @@ impl Proxy {
 
     /// Serves shared repositories from `images`. The nodes serve the images of such a repository
     /// even if the registry lacks them. The proxy also downloads the missing blobs of the images
-    /// that `images` keeps. This also loads the outages that the previous agent has saved for a
-    /// *hot restart*, in which a running agent is replaced by its *successor*.
+    /// that `images` keeps. This also lets other members confirm outages, and loads the outages
+    /// that the previous agent has saved for a *hot restart*, in which a running agent is replaced
+    /// by its *successor*.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
         let monitor = &self.pipeline.services().monitor;
@@ -275,16 +276,16 @@ impl Proxy {
     pub fn serve(
         self: Arc<Self>,
         listener: TcpListener,
-        port: ListenerKind,
+        kind: ListenerKind,
         stop: CancellationToken,
     ) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // The properties that all connections of this listener share.
-            let port = Inbound {
+            let listener_inbound = Inbound {
                 is_tls: self.tls.is_some(),
-                endpoints_only: matches!(port, ListenerKind::Endpoints),
-                passes_through: matches!(port, ListenerKind::PassThrough),
-                remote: match port {
+                endpoints_only: matches!(kind, ListenerKind::Endpoints),
+                passes_through: matches!(kind, ListenerKind::PassThrough),
+                remote: match kind {
                     ListenerKind::Mirror(remote) => api_server(remote).ok(),
                     _ => None,
                 },
@@ -301,11 +302,14 @@ impl Proxy {
                 |stream, client| {
                     let local = is_loopback(client.ip());
                     let inbound = Inbound {
-                        is_trusted_client: local && (on_loopback || port.passes_through),
+                        // A trusted client may reach any host. On a listener that is not on
+                        // loopback, all clients count as remote, except in pass-through mode.
+                        is_trusted_client: local
+                            && (on_loopback || listener_inbound.passes_through),
                         is_local: local,
                         is_at_runtime_address: local || listen_ip == Some(client.ip()),
                         address: stream.get_ref().local_addr().ok(),
-                        ..port.clone()
+                        ..listener_inbound.clone()
                     };
                     let proxy = Arc::clone(&self);
                     let stop = stop.clone();
@@ -415,6 +419,9 @@ impl Proxy {
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
+            // A stopping agent waits for the next request of a client that is transferring content.
+            // Every request of a blob's push counts as content, and so does any response that is
+            // long enough for the swarm (`FILE_BYTES_MIN`).
             transfer.is_content = is_blob && (!is_get || response.status().is_success())
                 || response.status() == StatusCode::PARTIAL_CONTENT
                 || response.size_hint().lower() >= FILE_BYTES_MIN;
@@ -527,6 +534,8 @@ impl Proxy {
                     let item = RequestedItem {
                         host,
                         name: String::new(),
+                        // The agent has seen no request, and counts a failed handshake as the
+                        // failure of a pull of an image.
                         is_image: true,
                         is_unconfigured_host: false,
                     };

@@ -30,7 +30,7 @@ pub(crate) struct NodeIdentity {
 
 /// What a refusal of the node identity means.
 pub(crate) enum RefusalCause {
-    /// Its password may have expired. This is the same request with a new one.
+    /// The identity's password may have expired. This is the same request with a new one.
     OldPassword(Box<UpstreamRequest>),
     /// The registry has refused the identity itself.
     Identity,
@@ -51,7 +51,7 @@ impl NodeIdentity {
     }
 
     /// Makes the agent sign in with the identity. Returns `false`, and leaves the request as it is,
-    /// if the request has credentials of its own or the provider has no password.
+    /// if the request has credentials of its own or the provider yields no password in time.
     pub(crate) async fn sign_in(&self, request: &mut UpstreamRequest) -> bool {
         let mut own_credentials = request.headers.clone();
         keep_credentials(&mut own_credentials);
@@ -75,8 +75,9 @@ impl NodeIdentity {
     /// Finds out why the registry has refused a request that [`Self::sign_in`] has prepared.
     /// Registries refuse an expired password as they do a role without permission.
     pub(crate) async fn explain_refusal(&self, refused: &UpstreamRequest) -> RefusalCause {
-        let own = refused.undelegated();
-        let Some(password) = own.and_then(|mut own| own.headers.remove(AUTHORIZATION)) else {
+        // This form of the request has the refused password in `Authorization`.
+        let plain = refused.undelegated();
+        let Some(password) = plain.and_then(|mut plain| plain.headers.remove(AUTHORIZATION)) else {
             return RefusalCause::Unknown;
         };
         match self.providers.renew(&self.repository, &password).await {

@@ -2,7 +2,8 @@
 //! upstream.
 //!
 //! After a failure before the first byte the upstream serves the request, unless the bytes have
-//! failed their digest check. A later failure closes the connection, so a truncated response never
+//! failed their digest check, or the client resumes a download that may have wrong bytes. A later
+//! failure from which the read cannot recover closes the connection, so a truncated response never
 //! looks like a success.
 
 mod multipart;
@@ -86,6 +87,7 @@ pub(crate) async fn open_with_takeover(
         Err(NotServed::Refused(refusal)) => return Err(refusal.into()),
         Err(NotServed::Miss(reason, detail)) => (reason, detail),
     };
+    // `Uncached` means that the swarm was asked for the bytes, and has failed to deliver them.
     if let (MissReason::Uncached, Some(task)) = (reason, content.task) {
         let what = match content.kind {
             ContentKind::Blob { .. } => "registry for a blob",
@@ -105,6 +107,7 @@ async fn from_swarm(
     content: &Content,
     takeover: Option<Takeover>,
 ) -> Result<Reply, NotServed> {
+    // Content without a grant has the reason for which the upstream must serve it.
     let Grant { length, headers } = content.grant.as_ref().map_err(|reason| *reason)?;
     let request_headers = &content.upstream_request.headers;
     let mut requested = range::requested(request_headers);
@@ -145,6 +148,8 @@ async fn from_swarm(
         takeover: takeover.map(Arc::new),
         ..BlobRequest::whole(task, length, content.upstream_request.clone())
     };
+    // This offset plus the number of bytes sent is taken as the position that the response has
+    // reached in the file. With several ranges, that is only an estimate.
     let start = ranges.last().map_or(0, |range| range.start);
     let body = open_ranges(services, request).await?;
     let mut response = if ranges.len() > 1 {
@@ -181,6 +186,8 @@ pub(crate) async fn open_ranges(
     let takeover = request.takeover.clone();
     let ranges = std::iter::once(&request.range).chain(&request.further);
     let length: u64 = ranges.map(|range| range.end - range.start).sum();
+    // A response for short ranges waits for all its bytes before it starts, so that it need not be
+    // broken off if the file has changed.
     let is_short = request.is_file
         && length <= range::SHORT_BYTES_MAX
         && range::requested(&request.upstream_request.headers).is_short();
@@ -202,6 +209,8 @@ pub(crate) async fn open_ranges(
     if let Ok(Err(error)) = timeout(FIRST_BYTES_TIMEOUT, read_first).await {
         return Err(error);
     }
+    // The caller can no longer forward the request, so from now on the upstream takes over after a
+    // failure.
     if let Some(takeover) = &takeover {
         takeover.follow_failures();
     }
@@ -277,10 +286,14 @@ async fn from_upstream(
     let is_ranged = upstream_request.headers.contains_key(RANGE);
     // The agent removes the client's credentials from a request to a pull-through cache, and
     // `Credentials::Anonymous` marks such a request.
-    let is_cache = upstream_request.auth.credentials == Credentials::Anonymous;
+    let is_pull_through_cache = upstream_request.auth.credentials == Credentials::Anonymous;
+    // `is_confirmed` says whether the upstream has confirmed that it serves this content. If it has
+    // not, wrong bytes may be a sign-in page (see `verify_response`).
     let (follows_redirects, is_confirmed) = match content.kind {
         // Clients that request several ranges of a blob follow no redirect. So the agent refuses
-        // such a request instead of forwarding it, and they retry one range at a time.
+        // such a request instead of forwarding it, and they retry one range at a time. `Unusual`
+        // marks a request that only the upstream can answer, such as a conditional one, and that is
+        // still forwarded.
         ContentKind::Blob { .. }
             if reason != MissReason::Unusual
                 && matches!(
@@ -296,9 +309,10 @@ async fn from_upstream(
             let expects_no_redirect = is_ranged && reason == MissReason::Uncached;
             // The client does not know of the pull-through cache, which may redirect to a sign-in
             // page.
-            (is_cache || expects_no_redirect, is_confirmed)
+            (is_pull_through_cache || expects_no_redirect, is_confirmed)
         }
         ContentKind::File => (false, true),
+        // The agent has described a hub's file to the client as if it had no redirect.
         ContentKind::HubFile => (true, true),
     };
     let response = forwarder
@@ -308,7 +322,10 @@ async fn from_upstream(
     let headers = response.headers();
     // A response of a pull-through cache that names no digest, and is HTML, XML or compressed, is
     // taken for a web page, for example one for signing in.
-    if is_cache && !headers.contains_key(DIGEST) && (is_web_page(headers) || is_encoded(headers)) {
+    if is_pull_through_cache
+        && !headers.contains_key(DIGEST)
+        && (is_web_page(headers) || is_encoded(headers))
+    {
         return Err(UpstreamError::Broken("it is no blob").into());
     }
     match (&content.grant, content_range(response.headers())) {
@@ -325,6 +342,8 @@ async fn from_upstream(
     let is_whole = response.status() == StatusCode::OK && !is_encoded(response.headers());
     match content.digest {
         Some(digest) if is_whole => {
+            // The response's own header for the digest is a confirmation too, unless the URL has a
+            // query, which may change the response.
             let names_digest = upstream_request.url.query().is_none()
                 && response
                     .headers()
@@ -354,8 +373,10 @@ async fn verify_response(
     digest: Digest,
     is_the_blob: bool,
 ) -> Result<Response<ResponseBody>, Failure> {
-    let damaged = content.task.filter(|_| is_the_blob);
+    let task_to_discard = content.task.filter(|_| is_the_blob);
     let guard = content.guard.as_ref();
+    // A guard that counts a digest mismatch (`Poisoned`) as an abort gets a record under its name
+    // too, so that the client cannot resume this download.
     let guard = guard.filter(|guard| (guard.aborts)(&PullError::Poisoned));
     let (head, whole) = response.into_parts();
     let (chunks, length) = body::into_chunks(whole);
@@ -369,7 +390,8 @@ async fn verify_response(
         first => first.ok().flatten(),
     };
     let mut whole = body::streamed(stream::iter(first).chain(chunks), length);
-    for name in damaged.into_iter().chain(guard.map(|guard| guard.name)) {
+    let guard_name = guard.map(|guard| guard.name);
+    for name in task_to_discard.into_iter().chain(guard_name) {
         let blobs = services.blobs.clone();
         whole = body::reporting(whole, move |error, sent_bytes| {
             let evidence = Evidence::sent_before(sent_bytes);

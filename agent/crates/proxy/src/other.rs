@@ -24,7 +24,8 @@ impl Adapter for Passthrough<'_> {
             let miss = is_content.then_some(MissReason::Unusual);
             let outcome = self.services.forwarder.forward(client_request, miss).await;
             // The agent briefly caches its check of a file's URL, with the version that the
-            // upstream had then. The client may now know a newer version, so that check is dropped.
+            // upstream had then. This response may have told the client of a newer version, so that
+            // check is dropped.
             self.services
                 .authorizer
                 .files

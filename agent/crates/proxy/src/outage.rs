@@ -57,7 +57,7 @@ pub(crate) struct RouteInfo {
     /// so its outage is shown to the operator only if the cluster has a stale response for it.
     pub(crate) is_trusted: bool,
     pub(crate) repository: Repository,
-    /// The client, as the grants for outages know it.
+    /// The identity under which the client's grants are recorded for outages.
     pub(crate) identity: OutageIdentity,
     /// The requested tag or branch. Unlike a digest or a commit, it can move to other content.
     pub(crate) mutable_ref: Option<String>,

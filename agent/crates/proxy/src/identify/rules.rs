@@ -2,9 +2,9 @@
 //!
 //! The semantics are those of Dragonfly v1's `proxies`, whose configuration darter imports. Rules
 //! are matched in order, unanchored, against the full URL. The first match wins, and its rewrite
-//! also applies to direct requests. A *direct* request bypasses the swarm. A proxied request that
-//! matches no rule is direct. Without any rules, the swarm serves every blob requested by digest. A
-//! rule can send any file to the swarm.
+//! also applies to direct requests. A *direct* request is one whose rule sets `direct`, and it
+//! bypasses the swarm. So does a proxied request that matches no rule. Without any rules, the swarm
+//! serves every blob requested by digest. A rule can send any file to the swarm.
 
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_config::{HostPattern, HostPort, RuleConfig};
@@ -36,9 +36,11 @@ pub(crate) struct Rules {
 /// The result of matching a URL against the rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RuleDecision<'a> {
-    /// Whether the swarm may serve the URL if it is a blob.
+    /// Whether the swarm may serve the URL if it is a path of a registry's API, such as a blob's or
+    /// a manifest's.
     pub(crate) blobs: bool,
-    /// Whether the swarm may serve the URL if it is any other file. This needs a matching rule.
+    /// Whether the swarm may serve the URL if it is any other file. This needs a matching rule,
+    /// except for a package that a mirror's client asks for.
     pub(crate) files: bool,
     /// Whether the operator explicitly excluded the swarm.
     pub(crate) direct: bool,
@@ -46,7 +48,7 @@ pub(crate) struct RuleDecision<'a> {
     pub(crate) use_https: bool,
     /// The host that replaces the URL's.
     pub(crate) redirect: Option<&'a HostPort>,
-    /// Query parameters that do not identify the file.
+    /// The names of the query parameters that do not identify the file, separated by `&`.
     pub(crate) filter: Option<&'a str>,
 }
 
@@ -90,7 +92,8 @@ impl Rules {
         }
     }
 
-    /// Returns the decision of the first rule that matches `url`.
+    /// Returns the decision of the first rule that matches `url`. Without any rules, the swarm
+    /// serves blobs.
     pub(crate) fn decide(&self, url: &str) -> RuleDecision<'_> {
         if self.rules.is_empty() {
             return RuleDecision::SWARM;
@@ -108,8 +111,9 @@ impl Rules {
         }
     }
 
-    /// Matches a proxied GET. A rule for a repository's blobs also covers its manifests, unless
-    /// another rule matches them. Users who write rules for blobs mean whole images.
+    /// Matches a request of a client that uses the agent as an HTTP proxy. A rule for a
+    /// repository's blobs also covers its manifests, unless another rule matches them. Users who
+    /// write rules for blobs mean whole images.
     pub(crate) fn decide_proxied(&self, url: &Uri) -> RuleDecision<'_> {
         let text = url.to_string();
         match sample_blob_url(url) {
@@ -196,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_rule_about_an_image_keeps_it_from_a_mirror_client() {
+    fn only_a_rule_about_an_image_keeps_a_mirrored_pull_out_of_the_swarm() {
         let blob = format!("blobs/{ANY_BLOB}");
         for (rules, is_shared) in [
             (vec![], true),

@@ -30,6 +30,7 @@ impl Identifier {
         // digest, so that clients which do not speak S3 can share it.
         let is_file =
             inbound.is_preheat || request.hints.is_from_darter_get && !inbound.endpoints_only;
+        // S3 is open to the same clients as the endpoints.
         if !inbound.may_use_endpoints() || is_file {
             return Ok(None);
         }
@@ -44,12 +45,16 @@ impl Identifier {
             return Ok(if is_image { None } else { store });
         }
         // The links of a package index, and those of a mirrored server, may be presigned too. So a
-        // signature in the query does not override another meaning of the path.
+        // signature in the query does not override another meaning of the path. `inbound.remote` is
+        // set on a port that mirrors one registry, and `has_namespace` finds the parameter in which
+        // a mirror's client names its registry.
         let has_other_meaning = is_image
             || has_registries && (inbound.remote.is_some() || has_namespace(uri))
             || has_registries && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
             || self.endpoints.find(uri.path()).is_some();
+        // If the operator or the request has chosen a server to mirror, an unsigned request is for
+        // that server, unless its client is known to speak S3.
         let is_mirrored = has_registries
             && self.mirror.is_named(uri)
             && !is_signed
@@ -87,9 +92,12 @@ impl Identifier {
         let path = uri.path_and_query().map_or("/", |target| target.as_str());
         let url = store.url(path).ok_or(INVALID_PATH)?;
         let is_direct = self.rules.decide_proxied(&url).direct;
+        // A description of the file from `darter get` does not apply to a store's object.
         request.hints = FileHints::default();
         let mut client_request = request.into_client_request(Item::S3, store, url, None)?;
+        // The adapter changes this to `WithRange` when it pulls a range that the client has signed.
         client_request.upstream_request.verbatim = Some(Verbatim::ExceptRange);
+        // The store is in the configuration, or `s3_store_for` would not have returned it.
         client_request.is_trusted = true;
         client_request.bypass = is_direct.then_some(MissReason::Direct);
         Ok(client_request)

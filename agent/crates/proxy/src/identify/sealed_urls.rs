@@ -5,9 +5,9 @@
 //! there without any credentials:
 //! <https://github.com/ollama/ollama/blob/v0.5.7/server/download.go>
 //!
-//! A sealed URL gives those requests the credentials of the first one, for that URL only. The
-//! registry authorizes them like any other request. Only this agent, and the agents that replace
-//! it, have the key.
+//! A sealed URL gives those requests the credentials of the request that got the `Location`, for
+//! that URL only. The registry authorizes them like any other request. Only this agent, and the
+//! agents that replace it, have the key.
 
 use std::time::Duration;
 
@@ -46,6 +46,8 @@ impl SealedUrls {
             return None;
         }
         let path = client_request.requested.path_and_query()?.as_str();
+        // The stored form of the headers also has the credentials with which the agent signs in for
+        // the client.
         let mut credentials = client_request
             .upstream_request
             .stored_headers()

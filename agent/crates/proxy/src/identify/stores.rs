@@ -24,7 +24,8 @@ pub struct S3Stores {
 
 impl S3Stores {
     /// Returns the configured store that a proxied URL refers to. A client writes `http` even for a
-    /// store with TLS, because the agent could not read its requests inside a tunnel.
+    /// store with TLS, because the agent could not read its requests inside a tunnel. A signed
+    /// request for AWS without TLS is refused if `hosts` has entries, but none for its host.
     pub(super) fn store_at(&self, url: &Uri, is_signed: bool) -> Result<Option<Server>, Refusal> {
         let Ok(named) = Server::from_url(url) else {
             return Ok(None);
@@ -52,14 +53,15 @@ impl S3Stores {
     /// Returns whether an absolute URL names the listener itself, or a Kubernetes Service in front
     /// of it.
     pub(super) fn is_agent(&self, url: &Uri, inbound: &Inbound) -> bool {
-        let (Ok(named), Some(own)) = (Server::from_url(url), inbound.address) else {
+        let (Ok(named), Some(listener)) = (Server::from_url(url), inbound.address) else {
             return false;
         };
         let is_listed = self.own_names.iter().any(|pattern| named.matches(pattern));
-        let is_own_host = named.host().parse() == Ok(own.ip().to_canonical())
+        let is_own_host = named.host().parse() == Ok(listener.ip().to_canonical())
             || inbound.is_local && named.host() == "localhost";
-        // A Service may have another port than the listener behind it.
-        (is_own_host || is_listed) && named.port() == own.port()
+        // On the listener for the endpoints, one of `own_names` counts with any port, because a
+        // Service may have another port than the listener behind it.
+        (is_own_host || is_listed) && named.port() == listener.port()
             || is_listed && inbound.endpoints_only
     }
 
@@ -87,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_named_stores_are_reached_and_those_with_tls() {
+    fn only_configured_stores_are_reached_and_listed_hosts_get_tls() {
         let stores = S3Stores {
             default: Some("http://minio.example:9000".parse().unwrap()),
             hosts: ["*.s3.example", "ceph.example:8443"]
@@ -110,9 +112,9 @@ mod tests {
             let store = store.map(|it| it.to_string()).unwrap_or_default();
             assert_eq!(store, expected, "{url}");
         }
-        let overlooked = "http://b.s3.amazonaws.com".parse().unwrap();
-        assert!(stores.store_at(&overlooked, true).is_err());
-        assert!(stores.store_at(&overlooked, false).is_ok());
+        let unlisted = "http://b.s3.amazonaws.com".parse().unwrap();
+        assert!(stores.store_at(&unlisted, true).is_err());
+        assert!(stores.store_at(&unlisted, false).is_ok());
     }
 
     #[test]

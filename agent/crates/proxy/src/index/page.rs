@@ -55,7 +55,8 @@ pub(super) struct IndexPage {
     /// Whether the last tag lies inside an HTML comment, where a `<base>` has no effect.
     is_in_comment: bool,
     /// Whether the page may contain text that an uploader has written, such as a project's
-    /// description. Links in such a page add no server to [`LinkedHosts`].
+    /// description. Links in such a page add no server to [`LinkedHosts`], apart from the index's
+    /// own.
     pub(super) has_user_text: bool,
 }
 
@@ -82,7 +83,8 @@ impl IndexPage {
     }
 
     /// Returns the client's URL for a link, or `None` if the link can stay as it is. A link with
-    /// credentials, or to another host without TLS, does not lead through the agent.
+    /// credentials, or to another host without TLS, does not lead through the agent. `digest` is
+    /// the SHA-256 that the page gives for the link, in hexadecimal.
     fn link(&self, digest: Option<&str>, link: &str) -> Option<String> {
         let url = self.base.join(link).ok()?;
         let digest = digest.and_then(|hex| format!("sha256:{hex}").parse().ok());
@@ -96,6 +98,7 @@ impl IndexPage {
             &url[Position::BeforeHost..Position::AfterPort]
         };
         let has_credentials = !url.username().is_empty() || url.password().is_some();
+        // An uploader's text must not open a new server to remote clients.
         let is_unlisted =
             self.has_user_text && url.origin() != self.index_origin && !self.hosts.contains(server);
         if has_credentials
@@ -144,7 +147,7 @@ impl IndexPage {
         !path.starts_with(FILES) && Some(path) == url.path().strip_prefix(self.index.base_path())
     }
 
-    /// Points the link of an HTML tag at the agent.
+    /// Points the link of an HTML tag at the agent. Returns `None` if the tag stays as it is.
     pub(super) fn rewrite_tag(&mut self, tag: &[u8]) -> Option<Vec<u8>> {
         let tag = std::str::from_utf8(tag).ok()?;
         let is_comment = self.is_in_comment || tag.starts_with("<!--");
@@ -174,7 +177,8 @@ impl IndexPage {
         Some([&tag[..at.start], &link, &tag[at.end..]].concat().into())
     }
 
-    /// Points the link of a file in a JSON page (PEP 691) at the agent.
+    /// Points the link of a file in a JSON page (PEP 691) at the agent. Returns `None` if the entry
+    /// stays as it is.
     pub(super) fn rewrite_file(&self, file: &[u8]) -> Option<Vec<u8>> {
         rewrite::json_entry(file, |file| {
             let digest = file["hashes"]["sha256"].as_str();
@@ -255,16 +259,16 @@ mod tests {
 
     #[test]
     fn a_link_leads_through_the_agent_or_is_absolute() {
-        let own = Some("http://h:1/pypi/files/idx:8080/p/a-1.whl");
+        let rewritten = Some("http://h:1/pypi/files/idx:8080/p/a-1.whl");
         for (redirect, link, expected) in [
-            (None, "/p/a-1.whl", own),
-            (None, "http://idx:8080/p/a-1.whl", own),
-            (None, "../../../p/a-1.whl", own),
+            (None, "/p/a-1.whl", rewritten),
+            (None, "http://idx:8080/p/a-1.whl", rewritten),
+            (None, "../../../p/a-1.whl", rewritten),
             (None, "p/a-1.whl", None),
             (None, "http://other/p/a-1.whl", None),
             (None, "https://user@other/p/a-1.whl", None),
             (None, "//other/a-1.whl", Some("http://other/a-1.whl")),
-            (Some("http://idx:8080/p/"), "a-1.whl", own),
+            (Some("http://idx:8080/p/"), "a-1.whl", rewritten),
             (
                 Some("http://other/pip/simple/a/"),
                 "a-1.whl",

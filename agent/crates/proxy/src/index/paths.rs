@@ -2,8 +2,8 @@
 //! `/pypi/files/[DIGEST/][~PAGE/...]HOST/PATH`.
 //!
 //! The SHA-256 from the index lets a package be shared even if its server sends no usable
-//! validator. A client can put any digest there, so it is only part of the file's task name
-//! (`file::name`).
+//! validator. A client can put any digest there, so the digest alone does not name the file's task.
+//! That name also covers the URL (`file::name`).
 //!
 //! Lock files keep these paths for months, and use them on any node. A client on another machine
 //! may reach a package's server only if the index links to that server, and the node may never have
@@ -67,6 +67,7 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     // another file of the server, which does not have this digest.
     request.hints.digest = package.digest.take();
     request.links.prefix = package.folder();
+    // Every path of the package's server can be mapped to a path below that prefix.
     request.links.base_path = String::new();
     let url = package
         .url(index, request.query)
@@ -74,6 +75,7 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     let page_url = index.upstream_url(&package.page, "")?;
     let mut page = UpstreamRequest::new(page_url, request.headers.clone());
     cookies::select_for_upstream(&mut page.headers, &index.server);
+    // A client that is known to be on this machine may reach any host, and needs no check.
     let proof = if request.is_trusted_client {
         None
     } else {

@@ -44,6 +44,8 @@ pub(super) async fn serve<F>(
     let (io, ambiguous_framing) = inspect_heads(heartbeat.wrap(io));
     let requested = Notify::new();
     let service = service_fn(|mut request: Request<Incoming>| {
+        // The connection has sent a head with both a length and a transfer coding. `framing::check`
+        // refuses a request that has this extension.
         if ambiguous_framing.was_seen() {
             request.extensions_mut().insert(ambiguous_framing.clone());
         }
@@ -68,6 +70,8 @@ pub(super) async fn serve<F>(
                     body.boxed_unsync()
                 });
             }
+            // `framing::closes_connection` has the requests after which no other may follow. A
+            // CONNECT is exempt from `stop`, because its connection becomes the tunnel.
             let is_last = closes_connection || stop.is_cancelled() && !is_connect;
             // After a refused `Expect`, the client may never send its body. Its next request would
             // then be read as that body.

@@ -32,5 +32,5 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// once.
 pub(super) const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// Timeout for closing an idle connection.
+/// How long an HTTP/2 client has to close an idle connection that the agent has shut down.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,14 +13,16 @@ use tracing::Span;
 /// The ID of this process's next request.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-/// Creates the span of a new request. `open` fills in `task`, if the request reads one.
+/// Creates the span of a new request. The module `open` fills in the field `task`, if the request
+/// reads a task.
 pub(super) fn for_request(method: &Method) -> Span {
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
     // A span is shown only if its level is enabled, and `log: warn` must not hide it from warnings.
     tracing::error_span!("request", id, method = %loggable(method), task = tracing::field::Empty)
 }
 
-/// Returns the name of a standard method. A client can send any text of any length as a method.
+/// Returns the name of a common method, or else "other". A client can send any text of any length
+/// as a method.
 fn loggable(method: &Method) -> &str {
     match method.as_str() {
         name @ ("GET" | "HEAD" | "POST" | "PUT" | "PATCH" | "DELETE" | "OPTIONS" | "CONNECT") => {

@@ -81,7 +81,8 @@ struct TransferState {
     generation: u64,
     /// The number of running transfers that began in an earlier generation.
     older_running: usize,
-    /// The end of the last awaited transfer that took long or carried content.
+    /// The end of the last awaited transfer that carried content, or took at least
+    /// [`NEXT_REQUEST_MAX`].
     last_progress_at: Option<Instant>,
     /// The end of the last transfer of any kind.
     last_ended_at: Option<Instant>,
@@ -177,7 +178,8 @@ impl Transfers {
         self.wait_until(|state| state.running.is_empty()).await;
     }
 
-    /// Waits for the jobs that were running at the first call. Later jobs do not count.
+    /// Waits for the jobs that were running at the first call. Jobs that appear within
+    /// `SHORT_REQUESTS_MAX` of that call count too, and later ones do not.
     pub async fn wait_for_current_jobs(&self) {
         self.state.send_modify(|state| {
             state.draining.get_or_insert_with(|| DrainingJobs {

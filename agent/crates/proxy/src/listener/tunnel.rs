@@ -23,15 +23,16 @@ use crate::outcome::Refusal;
 /// much longer, one end has vanished and would hold its slot for ever.
 const TUNNEL_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Idle timeout while the agent is stopping. A silent tunnel may be unused, and must then not delay
+/// Idle timeout while the agent is stopping. An idle tunnel may be unused, and must then not delay
 /// the stop for long. But its client may also be waiting for a registry that is storing a pushed
 /// layer.
 const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Ports that local clients may tunnel to only on hosts that the configuration names: remote
 /// shells, mail, plain HTTP (which needs no tunnel) and Kubernetes control (etcd, API server,
-/// kubelet). Registries do not use them, and the agent runs as another user, so a tunnel could
-/// bypass per-user firewall rules. Local clients can reach all other ports directly anyway.
+/// kubelet). Registries rarely use them, and the agent runs as a different user from its clients,
+/// so a tunnel could bypass per-user firewall rules. Local clients can reach all other ports
+/// directly anyway.
 pub(super) const RESTRICTED_PORTS: [u16; 10] = [22, 23, 25, 80, 465, 587, 2379, 2380, 6443, 10250];
 
 /// Returns the target of a CONNECT.
@@ -55,7 +56,7 @@ pub(super) async fn dial(
 }
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
-/// Returns the number of bytes.
+/// After `stop`, the idle timeout is shorter. Returns the number of bytes in both directions.
 pub(super) async fn relay(
     client: impl Io,
     server: UpstreamStream,

@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep_until};
 use super::limits::CONNECTION_LIMITS;
 use crate::clients::activity::Activity;
 
-/// Completes once the client has read nothing for too long. The timeout is shorter while other
-/// requests wait for one of the `permits`.
+/// Completes once the client has read nothing for too long. The timeout is shorter while all
+/// `permits` are taken. Each HTTP/2 request of any client needs one of them.
 pub(super) async fn wait_for_stall(activity: &Activity, permits: &Semaphore) {
     loop {
         let now = Instant::now();

@@ -25,8 +25,9 @@
 //! cloud role behind the node's credential providers. Its grants also serve clients without a grant
 //! of their own, so a request that depends on it takes the same phases as under `allow`.
 //!
-//! A *route* is one way to the upstream: directly, or through a pull-through cache. [`Route`] has
-//! the rules for a single route, and `darter_swarm::verdict` those for its verdict.
+//! A *route* is one way to the upstream: directly, or through a pull-through cache. The client's
+//! *own* route leads to the server that it has asked for. [`Route`] has the rules for a single
+//! route, and `darter_swarm::verdict` those for its verdict.
 
 #[cfg(test)]
 mod tests;
@@ -80,7 +81,7 @@ pub(crate) enum Event {
     Woken,
     /// The reply to [`Action::Resume`].
     Resumed,
-    /// The result of [`Action::LookUpStale`].
+    /// The result of [`Action::LookUpStale`]: `None` if no candidate has a stale response.
     LookedUp(Option<StaleKind>),
     /// [`Action::ServeStale`] has produced no response.
     StaleUnavailable,
@@ -101,7 +102,8 @@ pub(crate) enum Action {
     /// Reports [`Event::Resumed`] at once. The next decision depends on the upstreams' status
     /// after the preceding `Probe`s.
     Resume,
-    /// Waits for the next event, and reports [`Event::Woken`] at this time at the latest.
+    /// Waits for the next event, and reports [`Event::Woken`] at this time at the latest. `None`
+    /// sets no deadline.
     Wait(Option<Instant>),
     /// Ends the request with an error.
     Fail(FinalError),
@@ -170,7 +172,8 @@ pub(crate) struct Failover {
 }
 
 impl Failover {
-    /// Creates the failover of a request that may also be sent `via` a pull-through cache.
+    /// Creates the failover of a request that may also be sent `via` a pull-through cache. That
+    /// route starts first, unless it is a last resort for when the own route is unreachable.
     pub(crate) fn new(
         own: RouteConfig,
         via: Option<RouteConfig>,
@@ -209,6 +212,8 @@ impl Failover {
                 }
             }
             Event::LookedUp(stale) => {
+                // A challenge or a token cannot be out of date, so waiting for the end of a rate
+                // limit would gain nothing.
                 if stale == Some(StaleKind::SignIn) {
                     for route in &mut self.routes {
                         route.give_up_if_rate_limited(now);
@@ -220,6 +225,7 @@ impl Failover {
             Event::StaleUnavailable => self.enter(Phase::Draining, upstreams, now, &mut actions),
             Event::Woken | Event::Resumed => {}
         }
+        // `Resumed` directly follows an update of the routes, which need not be repeated.
         let mut needs_update = !matches!(event, Event::Resumed);
         // This loop ends because a phase only ever leads to a later one.
         loop {
@@ -258,7 +264,8 @@ impl Failover {
 
     /// Returns the phase that follows the current one, if the current one is over.
     fn next_phase(&self, upstreams: &impl UpstreamView, now: Instant) -> Option<Phase> {
-        let is_settled = || self.have_all_failed(upstreams, now) || self.has_fallback(upstreams);
+        let is_settled =
+            || self.have_all_failed(upstreams, now) || self.has_working_fallback(upstreams);
         match self.phase {
             Phase::Waiting if self.routes.iter().any(Route::is_healthy) => None,
             // The lookup only serves to avoid useless retries, and a known outage needs no retries.
@@ -387,6 +394,8 @@ impl Failover {
 
     fn start_newest_route(&mut self, upstreams: &impl UpstreamView, actions: &mut Vec<Action>) {
         if let Some(route) = self.routes.last() {
+            // Upstreams that were suspect before this request are probed again, because their last
+            // probe may be old.
             let suspicions = route.earlier_suspicions(upstreams);
             actions.extend(suspicions.into_iter().map(Action::Probe));
             self.attempts_under_way += 1;
@@ -400,7 +409,8 @@ impl Failover {
         routes.all(|route| route.has_failed(upstreams, now))
     }
 
-    fn has_fallback(&self, upstreams: &impl UpstreamView) -> bool {
+    /// Returns whether the client has a fallback that responds, and so can resolve its tag there.
+    fn has_working_fallback(&self, upstreams: &impl UpstreamView) -> bool {
         let mut routes = self.routes.iter();
         routes.any(|route| route.has_working_fallback(upstreams))
     }
@@ -429,7 +439,10 @@ impl Failover {
         candidates
     }
 
-    /// Returns whether the attempts that are under way, if any, are not worth waiting for.
+    /// Returns whether the attempts that are under way, if any, are not worth waiting for. A route
+    /// is *abandoned* if it is down and its client, a mirror's, does better to try the registry by
+    /// itself. It is *exhausted* once an attempt on it has failed. A route through a pull-through
+    /// cache that the client does not know of is exhausted only once it is down.
     fn is_drained(&self, upstreams: &impl UpstreamView) -> bool {
         let is_abandoned = |route: &Route| route.reason_to_abandon(upstreams).is_some();
         self.attempts_under_way == 0

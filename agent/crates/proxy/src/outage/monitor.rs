@@ -71,10 +71,11 @@ const HEADERS_INTERVAL: Duration = Duration::from_secs(60);
 const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The shortest time between two rounds of [`UpstreamMonitor::find_outage_extent`] for one host.
-const SCOPE_INTERVAL: Duration = Duration::from_secs(10);
+const EXTENT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An upstream, a repository, a client, and a tag or branch. In place of the tag, `None` stands for
-/// all immutable content of the repository. See [`limit_keys`].
+/// all immutable content of the repository. An empty tag with the repository `Repository::root`
+/// stands for all requests of the client. See [`limit_keys`].
 type LimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
 
 /// The status of an upstream that has been suspect, and the task that probes it.
@@ -99,9 +100,9 @@ pub(crate) struct UpstreamMonitor {
     /// The upstreams that have been probed for their challenge within [`HEADERS_INTERVAL`].
     has_recent_headers: Expiring<ProbeTarget>,
     baseline_probes: BackgroundTasks,
-    /// The hosts about which [`Self::find_outage_extent`] has asked within [`SCOPE_INTERVAL`].
-    has_recent_scope: Expiring<String>,
-    scope_probes: BackgroundTasks,
+    /// The hosts about which [`Self::find_outage_extent`] has asked within [`EXTENT_INTERVAL`].
+    has_recent_extent: Expiring<String>,
+    extent_probes: BackgroundTasks,
 }
 
 impl UpstreamMonitor {
@@ -122,8 +123,8 @@ impl UpstreamMonitor {
             has_baseline: Arc::new(Expiring::new(UPSTREAMS_MAX, BASELINE_INTERVAL)),
             has_recent_headers: Expiring::new(UPSTREAMS_MAX, HEADERS_INTERVAL),
             baseline_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
-            has_recent_scope: Expiring::new(UPSTREAMS_MAX, SCOPE_INTERVAL),
-            scope_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
+            has_recent_extent: Expiring::new(UPSTREAMS_MAX, EXTENT_INTERVAL),
+            extent_probes: BackgroundTasks::new(UPSTREAMS_MAX.get()),
         }
     }
 
@@ -194,6 +195,7 @@ impl UpstreamMonitor {
     /// clearly the upstream's own.
     pub(crate) fn record_probe<B>(&self, target: &ProbeTarget, response: &Response<B>) {
         if is_clearly_from_upstream(response) && self.has_baseline.insert_new(target.clone()) {
+            // `Yes` is the baseline of an upstream whose response has no unexpected status.
             self.prober.set_baseline(target, FactValue::Yes);
         }
     }
@@ -225,13 +227,13 @@ impl UpstreamMonitor {
     /// client was not allowed a stale response. The reply is added to those records. Only the
     /// health checks of `darter status` need the reply, so no client waits for it.
     pub(crate) fn find_outage_extent(&self, route: &RouteInfo, host: String) {
-        if !self.has_recent_scope.insert_new(host.clone()) {
+        if !self.has_recent_extent.insert_new(host.clone()) {
             return;
         }
         let requests = Vec::from_iter(route.needed().map(ProbeTarget::to_member_request));
         let peer_probes = self.peer_probes.get().cloned();
         let metrics = self.metrics.clone();
-        self.scope_probes.spawn(async move {
+        self.extent_probes.spawn(async move {
             let mut is_confirmed = false;
             if let Some(peer_probes) = peer_probes {
                 for request in &requests {
@@ -260,6 +262,7 @@ impl UpstreamMonitor {
                 is_shown: false,
                 asks_members: false,
             });
+            // An inherited outage is shown to the operator whatever `is_shown` says.
             self.update(&target, |status| status.inherited_outage = Some(since));
         }
     }
@@ -273,8 +276,8 @@ impl UpstreamMonitor {
 
     /// Records that the upstream limits the client of this route.
     pub(crate) fn record_limit(&self, route: &RouteInfo, limit: ClientLimit) {
-        let [own, content, everywhere] = limit_keys(route);
-        self.limits.insert(own, limit);
+        let [request, content, everywhere] = limit_keys(route);
+        self.limits.insert(request, limit);
         self.limits.insert(content, limit);
         // Once the client's requests for tags have got no response in two repositories, the limit
         // applies to all requests of the client.
@@ -307,9 +310,9 @@ impl UpstreamView for UpstreamMonitor {
     }
 
     fn earlier_limit(&self, route: &RouteInfo) -> Option<ClientLimit> {
-        let [own, _, everywhere] = limit_keys(route);
+        let [request, _, everywhere] = limit_keys(route);
         self.limits
-            .get(&own)
+            .get(&request)
             .or_else(|| self.limits.get(&everywhere))
     }
 }
@@ -379,6 +382,8 @@ impl ProbeTask {
                     peer_results.clear();
                     next_peer_probe_at = clock::now();
                 }
+                // No request has raised a suspicion within `interest_ttl`. The default status stops
+                // the probes.
                 Some(idle) if idle > interest_ttl => {
                     self.status.send_replace(UpstreamStatus::default());
                 }
