@@ -24,6 +24,7 @@ impl SealKey {
         audience: &str,
         lifetime: Duration,
     ) -> Option<String> {
+        // The default `WallTime` is the Unix epoch.
         let expiry = WallTime::now().plus(lifetime).since(WallTime::default());
         self.encrypt(
             plain_text(headers, expiry.as_secs()),
@@ -73,8 +74,8 @@ impl SealKey {
         while let Some((name, value)) = lines.next().zip(lines.next()) {
             headers.append(HeaderName::try_from(name).ok()?, value.try_into().ok()?);
         }
-        let now = WallTime::default().age().as_secs();
-        (now < u64::from_le_bytes(*expiry)).then_some(headers)
+        let unix_now = WallTime::default().age().as_secs();
+        (unix_now < u64::from_le_bytes(*expiry)).then_some(headers)
     }
 
     fn key(&self) -> Option<LessSafeKey> {
@@ -84,7 +85,7 @@ impl SealKey {
 }
 
 /// Returns the expiry in Unix seconds, followed by each name and each value on a line of its own.
-/// Neither can contain a line break.
+/// A header's name and value cannot contain a line break.
 fn plain_text(headers: &HeaderMap, expiry: u64) -> Vec<u8> {
     let mut text = expiry.to_le_bytes().to_vec();
     for (name, value) in headers {

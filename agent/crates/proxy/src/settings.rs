@@ -1,5 +1,5 @@
 //! The settings of the proxy and of the client for upstreams, and their translation from the
-//! configuration. It makes no decisions of its own.
+//! configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -43,28 +43,30 @@ pub struct ProxySettings {
     pub rules: Vec<RuleConfig>,
     /// The hosts for TLS interception, and its certificate.
     pub hijack: Option<HijackSettings>,
-    /// The trusted registries. If the proxy does not listen on loopback, clients can reach only
-    /// these, the mirrored and intercepted hosts, and the targets of rules.
+    /// The trusted registries. A client that is not known to be on this machine may name only
+    /// these, the mirrored and intercepted hosts, and the hosts to which rules redirect.
     pub registries: Vec<HostPattern>,
     /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
     /// They may be plain file servers, so they are not trusted as registries.
     pub mirror_port_upstreams: Vec<HostPattern>,
-    /// The outage policy. It also decides whether clients fetch their tokens through the agent.
+    /// The outage policy. Under `deny`, clients fetch their tokens from the registry's own token
+    /// service, and not through the agent.
     pub when_registry_down: PerRegistry<WhenRegistryDown>,
     /// How long credentials stay valid for an outage after the upstream has last accepted them.
-    /// This is the setting `login_ttl`.
+    /// This is the setting `login_ttl`. `None` means without a limit for the images that they have
+    /// pulled, and a day for other content.
     pub credentials_ttl: Option<Duration>,
     /// The kubelet's image credential providers, which issue the passwords of the node's cloud role
     /// (the node identity).
     pub credential_providers: Option<Arc<CredentialProviders>>,
-    /// The capacities of the caches of grants.
+    /// The capacities of the caches of grants, and the memory for hashing credentials.
     pub sizes: Sizes,
     /// The cluster's secrets, from which the keys that hash and encrypt credentials are derived.
     /// There is at least one.
     pub secrets: Vec<Redacted<Vec<u8>>>,
     /// The key that encrypts the credentials which clients carry in URLs (`identify::sealed_urls`).
     pub sealed_url_key: [u8; 32],
-    /// Shares the registry's grants for manifests among nodes.
+    /// Shares the registry's grants for manifests among nodes. `None` if `manifest_ttl` is zero.
     pub grants: Option<GrantSharing>,
     /// The admin address, where clients can follow a file's progress.
     pub admin: Option<SocketAddr>,
@@ -110,14 +112,14 @@ fn registries(config: &Config) -> Vec<(HostPort, &RegistryConfig)> {
 #[must_use]
 pub fn upstream(config: &Config) -> UpstreamSettings {
     let mut policies = BTreeMap::<HostPattern, ConnectionPolicy>::new();
-    for (host, policy) in registries(config) {
-        let known = policies.entry(host.into()).or_default();
+    for (host, registry) in registries(config) {
+        let policy = policies.entry(host.into()).or_default();
         // A host's own entry comes first, and an alias fills in only if that entry has set nothing.
-        if *known == ConnectionPolicy::default() {
-            known.insecure_http = policy.insecure_http;
-            known.authorities.clone_from(&policy.authorities);
-            let client = policy.client.as_ref();
-            known.client = client.and_then(|identity| {
+        if *policy == ConnectionPolicy::default() {
+            policy.insecure_http = registry.insecure_http;
+            policy.authorities.clone_from(&registry.authorities);
+            let client = registry.client.as_ref();
+            policy.client = client.and_then(|identity| {
                 ClientCertificate::new(&identity.chain, identity.key.expose())
             });
         }
@@ -192,7 +194,7 @@ fn per_registry<T>(
 /// Returns the proxy's settings.
 ///
 /// # Errors
-/// If a mirrored registry's URL has an invalid host.
+/// If the URL of a mirror port's upstream, or of the S3 store, is invalid.
 pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
     let pair = |identity: &TlsIdentity| CertificatePair {
         chain: identity.chain.clone(),
@@ -237,6 +239,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
             registry.when_registry_down
         }),
         credentials_ttl: config.credentials_ttl,
+        // The agent loads the providers itself, in `app::start`.
         credential_providers: None,
         sizes: config.sizes,
         // Without a cluster secret, nothing that this process stores is useful to another one, so a
@@ -252,6 +255,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
             config.manifest_ttl,
             config.secrets.first().map_or(&[], |secret| secret.expose()),
         ),
+        // The agent replaces this key with one that survives a hot restart, in `app::start`.
         sealed_url_key: rand::random(),
         admin: Some(config.admin.listen),
         drain: config.drain,
@@ -298,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_ttl_beside_via_is_not_that_of_the_cache() {
+    fn a_tag_ttl_applies_to_the_registry_and_not_to_its_pull_through_cache() {
         let config = parse(
             "registries: {docker.io: {via: 'https://cache.example.org:5000', tag_ttl: 1h}}\n",
         )
@@ -440,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn without_proxies_nothing_goes_through_the_swarm_as_in_v1() {
+    fn a_dragonfly_v1_file_without_proxies_sends_nothing_through_the_swarm() {
         for text in [
             "port: 65001",
             "proxies:\n",

@@ -110,8 +110,8 @@ impl ServerIdentity {
         })
     }
 
-    /// Accepts a client's handshake. If `expected` is set, any server name from the client must
-    /// match it.
+    /// Accepts a client's handshake. Inside a tunnel, `expected` is the tunnel's host, and any
+    /// server name from the client must match it.
     pub(super) async fn accept<I: Io>(
         &self,
         io: I,
@@ -148,6 +148,6 @@ pub(super) fn negotiated_http2<I>(stream: &TlsStream<I>) -> bool {
 /// aws-lc gathers entropy from CPU jitter at its first use, which takes about 20 ms of CPU time.
 /// Without this call, the first pull would wait for that at both ends of its first handshake.
 pub(super) fn seed_random_generator() {
-    // The first handshake reports a generator that does not work.
+    // An error is ignored here, because the first handshake would report it.
     let _ = ::aws_lc_rs::rand::fill(&mut [0]);
 }

@@ -81,7 +81,7 @@ impl NodeConfigureArgs {
 /// A value of `--registry`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RegistryChoice {
-    /// Those in the agent's configuration, and all others.
+    /// Every registry, whether or not the agent's configuration names it.
     All,
     /// One registry.
     One(HostPort),
@@ -139,7 +139,8 @@ impl RuntimeKind {
     pub(crate) fn detect(root: &Path) -> Self {
         let has = |path: &str| root.join(path).exists();
         let has_containerd = has("run/containerd/containerd.sock") || has("run/k3s/containerd");
-        // docker runs a containerd of its own, which only a kubelet would use directly.
+        // A host with docker has a running containerd too. That containerd counts as the runtime
+        // only if the host has a kubelet, which would use it directly.
         if has("run/docker.sock") && !has("var/lib/kubelet") {
             Self::Docker
         } else if has("run/crio/crio.sock") {

@@ -1,6 +1,6 @@
-//! Replacements for `print` and `print_error` in tests, whose output the test harness captures.
-//! Otherwise the command's reports would reach the terminal, and read as if a test had changed the
-//! machine's own /etc.
+//! Replacements for `print` and `print_error` in tests. The test harness captures the output of
+//! these, but not that of the originals. The reports of `darter node configure` would otherwise
+//! reach the terminal, and read as if a test had changed the machine's own /etc.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! Finds a proxy through which the runtime reaches its registries. The agent contacts them in the
-//! runtime's place, so it probably needs that proxy too.
+//! Finds a company's outbound HTTP proxy, through which the runtime reaches its registries. The
+//! agent contacts them in the runtime's place, so it probably needs that proxy too.
 
 use super::args::RuntimeKind;
 use super::containerd;
@@ -8,10 +8,12 @@ use super::setup::{CRIO_SERVICE, RuntimeSetup};
 use super::unit::Unit;
 use super::upstream::shown_host;
 
-/// Returns the problem that the agent has if it lacks the runtime's proxy.
+/// Returns a problem if the runtime has such a proxy. This does not check whether the agent has one
+/// too: the agent does that itself before it reports the problem.
 pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
     let service = match setup.args.runtime {
         RuntimeKind::Containerd => {
+            // The name of containerd's systemd unit is taken from the command that restarts it.
             containerd::restart_command(setup).strip_prefix("systemctl restart ")?
         }
         RuntimeKind::Crio => CRIO_SERVICE,

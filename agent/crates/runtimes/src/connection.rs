@@ -3,8 +3,8 @@
 //!
 //! The runtime's files cannot tell: it may not have read them, or may have settings that override
 //! them. So the runtime is told to pull an image that cannot exist, and `observer` reports whether
-//! the runtime's request has arrived at the agent. The files only supply the likely cause if it has
-//! not.
+//! the runtime's request has arrived at the agent. If it has not, the files serve to find the
+//! *likely cause* of that failure.
 
 mod api;
 mod observer;
@@ -37,11 +37,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The result of the test.
 #[derive(Debug, Default)]
 pub(super) struct Connection {
-    /// Whether the test has run. If so, `problems` has all steps that remain.
+    /// Whether the test has run. If so, the remedies in `problems` are all that the operator still
+    /// has to do to connect the runtime.
     pub(super) is_tested: bool,
     /// Whether the test was left out, because nothing could report the runtime's requests.
     pub(super) is_unobserved: bool,
-    /// The registries that are connected, or the reason for which the test was left out.
+    /// A line for the operator. It names the connected registries, or says why nothing could report
+    /// the runtime's requests.
     pub(super) summary: Option<String>,
     /// The registries that are not connected yet, by likely cause.
     pub(super) problems: Vec<Problem>,
@@ -51,7 +53,9 @@ pub(super) struct Connection {
 pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connection {
     let runtime = setup.runtime();
     let hosts = hosts_to_test(setup, plan);
-    let mut pending: Vec<_> = hosts.iter().map(HostPort::image_name_host).collect();
+    let mut unconnected: Vec<_> = hosts.iter().map(HostPort::image_name_host).collect();
+    // Each registry gets the first cause that explains it. `plan.preceded` has the registries for
+    // which the runtime asks another host before the agent.
     let mut causes = [&plan.preceded[..], &plan.likely_causes].concat();
     let mut connection = Connection::default();
     match run(setup, &hosts).await {
@@ -59,8 +63,12 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
             mut seen,
             more_causes,
         }) => {
+            // Such a registry is not connected even if its request has arrived. The other host
+            // lacks the test image, but would serve real ones.
             seen.retain(|name| !plan.preceded.iter().any(|cause| cause.explains(name)));
-            let connected: Vec<_> = pending.extract_if(.., |name| seen.contains(name)).collect();
+            let connected: Vec<_> = unconnected
+                .extract_if(.., |name| seen.contains(name))
+                .collect();
             connection.is_tested = true;
             connection.summary = summary(setup, &connected);
             causes.extend(more_causes);
@@ -78,13 +86,16 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
         }
         Err(Untested::OnlyFiles) => {}
     }
+    // The proof is what the agent must later see to count a registry as connected after all.
+    // containerd's CRI plugin reads its settings only at its start, so earlier requests prove
+    // nothing.
     let proof = if connection.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
         Proof::after_restart(containerd::socket(setup))
     } else {
         Proof::Request
     };
     for (index, cause) in causes.into_iter().enumerate() {
-        let registries: Vec<_> = pending
+        let registries: Vec<_> = unconnected
             .extract_if(.., |name| cause.explains(name))
             .collect();
         if !registries.is_empty() {
@@ -124,9 +135,10 @@ fn untested(setup: &RuntimeSetup<'_>, error: &anyhow::Error) -> Problem {
 
 fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> {
     let mut hosts = setup.registries.clone();
-    // In an image's name, a runtime takes a host without a dot or a port for a user of Docker Hub,
-    // unless it is `localhost`. So no image can name such a host.
+    // In an image's name, a runtime reads a host without a dot or a port as a user name at Docker
+    // Hub, unless it is `localhost`. So no image can name such a host.
     hosts.retain(|host| registry_name(host).contains(['.', ':']) || host.host == "localhost");
+    // One made-up host stands for all registries that `setup.registries` does not list.
     if setup.covers_all && !plan.skips_unnamed {
         hosts.push(unnamed_test_host());
     }
@@ -155,11 +167,11 @@ enum Untested {
 
 async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Untested> {
     let api = RuntimeApi::find(setup);
-    let needs_runtime = setup.root.is_host() && setup.runtime() != Runtime::Podman;
-    if !api.exists() && !needs_runtime {
+    let must_be_running = setup.root.is_host() && setup.runtime() != Runtime::Podman;
+    if !api.exists() && !must_be_running {
         return Err(Untested::OnlyFiles);
     }
-    let unobserved = |error| {
+    let observer_error = |error| {
         if setup.is_in_pod {
             Untested::Unobservable(error)
         } else {
@@ -167,7 +179,7 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
         }
     };
     let docker_info = api.check().await.map_err(Untested::Failed)?;
-    let observer = Observer::start(setup).await.map_err(unobserved)?;
+    let observer = Observer::start(setup).await.map_err(observer_error)?;
     let mut pulls = JoinSet::new();
     for host in hosts {
         let repository = format!("{}/{TEST_REPOSITORY}", registry_name(host));
@@ -177,7 +189,7 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
     let seen = loop {
         sleep(POLL_INTERVAL).await;
         while pulls.try_join_next().is_some() {}
-        let seen = observer.registries().await.map_err(unobserved)?;
+        let seen = observer.registries().await.map_err(observer_error)?;
         let has_all = hosts
             .iter()
             .all(|host| seen.contains(&host.image_name_host()));
@@ -212,7 +224,7 @@ fn summary(setup: &RuntimeSetup<'_>, connected: &[String]) -> Option<String> {
     Some(format!("{runtime} now pulls through darter from {names}"))
 }
 
-/// Returns the likely cause for a registry whose settings look right.
+/// Returns the likely cause for a registry that is not connected, although its settings look right.
 fn usual_cause(setup: &RuntimeSetup<'_>) -> Problem {
     let (cause, remedy) = match setup.runtime() {
         Runtime::Containerd => (

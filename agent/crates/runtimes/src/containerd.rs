@@ -43,6 +43,7 @@ const MICROK8S: &str = "/var/snap/microk8s/current/args";
 
 /// Plans the files for containerd.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
+    // Talos and Bottlerocket generate containerd's files, so those are only checked.
     if let Some(plan) = managed::plan(setup) {
         return Ok(plan);
     }
@@ -101,7 +102,7 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
     let mut registries = setup.registries.clone();
     if matches!(kind, ContainerdFlavour::K3s | ContainerdFlavour::Rke2) {
         // `registries.yaml` cannot pass credentials to the agent. So registries with credentials
-        // get a `hosts.toml` below, and `rancher` plans the others.
+        // get a `hosts.toml` below, and `rancher` puts the others into `registries.yaml`.
         let has_credentials = |host: &HostPort| {
             !lookup.folders.is_empty()
                 && lookup
@@ -125,17 +126,18 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
             plan.add_or_refuse(setup, host, |plan| add(setup, &lookup, host, plan));
         }
         if setup.covers_all {
-            let images = if setup.registries.is_empty() {
+            let label = if setup.registries.is_empty() {
                 ALL_REGISTRIES
             } else {
                 UNNAMED_REGISTRIES
             };
-            plan.add_or_refuse(setup, images, |plan| unnamed::plan(setup, &lookup, plan));
+            plan.add_or_refuse(setup, label, |plan| unnamed::plan(setup, &lookup, plan));
         }
     }
     plan.notes
         .extend(rancher::regeneration_warnings(kind, &plan.files));
     snapshotter::check(root, &settings, &mut plan);
+    // The plan also notes the certificates that containerd has for registries.
     plan.tls.add_hosts(root, &lookup.folders, &setup.registries);
     for (host, tls) in settings.tls() {
         plan.tls.add_settings(host, |key| tls.get(key)?.as_str());
@@ -153,15 +155,17 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
 /// is told to set it.
 fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     let mut files = setup.root.list(Path::new(K0S_DROP_INS), "toml")?;
-    // Later files take precedence. The main file comes first, then the drop-ins in reverse order of
-    // their names.
+    // `ContainerdSettings::read` lets later files take precedence. So any drop-in overrides the
+    // main file, and the drop-in whose name sorts first overrides the others.
     files.push(K0S.into());
     files.reverse();
     let settings = ContainerdSettings::read(&setup.root, &files)?;
     if settings.config_path().is_some() {
         return Ok((HostsLookup::from_settings(&settings)?, settings));
     }
-    settings.check_hosts_allowed(true)?;
+    let config_path_to_be_set = true;
+    settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
+    // `setup.version` is containerd's release, and `version` is that of its configuration's format.
     let (version, plugin) = match setup.version {
         Some((..=1, ..)) => (2, PLUGIN_V2),
         _ => (3, PLUGIN_V3),

@@ -4,9 +4,9 @@
 //! the agent. `registry_mirror.remote` uses the proxy's port, and each of
 //! `registry_mirror.listeners` has its own.
 //!
-//! They send a mirror no credentials of its registry. So for `hijack.hosts`, the hosts whose TLS it
-//! intercepts, the agent also becomes CRI-O's proxy, and then gets each pod's pull secret with its
-//! requests.
+//! These clients do not send a registry's credentials to its mirror. So the agent can also become
+//! CRI-O's proxy for `hijack.hosts`, the hosts whose TLS the agent intercepts. It then gets each
+//! pod's pull secret with CRI-O's requests.
 //!
 //! The format is described in containers-registries.conf(5):
 //! <https://github.com/containers/image/blob/05d705ce05d5caefb91dd221ed3671147393406e/docs/containers-registries.conf.5.md>
@@ -47,7 +47,7 @@ const DROP_IN_FOLDERS: [&str; 4] = [
     "/etc/containers/registries.rootful.conf.d",
 ];
 
-/// The drop-in that this command writes.
+/// The drop-in that `darter node configure` writes.
 const DROP_IN: &str = "/etc/containers/registries.conf.d/10-darter.conf";
 /// The directory in which CRI-O and podman look for the certificates of each registry.
 const CERTS: &str = proxy::CRIO_CERTS;
@@ -112,11 +112,12 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     let files = files(root)?;
     let mut entries = Vec::new();
-    let mut used = Vec::new();
+    let mut used_mirrors = Vec::new();
     for host in &setup.registries {
         let mirror = available
             .iter()
             .find(|mirror| same_registry(&mirror.registry, host));
+        // A registry that reaches the agent through the proxy needs no mirror port.
         if mirror.is_none() && setup.uses_proxy() && proxy::is_intercepted(&setup.config, host) {
             continue;
         }
@@ -125,17 +126,17 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                 mirror.ok_or_else(|| missing_mirror(&setup.config, std::slice::from_ref(host)))?;
             let name = registry_name(host);
             let address = mirror.address.to_string();
-            let mut is_configured = false;
+            let mut has_entry_with_agent = false;
             for (file, document) in &files {
                 if let Some(first) = first_mirror_in(setup, file, document, mirror)? {
-                    is_configured = true;
+                    has_entry_with_agent = true;
                     if first != address {
                         plan.add_preceded(Some(host), file, &first);
                     }
                 }
             }
             match rules::find(&files, &name) {
-                _ if is_configured => {}
+                _ if has_entry_with_agent => {}
                 None => {
                     let insecure = if mirror.is_plain_http {
                         "insecure = true\n"
@@ -159,7 +160,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     return Ok(());
                 }
             }
-            used.push(mirror);
+            used_mirrors.push(mirror);
             if let Some(cert) = setup.tls_cert() {
                 let path = Path::new(CERTS).join(address).join(CERT_FILE);
                 plan.files
@@ -170,7 +171,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     plan.tls
         .add_directories(root, &[CERTS.into(), docker::CERTS.into()]);
-    plan.files.extend(signatures::plan(root, &used)?);
+    plan.files.extend(signatures::plan(root, &used_mirrors)?);
     // An existing drop-in is rewritten even without entries, so that those of an earlier run
     // disappear.
     let has_drop_in = root
@@ -293,7 +294,7 @@ fn missing_mirror(config: &Config, hosts: &[HostPort]) -> Problem {
     Problem::new(format!("{cause} {}", names.join(", ")), remedy)
 }
 
-/// Returns the mirror entry for the agent. `insecure` allows plain HTTP.
+/// Returns the mirror entry for the agent. Its key `insecure` lets the runtime use plain HTTP.
 fn entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
     let insecure = if setup.tls_cert().is_none() {
         "insecure = true\n"
@@ -306,11 +307,12 @@ fn entry(setup: &RuntimeSetup<'_>, mirror: &CrioMirror) -> String {
     )
 }
 
-/// Returns the registry's first mirror, if another file lists the agent among its mirrors.
+/// Returns the registry's first mirror, if `file` lists the agent among that registry's mirrors.
 ///
 /// # Errors
 /// Fails if the file configures the registry without the agent. With two entries, one would be
-/// ignored entirely.
+/// ignored entirely. Also fails if the file has version 1 of the format, or lists its registries
+/// inline.
 fn first_mirror_in(
     setup: &RuntimeSetup<'_>,
     file: &Path,
@@ -356,11 +358,11 @@ fn first_mirror_in(
 /// images. The setting `via` makes the agent fetch from that host instead of the registry.
 fn via_advice(setup: &RuntimeSetup<'_>, mirror: &CrioMirror, first: Option<&String>) -> String {
     let registry = registry_name(&mirror.registry);
-    let via =
+    let has_via =
         setup.config.registries.iter().any(|(host, settings)| {
             same_registry(host, &mirror.registry) && settings.via.is_some()
         });
-    let Some(first) = first.filter(|first| **first != registry && !via) else {
+    let Some(first) = first.filter(|first| **first != registry && !has_via) else {
         return String::new();
     };
     let (host, path) = first

@@ -74,14 +74,15 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             trust(root, &name, config, &certificate, &mut plan)?;
         }
     }
+    // The plan also notes the certificates that docker has for registries.
     plan.tls.add_directories(root, &[CERTS.into()]);
     plan.tls.add_hosts(root, &[CERTS.into()], &registries);
     Ok(plan)
 }
 
 /// Returns the registries and networks that docker may reach over plain HTTP, where `HTTPS_PROXY`
-/// does not apply. Hosts that bypass the agent are excluded. So are intercepted hosts, because
-/// docker tries TLS first.
+/// does not apply. Loopback hosts and those in `no_proxy` are excluded, because they bypass the
+/// agent. So are intercepted hosts, because docker tries TLS first.
 pub(super) fn plain_http_registries(
     root: &FsRoot,
     config: &Config,
@@ -109,13 +110,13 @@ pub(super) fn plain_http_registries(
             || entry.starts_with("localhost")
             || entry.starts_with("::1")
             || entry.starts_with("[::1]");
-        let bypassed = |host: HostPort| {
+        let is_excluded = |host: HostPort| {
             is_intercepted(config, &host)
                 || no_proxy
                     .iter()
                     .any(|bypassed| same_registry(bypassed, &host))
         };
-        !is_local && !entry.parse().is_ok_and(bypassed)
+        !is_local && !entry.parse().is_ok_and(is_excluded)
     });
     Ok(plain)
 }
@@ -130,7 +131,8 @@ fn lists_host(listed: &[String], host: &HostPort) -> bool {
 }
 
 /// Returns the registries whose TLS the agent intercepts: those in `registries`, plus Docker Hub if
-/// `hijack.hosts` lists it.
+/// `hijack.hosts` lists it. Fails if `hijack.hosts` lacks one of `registries`, or if docker could
+/// not trust the agent's CA for Docker Hub.
 fn intercepted_registries(
     config: &Config,
     mut registries: Vec<HostPort>,
@@ -189,6 +191,8 @@ fn trust(
     let cert = certs.join(name).join(CERT_FILE);
     plan.files
         .push(DesiredFile::exclusive(&cert, certificate.to_owned()));
+    // The settings are inherited if they come from `_default`, and not from the registry's own
+    // directory.
     let is_inherited = hosts.shadowed().is_some();
     // containerd's lookup prefers a directory named `HOST_PORT_`, so that one needs the CA too.
     if hosts.folder != certs.join(name) {
@@ -210,6 +214,7 @@ fn trust(
             .split('/')
             .next()
             .and_then(|authority| authority.parse::<HostPort>().ok());
+        // An empty URL stands for the registry itself, which is intercepted.
         url.is_empty() || host.is_some_and(|host| is_intercepted(config, &host))
     };
     if let Some(first) = hosts_in_order(&document)
@@ -232,12 +237,12 @@ fn trust(
     ) {
         add_ca(document.as_table_mut(), &cert);
     }
-    let others = document.get_mut("host").and_then(Item::as_table_mut);
-    for (url, other) in others.into_iter().flat_map(Table::iter_mut) {
-        if let Some(other) = other.as_table_mut()
+    let entries = document.get_mut("host").and_then(Item::as_table_mut);
+    for (url, entry) in entries.into_iter().flat_map(Table::iter_mut) {
+        if let Some(entry) = entry.as_table_mut()
             && is_served_by_agent(url.get())
         {
-            add_ca(other, &cert);
+            add_ca(entry, &cert);
         }
     }
     plan.files
@@ -263,7 +268,8 @@ fn add_ca(host: &mut Table, cert: &str) {
 }
 
 /// Returns the lines of the drop-in that send docker's plain HTTP requests through the agent.
-/// `plain` is the result of [`plain_http_registries`].
+/// `plain` is the result of [`plain_http_registries`]. If docker has another HTTP proxy, there are
+/// no lines, and `plan` notes that proxy as the likely cause if those registries bypass the agent.
 fn http_proxy_lines(
     setup: &RuntimeSetup<'_>,
     unit: &Unit,
@@ -326,6 +332,7 @@ pub(super) fn likely_causes(setup: &RuntimeSetup<'_>, info: &Value) -> Vec<Likel
         "docker's environment",
         no_proxy,
     ));
+    // The registries that are not intercepted use plain HTTP, and so depend on `HTTP_PROXY`.
     if info["HttpProxy"] != agent_url {
         let mut plain = setup.registries.clone();
         plain.retain(|host| !is_intercepted(&setup.config, host));

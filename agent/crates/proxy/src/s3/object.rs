@@ -103,8 +103,9 @@ impl ObjectVersion {
         list_elements(&self.headers, &ENCRYPTION).any(|method| method.starts_with("aws:kms"))
     }
 
-    /// Returns whether other members may use this description. Each node must see for itself that
-    /// the signer may use a KMS key.
+    /// Returns whether other members may use this description. They have no use for that of a short
+    /// object, which the swarm does not serve. Each node must see for itself that the signer may
+    /// use a KMS key.
     pub(super) fn may_be_shared_with_members(&self) -> bool {
         self.length >= FILE_BYTES_MIN && !self.needs_kms()
     }
@@ -148,26 +149,28 @@ impl ObjectVersion {
 /// after a successful response to the same signer, because some stores check conditions before
 /// permissions.
 pub(super) struct KnownObjects {
-    plain: Expiring<blake3::Hash, ObjectVersion>,
+    without_kms: Expiring<blake3::Hash, ObjectVersion>,
     under_kms: Expiring<blake3::Hash, ObjectVersion>,
 }
 
 impl KnownObjects {
     pub(super) fn new() -> Self {
         Self {
-            plain: Expiring::new(OBJECTS_MAX, LIFETIME),
+            without_kms: Expiring::new(OBJECTS_MAX, LIFETIME),
             under_kms: Expiring::new(OBJECTS_MAX, KMS_LIFETIME),
         }
     }
 
     pub(super) fn get(&self, request: &UpstreamRequest, signer: &str) -> Option<ObjectVersion> {
         let key = key(request, signer);
-        self.plain.get(&key).or_else(|| self.under_kms.get(&key))
+        self.without_kms
+            .get(&key)
+            .or_else(|| self.under_kms.get(&key))
     }
 
     pub(super) fn remove(&self, request: &UpstreamRequest, signer: &str) {
         let key = key(request, signer);
-        self.plain.remove(&key);
+        self.without_kms.remove(&key);
         self.under_kms.remove(&key);
     }
 
@@ -179,7 +182,7 @@ impl KnownObjects {
         let table = if object.needs_kms() {
             &self.under_kms
         } else {
-            &self.plain
+            &self.without_kms
         };
         table.insert(key(request, signer), object);
     }
@@ -202,6 +205,7 @@ fn validator<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a Header
     headers.get(name).filter(|value| *value != "null")
 }
 
+/// Returns the key under which the description of the requested object is kept for `signer`.
 fn key(request: &UpstreamRequest, signer: &str) -> blake3::Hash {
     let mut key = hasher("darter: an S3 object for one signer", &request.url);
     add(&mut key, Some(signer));

@@ -13,18 +13,22 @@ use darter_common::table::LruTable;
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The limit on the queues. Beyond it, the least recently seen signer gets a new queue.
+/// The limit on the queues. Beyond it, the queue of the least recently seen signer is forgotten,
+/// and that signer's next range starts a new one.
 const SIGNERS_MAX: usize = 256;
 
 /// The ranges of one signer that are pulled at a time: 128 MiB at the client's default size.
 const SIGNER_SLOTS: usize = 16;
 
-/// The ranges of all signers that are pulled at a time, not counting the first of each signer. With
-/// temporary credentials, every process is a signer of its own.
+/// The ranges of all signers that are pulled at a time, not counting one range per signer. The
+/// limit per signer is not enough, because with temporary credentials every process is a signer of
+/// its own.
 const NODE_SLOTS: usize = 3 * SIGNER_SLOTS;
 
-/// How long a range keeps its slot, so that a client that stops reading blocks nobody for long.
-/// The last of 256 ranges then waits 150 s at most, which the heartbeats cover.
+/// The longest time that a range keeps its slot, so that a client that stops reading blocks nobody
+/// for long. The range itself goes on without the slot. If one signer has all 256 ranges that a
+/// node serves at a time (`s3::RANGES_MAX`), the last one waits 150 s at most, which the heartbeats
+/// cover.
 const SLOT_TTL: Duration = Duration::from_secs(10);
 
 pub(super) struct RangeQueues {
@@ -45,9 +49,9 @@ impl RangeQueues {
         let empty = || Arc::new(Semaphore::new(SIGNER_SLOTS));
         let queue = self.signers.get_or_insert(signer.to_owned(), empty);
         let signer_slot = queue.clone().acquire_owned().await;
-        // A signer's first range needs no slot of the node, so other signers cannot block it.
-        let is_first = queue.available_permits() == SIGNER_SLOTS - 1;
-        let node_slot = if is_first {
+        // A signer's only range needs no slot of the node, so other signers cannot block it.
+        let is_only_range = queue.available_permits() == SIGNER_SLOTS - 1;
+        let node_slot = if is_only_range {
             None
         } else {
             Some(self.node.clone().acquire_owned().await)

@@ -24,16 +24,19 @@ const URL_SIGNATURES: [&str; 3] = ["X-Amz-Signature", "Signature", "X-Goog-Signa
 /// A request's signature. The default is that of an anonymous client.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Signature<'a> {
-    /// The access key and its scope, if they are in a header.
+    /// The access key and its scope, if they are in a header. It is empty for a presigned URL and
+    /// for an anonymous client.
     pub(super) signer: &'a str,
     /// Whether the agent must leave `Range` as it is.
     pub(super) covers_range: bool,
-    /// The time from which the store rejects the signature.
+    /// The time from which the store rejects the signature. `None` for an anonymous client.
     pub(super) expiry: Option<SystemTime>,
 }
 
 impl<'a> Signature<'a> {
-    /// Returns `None` if the signature is malformed, or if a store could read it differently.
+    /// Returns `None` if the signature is malformed, if a store could read it differently, or if it
+    /// is of an unsupported kind: a header of version 2, a presigned URL that covers `Range`, or a
+    /// presigned URL of Google's version 4.
     pub(super) fn parse(url: &Uri, headers: &'a HeaderMap) -> Option<Self> {
         let mut authorizations = headers.get_all(AUTHORIZATION).iter();
         let is_presigned = URL_SIGNATURES
@@ -122,7 +125,7 @@ fn has_range(signed_headers: &str) -> bool {
 
 fn parameter(url: &Uri, name: &str) -> Option<String> {
     let mut parameters = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
-    parameters.find_map(|(own, value)| (own == name).then(|| value.into_owned()))
+    parameters.find_map(|(key, value)| (key == name).then(|| value.into_owned()))
 }
 
 /// Parses a date such as `20260131T120000Z`, or an HTTP date.

@@ -56,7 +56,7 @@ impl fmt::Display for CriOff {
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeApi {
     runtime: Runtime,
-    /// The runtime's socket, or podman's program. `None` if it does not exist.
+    /// The runtime's socket, or podman's program. `None` if it does not exist or must not be used.
     path: Option<PathBuf>,
 }
 
@@ -67,12 +67,12 @@ impl RuntimeApi {
         let path = match runtime {
             Runtime::Containerd => Some(containerd::socket(setup)),
             Runtime::Docker => {
-                let named = std::env::var("DOCKER_HOST").unwrap_or_default();
+                let docker_host = std::env::var("DOCKER_HOST").unwrap_or_default();
                 // systemd listens on the default socket even while docker is stopped. A connection
                 // would start docker and its containers, so the socket is used only if docker has a
                 // PID file.
                 let default = locate(DOCKER_PID_FILE).exists().then_some(DOCKER_SOCKET);
-                named.strip_prefix("unix://").or(default).map(locate)
+                docker_host.strip_prefix("unix://").or(default).map(locate)
             }
             Runtime::Crio => Some(locate(crio::SOCKET)),
             Runtime::Podman if setup.root.is_host() => installed("podman"),
@@ -104,6 +104,7 @@ impl RuntimeApi {
             }
             while let Err(error) = cri::check(path).await {
                 match error.kind() {
+                    // A runtime that is still starting fails with this kind of error.
                     ErrorKind::Other => sleep(READY_POLL_INTERVAL).await,
                     ErrorKind::Unsupported => bail!(CriOff),
                     _ => return Err(error.into()),

@@ -40,12 +40,14 @@ type Registries = Arc<Mutex<BTreeSet<String>>>;
 pub(super) struct Observer {
     runtime: Runtime,
     started_at: SystemTime,
-    /// `None` if this process listens on all ports itself.
+    /// The client for the agent's admin port. `None` if this process listens on all of the watched
+    /// ports itself.
     agent: Option<AdminArgs>,
     /// The registries whose requests have arrived at `_listeners`.
     heard: Registries,
     _listeners: JoinSet<()>,
-    /// A client for each of CRI-O's mirrors.
+    /// A client for each port on which the agent is a mirror for CRI-O or podman. `finish` uses
+    /// them.
     mirrors: Vec<RegistryClient>,
 }
 
@@ -62,6 +64,7 @@ impl Observer {
             .iter()
             .map(|mirror| (mirror.address, Some(mirror.registry.clone())))
             .collect();
+        // Without such mirrors, the runtime uses the proxy's port, which is for any registry.
         if ports.is_empty() {
             ports.push((setup.proxy_address(), None));
         }
@@ -86,6 +89,7 @@ impl Observer {
             heard,
             _listeners: listeners,
         };
+        // This fails if the agent is needed, but cannot report requests.
         observer.registries().await?;
         Ok(observer)
     }

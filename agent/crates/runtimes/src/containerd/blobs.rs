@@ -15,7 +15,7 @@ const AGENT_UNIT_FILES: [&str; 3] = [
     "/usr/lib/systemd/system/darter.service",
 ];
 
-/// The drop-in for the agent's unit that this command writes.
+/// The drop-in for the agent's unit that `darter node configure` writes.
 const DROP_IN: &str = "/etc/systemd/system/darter.service.d/containerd-blobs.conf";
 
 /// The blobs, below containerd's root directory.
@@ -27,8 +27,8 @@ const MOUNT: &str = "/run/containerd-blobs";
 /// The environment variable for the key `cache.runtime_blobs`.
 const BLOBS_VARIABLE: &str = "DARTER_CACHE_RUNTIME_BLOBS";
 
-/// Adds the unit's drop-in, unless there is no unit, `--no-runtime-blobs` is given, or the operator
-/// has already set `cache.runtime_blobs`.
+/// Adds the unit's drop-in, unless there is no unit, `--no-runtime-blobs` is given, the operator
+/// has already set `cache.runtime_blobs`, or containerd's root cannot be written into a unit file.
 pub(super) fn plan(
     setup: &RuntimeSetup<'_>,
     kind: ContainerdFlavour,
@@ -48,6 +48,7 @@ pub(super) fn plan(
     {
         return Ok(());
     }
+    // The operator may also have set the key by its variable, in the unit or in another drop-in.
     units.extend(root.list(&drop_in.with_file_name(""), "conf")?);
     for file in units.iter().filter(|file| *file != drop_in) {
         if root.locate(file).is_file()

@@ -27,6 +27,7 @@ const HEADER: &str = "Authorization";
 pub(super) struct NodeCredentials {
     /// The Basic `Authorization` for each host, in the order of the files.
     credentials: Vec<(HostPort, HeaderValue)>,
+    /// `None` only in the default value, which has no credentials.
     sealer: Option<PasswordSealer>,
 }
 
@@ -48,8 +49,8 @@ impl NodeCredentials {
             .filter_map(|(key, credentials)| {
                 let name = key.split_once("://").map_or(key, |(_, rest)| rest);
                 let host: HostPort = name.split('/').next()?.parse().ok()?;
-                // containerd looks credentials up by the host that it contacts, so Docker Hub's
-                // other names never match.
+                // containerd looks credentials up by the host that it contacts, so for Docker Hub
+                // only `DOCKER_HUB_API_HOST` matches.
                 let is_used =
                     registry_name(&host) != DOCKER_HUB_NAME || host.host == DOCKER_HUB_API_HOST;
                 is_used.then_some((host, basic_header(credentials)?))
@@ -87,7 +88,7 @@ impl NodeCredentials {
     }
 
     /// Returns the sealed `Authorization` header for a registry's images, if the node has
-    /// credentials for them.
+    /// credentials for them. Fails if there is no cluster secret to seal the credentials with.
     pub(super) fn sealed(
         &self,
         registry: &HostPort,
@@ -133,11 +134,11 @@ fn basic_header(credentials: &Item) -> Option<HeaderValue> {
 
 /// Sets or removes the sealed credentials in the agent's entry, unless the operator has put an
 /// `Authorization` header there. Returns whether the entry now holds the credentials.
-pub(super) fn set(agent: &mut Table, credentials: Option<&str>) -> bool {
-    if credentials.is_some() && !agent.contains_key("header") {
-        agent.insert("header", value(InlineTable::new()));
+pub(super) fn set(entry: &mut Table, credentials: Option<&str>) -> bool {
+    if credentials.is_some() && !entry.contains_key("header") {
+        entry.insert("header", value(InlineTable::new()));
     }
-    let Some(table) = agent.get_mut("header").and_then(Item::as_table_like_mut) else {
+    let Some(table) = entry.get_mut("header").and_then(Item::as_table_like_mut) else {
         return false;
     };
     let is_sealed = |header: &Item| {

@@ -1,4 +1,5 @@
-//! Tells the agent if containerd never turns to a registry itself.
+//! Lets the agent know when a `hosts.toml` *excludes* its registry, which means that containerd
+//! does not resolve tags at the registry even if all mirrors fail.
 //!
 //! While a pull-through cache is down, the agent normally fails the request for a tag, so that
 //! containerd gets the newest image from the registry. If a `hosts.toml` excludes the registry, the
@@ -11,12 +12,13 @@ use toml_edit::{Array, InlineTable, Item, Table, Value, value};
 
 const HEADER: &str = "Cache-Control";
 
-/// Adds the directive to the agent's entry, or removes it. The operator's own directives stay.
-pub(super) fn set(agent: &mut Table, excludes_registry: bool) {
-    if excludes_registry && !agent.contains_key("header") {
-        agent.insert("header", value(InlineTable::new()));
+/// Adds the directive to the agent's entry if the file excludes the registry, and otherwise removes
+/// it. The operator's own directives stay.
+pub(super) fn set(entry: &mut Table, excludes_registry: bool) {
+    if excludes_registry && !entry.contains_key("header") {
+        entry.insert("header", value(InlineTable::new()));
     }
-    let Some(headers) = agent.get_mut("header").and_then(Item::as_table_like_mut) else {
+    let Some(headers) = entry.get_mut("header").and_then(Item::as_table_like_mut) else {
         return;
     };
     // A header has a string, or a list of them.

@@ -13,20 +13,20 @@ use crate::root::FsRoot;
 
 /// Fails if a link in `folders` joins the settings of `host` and those of another registry.
 pub(super) fn check(root: &FsRoot, folders: &[PathBuf], host: &HostPort) -> anyhow::Result<()> {
-    let mut own = Vec::new();
+    let mut of_host = Vec::new();
     let mut others = Vec::new();
     for folder in folders {
         for entry in root.entries(folder)? {
             let file = root.resolved(&entry.join(HOSTS_FILE));
-            let settings = file.parent().unwrap_or(&file).to_owned();
+            let target = file.parent().unwrap_or(&file).to_owned();
             if registry(&entry).is_some_and(|named| same_registry(&named, host)) {
-                own.push(settings)
+                of_host.push(target)
             } else {
-                others.push((entry, settings))
+                others.push((entry, target))
             }
         }
     }
-    if let Some((entry, _)) = others.iter().find(|(_, settings)| own.contains(settings)) {
+    if let Some((entry, _)) = others.iter().find(|(_, target)| of_host.contains(target)) {
         bail!(
             "{} and {host} share their settings through a link, so the agent would change which \
              images they get: replace the link with a copy",

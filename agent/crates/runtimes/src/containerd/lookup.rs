@@ -14,7 +14,7 @@ use crate::root::FsRoot;
 #[derive(Debug, Default)]
 pub(super) struct HostsLookup {
     /// The directories of containerd's setting `config_path`, in order of precedence. Without any,
-    /// no file is written.
+    /// no `hosts.toml` is written.
     pub(super) folders: Vec<PathBuf>,
     /// The whole `config_path` as a single path, for the versions of containerd that do not split
     /// it at its colons; see `system::LIST_AS_PATH_SINCE`.
@@ -22,7 +22,7 @@ pub(super) struct HostsLookup {
     pub(super) credentials: NodeCredentials,
     /// The steps needed before containerd reads these directories, if any.
     pub(super) next_steps: Option<String>,
-    /// The same steps as a problem, if pulls are known to bypass the agent until they are done.
+    /// `next_steps` as a problem, if pulls are known to bypass the agent until they are done.
     pub(super) problem: Option<Problem>,
     /// Messages for the operator.
     pub(super) notes: Vec<String>,
@@ -55,7 +55,8 @@ impl HostsLookup {
     }
 }
 
-/// Parses the `config_path` of `file` into registry directories.
+/// Splits `paths`, the value of `config_path` in `file`, into its directories. Relative ones are
+/// left out, and one with `..` is an error.
 pub(super) fn folders(file: &Path, paths: &str) -> anyhow::Result<Vec<PathBuf>> {
     let folders: Vec<_> = paths
         .split(':')

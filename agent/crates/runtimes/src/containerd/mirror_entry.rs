@@ -26,8 +26,9 @@ pub(super) fn add(
     links::check(&setup.root, &lookup.folders, host)?;
     let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
     rancher::check_embedded(&hosts)?;
-    // The settings will be copied from another directory. An entry for the agent there was made for
-    // other registries, so this one gets a new entry.
+    // `shadowed` names the directory, such as `_default`, from which the settings are copied into a
+    // new one for this registry. An entry for the agent there may have been made for other
+    // registries, so this registry gets a new entry.
     if hosts.shadowed().is_some() {
         hosts.remove(&setup.agent_url());
     }
@@ -44,13 +45,14 @@ pub(super) fn add(
              changes in both"
         )
     });
-    let own = hosts.folder.clone();
+    let folder = hosts.folder.clone();
     with_agent(setup, lookup, hosts, host, plan)?;
     plan.notes.extend(shadowed);
-    link_below_list_path(setup, lookup, &own, Some(host), plan)
+    link_below_list_path(setup, lookup, &folder, Some(host), plan)
 }
 
-/// Adds a registry's `hosts.toml` to `plan`, with the agent as the first host.
+/// Adds a registry's `hosts.toml` to `plan`, with the agent as the first host. If the file lists
+/// the agent already, the order of its hosts stays.
 fn with_agent(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
@@ -67,6 +69,7 @@ fn with_agent(
     if document.is_empty() && setup.is_selected_registry(host) {
         document.insert("server", value(server_url(host, &setup.config)));
     }
+    // This is the registry or mirror from which containerd would pull without the agent.
     let upstream = upstream::find(setup, &path, &document, host)?;
     let agent = agent_host(&upstream, setup.tls_cert());
     let mut agent = insert(&path, &mut document, &url, agent)?;
@@ -99,12 +102,13 @@ fn with_agent(
 }
 
 /// Plans the registry's entry below [`HostsLookup::list_as_path`], where some versions of
-/// containerd look instead. The entry is a link to the registry's directory `own`. If the operator
-/// has a directory there, the agent is added to that one. Without `host`, the entry is `_default`.
+/// containerd look instead. The entry is a link to `target`, the registry's directory in
+/// `config_path`. If the operator has a directory there, the agent is added to that one. Without
+/// `host`, the entry is `_default`, and an operator's directory stays unchanged.
 pub(super) fn link_below_list_path(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
-    own: &Path,
+    target: &Path,
     host: Option<&HostPort>,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
@@ -115,14 +119,15 @@ pub(super) fn link_below_list_path(
     let name = host.map_or_else(|| DEFAULT_FOLDER.to_owned(), registry_name);
     let existing = HostsConfig::find(root, list_path, &[], &name)?;
     let canonical = |path: &Path| fs::canonicalize(root.locate(path)).ok();
-    let is_own_default = |from: &Path| {
+    // A link to a `_default` of `config_path` does not count as the operator's directory.
+    let is_linked_default = |from: &Path| {
         let mut folders = lookup.folders.iter();
         folders.any(|folder| canonical(from) == canonical(&folder.join(DEFAULT_FOLDER)))
     };
     match (&existing.from, host) {
         // The link exists already.
-        (Some(from), _) if canonical(from) == canonical(own) => {}
-        (Some(from), Some(host)) if !is_own_default(from) => {
+        (Some(from), _) if canonical(from) == canonical(target) => {}
+        (Some(from), Some(host)) if !is_linked_default(from) => {
             with_agent(setup, lookup, existing, host, plan)?;
         }
         (Some(from), None) => plan.notes.push(format!(
@@ -138,14 +143,15 @@ pub(super) fn link_below_list_path(
             if !plan.notes.contains(&note) {
                 plan.notes.push(note);
             }
-            let link = |name| DesiredFile::link(list_path.join(name), own);
-            plan.files.extend(own.file_name().map(link));
+            let link = |name| DesiredFile::link(list_path.join(name), target);
+            plan.files.extend(target.file_name().map(link));
         }
     }
     Ok(())
 }
 
-/// Inserts a host before all others, unless it is already listed. Returns its table.
+/// Inserts the entry `agent` for `url` before all other hosts, unless `url` is already listed.
+/// Returns the entry in the document, or `None` if the existing one is not a standard TOML table.
 pub(super) fn insert<'a>(
     path: &Path,
     document: &'a mut DocumentMut,

@@ -21,7 +21,8 @@ const WILDCARD: &str = "*";
 /// no directories, so no file is written. It refuses the registries that lack an entry, and says
 /// which lines to append.
 ///
-/// Returns `None` if there is no such table, or if appending entries would not be enough.
+/// Returns `None` if there is no such table, or if appending entries would not be enough. The
+/// caller then treats the configuration as one for `hosts.toml`.
 pub(super) fn lookup(
     setup: &RuntimeSetup<'_>,
     settings: &ContainerdSettings,
@@ -83,9 +84,9 @@ pub(super) fn lookup(
         format!("{path} has registry.mirrors, which stops containerd from reading hosts.toml"),
         format!("add these lines at the end of {path}:{lines}\nthen {RESTART}"),
     );
-    let images = missing.join(", ").replace(WILDCARD, UNNAMED_REGISTRIES);
+    let names = missing.join(", ").replace(WILDCARD, UNNAMED_REGISTRIES);
     Ok(Some(HostsLookup {
-        refused: Some((images, problem.into())),
+        refused: Some((names, problem.into())),
         ..HostsLookup::default()
     }))
 }

@@ -21,13 +21,14 @@ pub(super) const CERTS: &str = "/etc/containerd/certs.d";
 /// The command that restarts the host's own containerd.
 pub(super) const RESTART: &str = ContainerdFlavour::System.layout().restart;
 
-/// The plugin that holds the registry settings in a file of version 1.
+/// The plugin that holds the registry settings in a file of format version 1.
 const PLUGIN_V1: &str = "cri";
 
-/// The plugin that holds the registry settings in a file of version 2.
+/// The plugin that holds the registry settings in a file of format version 2.
 pub(super) const PLUGIN_V2: &str = "io.containerd.grpc.v1.cri";
 
-/// The plugin that holds the registry settings in a file of version 3, which needs containerd 2.
+/// The plugin that holds the registry settings in a file of format version 3, which needs
+/// containerd 2.
 pub(super) const PLUGIN_V3: &str = "io.containerd.cri.v1.images";
 
 /// The most files to read, because imports can nest.
@@ -39,7 +40,7 @@ pub(super) struct ConfigFile {
     pub(super) path: PathBuf,
     pub(super) text: String,
     document: Document<String>,
-    /// Whether containerd 1.x reads the file. It ignores [`PLUGIN_V3`].
+    /// Whether the host's containerd is known to be 1.x, which ignores [`PLUGIN_V3`].
     is_for_containerd_1: bool,
 }
 
@@ -48,7 +49,7 @@ pub(super) struct ConfigFile {
 pub(super) struct ContainerdSettings {
     files: Vec<ConfigFile>,
     /// The output of `containerd config dump`, which is containerd's own merge of the files. It is
-    /// `None` if that command could not be run.
+    /// `None` if that command was not run, has failed, or shows no registry settings.
     merged: Option<ConfigFile>,
 }
 
@@ -148,7 +149,7 @@ impl ContainerdSettings {
     }
 
     /// Returns the effective `config_path` and the file that sets it. An empty value overrides an
-    /// earlier one.
+    /// earlier one, and gives `None`.
     pub(super) fn config_path(&self) -> Option<(&Path, &str)> {
         self.effective(|file| file.registry()?.get("config_path")?.as_str())
             .filter(|(_, path)| !path.is_empty())
@@ -192,7 +193,7 @@ impl ContainerdSettings {
         configs.filter_map(|(host, config)| Some((host, config.get("tls")?)))
     }
 
-    /// Returns the entries of the table `registry.KEY` from all files.
+    /// Returns the entries of the table `registry.KEY` from the dump, or else from all files.
     fn entries(&self, key: &'static str) -> impl Iterator<Item = (&str, &Item)> {
         let files = match &self.merged {
             Some(merged) => std::slice::from_ref(merged),
@@ -246,7 +247,10 @@ impl ContainerdSettings {
     ///
     /// # Errors
     /// Fails on such a setting. The message explains the fix.
-    pub(super) fn check_hosts_allowed(&self, config_path_to_be_set: bool) -> anyhow::Result<()> {
+    pub(super) fn check_no_conflict_with_hosts_toml(
+        &self,
+        config_path_to_be_set: bool,
+    ) -> anyhow::Result<()> {
         for (file, registry) in self.registries() {
             let tables = |key: &str| registry.get(key).and_then(Item::as_table_like);
             let mirrors = tables("mirrors").is_some_and(|mirrors| !mirrors.is_empty());
@@ -346,7 +350,8 @@ impl ContainerdSettings {
 pub(super) struct ConfigChange {
     pub(super) file: PathBuf,
     pub(super) instructions: String,
-    /// The whole file after the edit.
+    /// The whole file after the edit. It is the unchanged file if no exact edit was found, and the
+    /// instructions only name the setting.
     pub(super) text: String,
 }
 

@@ -19,13 +19,13 @@ const DEFAULT_CONFIG_PATH: &str = "/etc/containerd/certs.d:/etc/docker/certs.d";
 /// <https://github.com/containerd/containerd/blob/v2.2.0/internal/cri/config/config_unix.go#L36>
 const DEFAULT_PATH_SINCE: ContainerdVersion = (2, 2, 0);
 
-/// The first version that also uses that default if a file of version 3 sets an empty
+/// The first version that also uses that default if a file of format version 3 sets an empty
 /// `config_path`, as the files of containerd 2.0 and 2.1 do:
 /// <https://github.com/containerd/containerd/blob/v2.2.2/plugins/cri/images/plugin.go>
 const DEFAULT_PATH_IF_EMPTY_SINCE: ContainerdVersion = (2, 2, 2);
 
-/// The first version whose pulls take a `config_path` with several directories for one path, colons
-/// included. The bug still exists in 2.4:
+/// The first version whose pulls mistake a `config_path` with several directories for a single
+/// path, colons included. The bug still exists in 2.4:
 /// <https://github.com/containerd/containerd/issues/12808>
 const LIST_AS_PATH_SINCE: ContainerdVersion = (2, 1, 0);
 
@@ -91,11 +91,12 @@ fn lookup_for_version(
     } else {
         DEFAULT_PATH_SINCE
     };
-    settings.check_hosts_allowed(version.is_none_or(|version| version < default_since))?;
+    let config_path_to_be_set = version.is_none_or(|version| version < default_since);
+    settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
     if version.is_none_or(|version| version >= default_since) {
         lookup.list_as_path = list_as_path(DEFAULT_CONFIG_PATH);
     }
-    if version.is_none_or(|version| version < default_since) {
+    if config_path_to_be_set {
         let (major, minor, _) = default_since;
         let reason = match version {
             Some(_) => "containerd does not read these files yet".to_owned(),

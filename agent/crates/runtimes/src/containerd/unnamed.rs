@@ -65,6 +65,7 @@ pub(super) fn plan(
                 plan.refused.push((name, error));
                 continue;
             }
+            // `_default` could shadow the unreadable settings, so it must not be written.
             Err(error) => return Err(error),
         };
         if let Err(problem) = rancher::check_embedded(&hosts) {
@@ -76,6 +77,7 @@ pub(super) fn plan(
             None => plan.all_or_nothing(setup, |plan| add(setup, lookup, &host, plan)),
         };
         let Err(error) = added else { continue };
+        // An error that is a `Problem` says that the agent would bypass the registry's mirror.
         let cause = error
             .downcast_ref::<Problem>()
             .map(|problem| format!("{}. {HOW_TO_SHARE_MIRRORED}", problem.cause));
@@ -106,7 +108,8 @@ pub(super) fn plan(
 /// `_default` shadows all later directories of `config_path`, so it belongs in the last one. It
 /// goes into the first one instead if the operator has yet to set `config_path`, because containerd
 /// may then read only that one. The same applies on a host with dockerd, which would read
-/// `_default` in /etc/docker/certs.d too, and then ignore its own mirrors.
+/// `_default` in /etc/docker/certs.d too, and then ignore its own mirrors. It also applies if an
+/// earlier directory has a `_default` already.
 fn default_hosts(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Result<HostsConfig> {
     let root = &setup.root;
     let hosts = lookup.find(root, DEFAULT_FOLDER)?;
@@ -126,7 +129,7 @@ fn default_hosts(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Resu
 }
 
 /// Returns why the agent cannot be added to `_default`.
-fn default_problem(hosts: &HostsConfig, agent: &str) -> Option<Problem> {
+fn default_problem(hosts: &HostsConfig, agent_url: &str) -> Option<Problem> {
     let from = hosts.from.as_deref()?;
     let file = from.join(HOSTS_FILE);
     if !hosts.is_from_toml && !hosts.document.is_empty() {
@@ -143,7 +146,7 @@ fn default_problem(hosts: &HostsConfig, agent: &str) -> Option<Problem> {
             ),
         ));
     }
-    let (url, table) = first_host(&hosts.document, agent).filter(|(url, _)| !url.is_empty())?;
+    let (url, table) = first_host(&hosts.document, agent_url).filter(|(url, _)| !url.is_empty())?;
     Some(Problem::new(
         format!(
             "{} uses {} for all registries, and the agent would bypass it",
@@ -216,11 +219,12 @@ fn reason_to_skip(
         .then_some("The agent adopts neither client certificates nor skip_verify")
 }
 
-/// Returns the host that is tried first, apart from the agent.
+/// Returns the host that is tried first, apart from the agent. An empty URL stands for the registry
+/// itself.
 fn first_host<'a>(
     document: &'a DocumentMut,
-    agent: &str,
+    agent_url: &str,
 ) -> Option<(&'a str, &'a toml_edit::Table)> {
     let mut hosts = hosts_in_order(document).into_iter();
-    hosts.find(|(url, _)| *url != agent)
+    hosts.find(|(url, _)| *url != agent_url)
 }

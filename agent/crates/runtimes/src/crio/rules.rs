@@ -3,21 +3,21 @@
 //! names the registry's host without the port.
 //!
 //! Only the matching entry with the longest prefix applies (containers-registries.conf(5)). An
-//! entry from `darter node configure` would have the longest prefix and override the rule, so none
-//! is written if such a rule exists.
+//! entry from `darter node configure` would have the longest prefix and override the rule, so no
+//! entry is written for a registry that has such a rule.
 
 use std::path::{Path, PathBuf};
 
 use toml_edit::{DocumentMut, Item, Table};
 
-/// An entry that covers several registries, including this one.
+/// An entry that covers several registries, including the one in the field `registry`.
 #[derive(Debug)]
 pub(super) struct RegistryRule<'a> {
     file: &'a Path,
     prefix: String,
     entry: &'a Table,
     registry: &'a str,
-    /// Where the rule sends pulls for this registry.
+    /// Where the rule sends pulls for `registry`.
     location: String,
 }
 

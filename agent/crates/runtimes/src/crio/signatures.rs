@@ -16,13 +16,13 @@ use crate::read::yaml;
 use crate::root::FsRoot;
 
 const FOLDER: &str = "/etc/containers/registries.d";
-/// The file that this command writes.
+/// The file that `darter node configure` writes.
 const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 
 /// Returns the file with the scopes of `mirrors`, if there are any, or if an earlier run has
 /// written the file.
 pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Option<DesiredFile>> {
-    let mut scopes = Map::new();
+    let mut existing = Map::new();
     let mut agent_scopes = Map::new();
     for file in root.list(Path::new(FOLDER), "yaml")? {
         let text = if file == Path::new(AGENT_FILE) {
@@ -31,7 +31,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
             root.read(&file)?
         };
         if let Some(Value::Object(found)) = yaml(&file, &text.unwrap_or_default())?.get("docker") {
-            scopes.extend(found.clone());
+            existing.extend(found.clone());
         }
     }
     for mirror in mirrors {
@@ -44,12 +44,12 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
             .rmatch_indices('.')
             .map(|(dot, _)| format!("*{}", &host[dot..]));
         let inherited = wildcards.chain([name.clone()]);
-        let inherited = inherited.filter_map(|scope| scopes.get(&scope)?.as_object());
+        let inherited = inherited.filter_map(|scope| existing.get(&scope)?.as_object());
         let settings = inherited.fold(Map::new(), override_with);
         if !settings.is_empty() {
             agent_scopes.insert(address.clone(), settings.into());
         }
-        for (scope, settings) in &scopes {
+        for (scope, settings) in &existing {
             let rest = scope
                 .strip_prefix(&name)
                 .filter(|rest| rest.starts_with('/'));
@@ -57,7 +57,7 @@ pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Opt
         }
     }
     // A scope that appears in two files makes every pull fail.
-    agent_scopes.retain(|scope, _| !scopes.contains_key(scope));
+    agent_scopes.retain(|scope, _| !existing.contains_key(scope));
     let is_needed = !agent_scopes.is_empty() || root.locate(Path::new(AGENT_FILE)).exists();
     Ok(is_needed.then(|| {
         DesiredFile::exclusive(
@@ -72,7 +72,8 @@ fn override_with(
     mut settings: Map<String, Value>,
     narrower: &Map<String, Value>,
 ) -> Map<String, Value> {
-    // These are two names of one setting, and `lookaside` wins.
+    // `sigstore` and `lookaside` are two names of one setting, and the runtime prefers `lookaside`.
+    // So an inherited `lookaside` would override the narrower scope's `sigstore`.
     if narrower.contains_key("sigstore") {
         settings.remove("lookaside");
     }
