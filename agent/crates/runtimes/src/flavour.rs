@@ -79,7 +79,8 @@ impl ContainerdFlavour {
         }
     }
 
-    /// Detects the kind of containerd on a host.
+    /// Detects the kind of containerd on a host. Assumes `System` if it finds none, and fails if it
+    /// finds several.
     pub(super) fn detect(root: &FsRoot) -> anyhow::Result<Self> {
         let exists = |marker: &&str| root.locate(Path::new(marker)).exists();
         let mut found = Self::value_variants().to_vec();

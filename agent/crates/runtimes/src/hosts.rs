@@ -1,7 +1,12 @@
 //! Finds and reads a registry's `hosts.toml` as containerd does:
 //! <https://github.com/containerd/containerd/blob/301026e58c619e63d09c0ec411012e54c0124b03/core/remotes/docker/config/hosts.go>
 //!
-//! With containerd's image store, docker does the same in its own directory; see `docker::trust`.
+//! containerd's setting `config_path` lists directories such as `/etc/containerd/certs.d`, which
+//! have a subdirectory per registry. A *host* is a server that a `hosts.toml` lists for its
+//! registry, either under `host` or as the top-level `server`.
+//!
+//! With containerd's image store, docker reads such files in its own directory; see
+//! `docker::trust`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -18,8 +23,8 @@ use super::root::FsRoot;
 /// The file in a registry's directory.
 pub(super) const HOSTS_FILE: &str = "hosts.toml";
 
-/// The file name of the agent's CA in docker's directories. `--undo` for docker removes the file,
-/// so containerd's settings must not refer to it.
+/// The file name of the agent's CA or certificate in the directories of docker and CRI-O. `--undo`
+/// for docker removes the file, so containerd's settings must not refer to it.
 pub(super) const CERT_FILE: &str = "darter.crt";
 
 /// The directory that applies to all registries without one of their own.
@@ -33,8 +38,8 @@ pub(super) struct HostsConfig {
     /// The directory that the settings were read from, if any. It may be `_default`, or lie in a
     /// later directory of `config_path`.
     pub(super) from: Option<PathBuf>,
-    /// Whether all of `document` comes from a `hosts.toml`. If not, some of it is derived from the
-    /// certificate files in `from`.
+    /// Whether a `hosts.toml` was read, and all of `document` comes from it. If not, `document` is
+    /// empty, or some of it is derived from the certificate files in `from`.
     pub(super) is_from_toml: bool,
     pub(super) document: DocumentMut,
     /// The permissions for a new file. A copy gets those of its original, because it contains the
@@ -43,8 +48,9 @@ pub(super) struct HostsConfig {
 }
 
 impl HostsConfig {
-    /// Looks up a registry as containerd does: the first existing directory wins, whatever it
-    /// contains. `folder` is searched first, then `fallbacks`.
+    /// Looks up the registry `name` as containerd does: the first existing directory wins, whatever
+    /// it contains. `folder` is the first directory of `config_path`, and `fallbacks` are the later
+    /// ones. `name` may be `_default`.
     pub(super) fn find(
         root: &FsRoot,
         folder: &Path,
@@ -94,7 +100,8 @@ impl HostsConfig {
         if from.parent() == Some(folder)
             && (name == DEFAULT_FOLDER || !from.ends_with(DEFAULT_FOLDER))
         {
-            // The registry already has its own directory in the first place that is searched.
+            // The registry already has its own directory below the first directory of
+            // `config_path`.
             hosts.folder.clone_from(&from);
         } else {
             // The settings come from `_default` or a fallback, and will be copied to a new
@@ -126,7 +133,7 @@ impl HostsConfig {
 }
 
 /// Derives the settings of a directory without `hosts.toml`: `*.crt` files are CAs, and `*.cert`
-/// files are client certificates with a matching `*.key`.
+/// files are client certificates with a matching `*.key`. The agent's own `CERT_FILE` is left out.
 pub(super) fn certificates(root: &FsRoot, folder: &Path) -> anyhow::Result<DocumentMut> {
     let mut document = DocumentMut::new();
     let trusted = root
@@ -191,8 +198,8 @@ fn make_absolute(paths: &mut Value, folder: &Path) {
 /// Returns the registry of a directory: `HOST`, `HOST:PORT` or `HOST_PORT_`.
 pub(super) fn registry(folder: &Path) -> Option<HostPort> {
     let name = folder.file_name()?.to_str()?;
-    // No registry's name begins like this. Spegel, another peer-to-peer mirror, keeps its `_backup`
-    // beside `_default`.
+    // No registry's name begins with an underscore. Spegel, another peer-to-peer mirror, keeps its
+    // `_backup` beside `_default`.
     if name.starts_with('_') {
         return None;
     }

@@ -9,6 +9,8 @@
 //! CAs. [`pod`] and `unattended` configure the runtime from an init container. They skip the probe,
 //! and when one registry cannot be configured, they still configure the others.
 //!
+//! A *run* is one invocation of this command.
+//!
 //! Restarting the runtime is left to the operator, because it stops containers on some hosts.
 
 pub mod args;
@@ -97,18 +99,22 @@ impl<'a> RuntimeSetup<'a> {
 /// Configures a runtime or undoes that, and reports the outcome for each file.
 ///
 /// # Errors
-/// Fails on a conflict or an I/O error. Some files may already be written; `--undo` restores them.
+/// Fails on invalid arguments or an invalid configuration, on a conflict with existing settings, on
+/// an I/O error, and if the probe or the pull of `--pull` fails. Some files may already be written;
+/// `--undo` restores them.
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
     let config = Config::load(&args.config, darter_config::variables());
-    let needs_root = FsRoot::new(&args.root).is_host() && !rustix::process::geteuid().is_root();
+    let lacks_root_rights =
+        FsRoot::new(&args.root).is_host() && !rustix::process::geteuid().is_root();
     let result = match config {
         // An invalid configuration must not prevent an undo.
         config if args.undo => undo(args, config.ok().as_ref()),
         Ok(config) => connect(args, config).await,
-        Err(problems) if needs_root => Err(anyhow!("{problems}")),
+        // The configuration may be valid, but refer to files that only root can read.
+        Err(problems) if lacks_root_rights => Err(anyhow!("{problems}")),
         Err(problems) => Err(anyhow!("the agent's configuration is invalid\n{problems}")),
     };
-    if needs_root {
+    if lacks_root_rights {
         return result
             .context("run this as root, since it reads secrets and changes files in /etc");
     }
@@ -129,8 +135,10 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
 }
 
 /// Returns the path of the file with the runtime's CAs that the agent trusts too (see `tls`). The
-/// agent looks for that file beside its configuration and in its cache. Nothing outside `--root`
-/// may change, because it may belong to this host's own agent.
+/// agent looks for that file beside its configuration and in its cache. The cache is chosen if the
+/// configuration lies outside `--root`, because files there may belong to this host's own agent.
+/// Returns `None` if the working directory is unknown, or if the cache is chosen and `config` is
+/// `None`.
 fn cas_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf> {
     let root = FsRoot::new(&args.root);
     let absolute = |path| std::path::absolute(path).ok();
@@ -143,6 +151,7 @@ fn cas_file(args: &NodeConfigureArgs, config: Option<&Config>) -> Option<PathBuf
     )
 }
 
+/// Makes the runtime pull through the agent, in the four steps of this crate's overview.
 async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()> {
     let cas_file = cas_file(args, Some(&config)).context("the working directory is unknown")?;
     let mut setup = RuntimeSetup::new(args, config)?;
@@ -176,13 +185,14 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     let cas = plan
         .tls
         .cas_to_import(&setup.root, args.runtime, &setup.config);
+    // This is `Some` only if the list of imported CAs has changed.
     let earlier_cas = tls::import_cas(&cas_file, args.runtime, cas, &mut notes);
     let changes_runtime = plan.files.iter().any(|file| file.changed);
     let changes_anything = earlier_cas.is_some() || changes_runtime;
-    let may_lack_certificate = !certificate_warnings.is_empty() && !args.force;
+    let may_lack_client_certificate = !certificate_warnings.is_empty() && !args.force;
     if changes_anything && args.force {
         print_error("WARNING: --force skips the probe; pulls may fail if the agent does not work");
-    } else if changes_anything || args.probe.is_some() || may_lack_certificate {
+    } else if changes_anything || args.probe.is_some() || may_lack_client_certificate {
         setup.config = setup.config.reload_files()?;
         let mut probed = probe::run(&setup, earlier_cas.is_some()).await;
         if let (Err(error), Some(earlier)) = (&probed, earlier_cas) {
@@ -195,6 +205,8 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
                 probed = Ok(Vec::new());
             }
         }
+        // The runtime reaches registries through an outbound HTTP proxy. The probe may have failed
+        // because the agent lacks that proxy.
         if let (Err(_), Some(proxy)) = (&probed, company_proxy::find(&setup)) {
             print_error(&proxy.to_string());
         }
@@ -215,6 +227,8 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
         print_error(note);
     }
     let connection = connection::test(&setup, &plan).await;
+    // After a test, `connection.problems` has all steps that remain. An empty text keeps
+    // `report_lines` from adding the usual one.
     let next_steps = if connection.is_tested {
         Some(String::new())
     } else {
@@ -248,7 +262,8 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
 }
 
 /// Plans the files, and marks those that differ from the disk. Returns the plan with the updated
-/// record of changes. Removes skipped registries from `setup`.
+/// record of changes. Removes skipped registries from `setup`. Fails if a registry cannot be
+/// configured to use the agent.
 fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
     let mut plan = plan(setup)?.fail_on_refusal()?;
     setup.registries.retain(|host| !plan.skipped.contains(host));
@@ -267,9 +282,10 @@ fn write(
     let runtime = setup.args.runtime;
     let mut done = Vec::new();
     if setup.drops_proxy() {
-        // A systemd drop-in makes the agent CRI-O's proxy. If that file has been edited, it cannot
-        // be removed, and this fails without restoring any file. Otherwise CRI-O would keep the
-        // proxy but lose the agent's CA, and its pulls would fail.
+        // An earlier run has made the agent CRI-O's proxy with a systemd drop-in, and
+        // `--mirrors-only` now removes it. If that file has been edited, it cannot be removed, and
+        // this fails without restoring any file. A partial undo would leave CRI-O with the proxy
+        // but without the agent's CA, and its pulls would fail.
         done = record::undo_except(root, runtime, &plan.files)?;
         record = ChangeRecord::load(root, runtime)?;
         record.compare(root, &mut plan.files)?;
@@ -320,7 +336,8 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
 }
 
-/// Returns a line for each file, and a last one with `next_steps` or the runtime's usual next step.
+/// Returns a line for each file in `done` with its outcome, and a last one with `next_steps`.
+/// `None` stands for the runtime's usual next step, and an empty text for no such line.
 fn report_lines(
     root: &FsRoot,
     runtime: RuntimeKind,
@@ -357,12 +374,12 @@ fn report_lines(
 }
 
 /// Returns the registries to configure, without duplicates. They come from the arguments, or else
-/// from the agent's configuration.
+/// from the agent's configuration. With `--registry '*'` they come from both.
 fn registries(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
     let RuntimeSetup {
         args, root, config, ..
     } = setup;
-    let mirrored = || {
+    let mirror_remote = || {
         config
             .registry_mirror
             .remote
@@ -391,15 +408,16 @@ fn registries(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
             .chain(intercepted.filter(|_| setup.uses_proxy()))
             .collect(),
         RuntimeKind::Containerd => {
-            // Docker Hub is only the default, so it does not count unless the operator set it.
-            let mirrored =
-                mirrored().filter(|_| config.is_set_explicitly("registry_mirror.remote"));
+            // `registry_mirror.remote` defaults to Docker Hub, so it counts only if the operator
+            // has set it.
+            let mirror_remote =
+                mirror_remote().filter(|_| config.is_set_explicitly("registry_mirror.remote"));
             config
                 .registries
                 .keys()
                 .cloned()
                 .chain(intercepted)
-                .chain(mirrored)
+                .chain(mirror_remote)
                 .collect()
         }
     };

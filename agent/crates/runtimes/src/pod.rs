@@ -1,4 +1,5 @@
-//! Points the node's runtime at the agent, from an init container.
+//! Points the node's runtime at the agent, from an init container. Despite its name, the command
+//! `darter pod containerd` configures CRI-O too.
 //!
 //! The agent starts even if that fails, and the runtime then pulls from the registry. Any remaining
 //! steps appear in the container's log, in its termination message and in the agent's status.
@@ -14,7 +15,7 @@ use crate::args::{ContainerdFlavour, NodeConfigureArgs, RegistryChoice, RuntimeK
 use crate::unattended;
 
 /// The default storage of CRI-O.
-const CRIO_STATE: &str = "/var/lib/containers/storage/";
+const CRIO_STORAGE: &str = "/var/lib/containers/storage/";
 
 /// Arguments of `darter pod containerd`.
 #[derive(Clone, Debug, clap::Args)]
@@ -50,25 +51,27 @@ pub async fn configure(args: &ContainerdArgs) -> String {
         .as_ref()
         .map(|file| Config::load(file, variables()))
     {
+        // `--config` is absent exactly if `--undo` is given.
         None => unattended::undo(&node),
         Some(_) if args.crio_only && node.runtime != RuntimeKind::Crio => {
             "this node does not run CRI-O, so it was left unchanged: set containerd=true".to_owned()
         }
         Some(Ok(config)) => unattended::configure(&node, config, &rerun_step(args)).await,
-        // The previous pod's agent keeps running, so the runtime's files must stay.
+        // The agent of the pod that this one replaces keeps running, so the runtime's files must
+        // stay.
         Some(Err(problems)) => format!(
             "this node was left unchanged, because the agent's configuration is invalid\n{problems}"
         ),
     }
 }
 
-/// Returns the arguments for the runtime that runs this container.
+/// Returns the arguments of `darter node configure` for the runtime that runs this container.
 fn node_args(args: &ContainerdArgs) -> NodeConfigureArgs {
     // The path of this container's root file system shows which runtime has created it.
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let kind = args.containerd.or(own_containerd(&mounts));
+    let kind = args.containerd.or(containerd_from_mounts(&mounts));
     let is_crio = kind.is_none()
-        && (root_mount(&mounts).is_some_and(|root| root.contains(CRIO_STATE))
+        && (root_mount(&mounts).is_some_and(|root| root.contains(CRIO_STORAGE))
             || RuntimeKind::detect(&args.root) == RuntimeKind::Crio);
     let all = (args.all_registries && !is_crio).then_some(RegistryChoice::All);
     NodeConfigureArgs {
@@ -110,7 +113,7 @@ fn root_mount(mounts: &str) -> Option<&str> {
 }
 
 /// Detects the containerd that runs this container. A node may have leftover directories of others.
-fn own_containerd(mounts: &str) -> Option<ContainerdFlavour> {
+fn containerd_from_mounts(mounts: &str) -> Option<ContainerdFlavour> {
     let root = root_mount(mounts)?;
     let kinds = ContainerdFlavour::value_variants().iter().copied();
     // The path of the data directory of MicroK8s ends in that of the host's own containerd, so the
@@ -173,8 +176,8 @@ mod tests {
             ),
             ("/data/docker/overlay2".to_owned(), None),
         ] {
-            assert_eq!(own_containerd(&mounts(&state)), kind, "{state}");
+            assert_eq!(containerd_from_mounts(&mounts(&state)), kind, "{state}");
         }
-        assert_eq!(own_containerd(""), None);
+        assert_eq!(containerd_from_mounts(""), None);
     }
 }

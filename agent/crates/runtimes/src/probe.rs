@@ -25,7 +25,8 @@ use super::names::{api_host, local_address, registry_name, same_registry};
 use super::proxy::is_intercepted;
 use super::setup::RuntimeSetup;
 
-/// The time allowed for a new agent to become ready. It looks for members for up to three seconds.
+/// The time allowed for a new agent to become ready. The agent first looks for members for up to
+/// three seconds.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,7 +38,8 @@ const CA_IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Checks that the agent is ready, that every registry responds through it, and that the `--probe`
 /// manifest is available. Returns the configured hosts that turn out not to be registries, each
-/// with an explanation.
+/// with an explanation. `has_new_cas` says that this command has just changed the CAs that the
+/// agent imports from the runtime.
 pub(super) async fn run(
     setup: &RuntimeSetup<'_>,
     has_new_cas: bool,
@@ -110,13 +112,13 @@ pub(super) async fn run(
     };
     // If the agent mirrors all registries, the image may be on one that its configuration does not
     // list.
-    let unnamed = if setup.covers_all {
+    let image_registry = if setup.covers_all {
         image.split('/').next()
     } else {
         None
     };
-    let unnamed: Option<HostPort> = unnamed.and_then(|host| host.parse().ok());
-    let parsed = registries.iter().chain(&unnamed).find_map(|host| {
+    let image_registry: Option<HostPort> = image_registry.and_then(|host| host.parse().ok());
+    let parsed = registries.iter().chain(&image_registry).find_map(|host| {
         manifest_path(image.strip_prefix(&registry_name(host))?).map(|path| (host, path))
     });
     let Some((host, manifest)) = parsed else {
@@ -139,7 +141,8 @@ pub(super) async fn run(
 }
 
 /// Returns the cause of the agent's latest failed request, as a suffix for an error message. The
-/// agent does not tell clients the cause, so it is fetched from the admin port.
+/// agent does not tell clients the cause, so it is fetched from the admin port. Returns `None`
+/// unless `status`, the response to the probe, is a server error.
 async fn latest_failure(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<String> {
     if !status.is_server_error() {
         return None;
@@ -156,14 +159,16 @@ async fn latest_failure(setup: &RuntimeSetup<'_>, status: StatusCode) -> Option<
 /// it without the agent either.
 async fn is_unreachable_insecure_registry(setup: &RuntimeSetup<'_>, host: &HostPort) -> bool {
     let args = setup.args;
-    let is_listed = args.runtime == RuntimeKind::Docker
+    // Without `--registry`, docker's registries are the intercepted hosts and those in its
+    // `insecure-registries`.
+    let is_only_listed_as_insecure = args.runtime == RuntimeKind::Docker
         && args.registries.is_empty()
         && !is_intercepted(&setup.config, host);
     let accepts = async |port: u16| {
         let connect = TcpStream::connect((host.host.as_str(), host.port.unwrap_or(port)));
         matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))
     };
-    is_listed && !accepts(80).await && !accepts(443).await
+    is_only_listed_as_insecure && !accepts(80).await && !accepts(443).await
 }
 
 /// Converts `/REPOSITORY:TAG` or `/REPOSITORY@DIGEST` to a manifest path.
@@ -208,7 +213,8 @@ pub(super) fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Resul
     if config.proxy.tls.is_some() {
         bail!("the probe does not support a proxy over TLS (proxy.tls)");
     }
-    // docker reaches hosts that are not intercepted over plain HTTP.
+    // A host that is not intercepted is one of docker's insecure registries, and is probed over
+    // plain HTTP.
     let identity = config
         .hijack
         .identity
@@ -245,7 +251,8 @@ pub(super) fn admin(setup: &RuntimeSetup<'_>) -> AdminArgs {
     }
 }
 
-/// Returns a TLS configuration that trusts the system's roots and the agent's certificate.
+/// Returns a TLS configuration that trusts the system's roots, the CAs of the registries, and
+/// `identity`. That is the agent's CA for TLS interception, or the certificate of its port.
 fn tls_config(
     identity: &TlsIdentity,
     config: &Config,

@@ -49,7 +49,7 @@ pub enum Condition {
     /// The problem applies until the node is configured again.
     #[default]
     Always,
-    /// The problem applies to each registry until there is proof that it is connected.
+    /// The problem applies to each registry until there is evidence that it is connected.
     NotConnected {
         /// The runtime that was configured.
         runtime: Runtime,
@@ -111,7 +111,8 @@ impl Condition {
 }
 
 impl Proof {
-    /// Returns the proof for the containerd that listens at `socket` now.
+    /// Asks for a request after a restart of the containerd that listens at `socket` now. If the
+    /// socket cannot be seen, any request counts.
     pub(crate) fn after_restart(socket: PathBuf) -> Self {
         match modified_at(&socket) {
             Some(created_at) => Self::RequestAfterRestart { socket, created_at },
@@ -119,6 +120,7 @@ impl Proof {
         }
     }
 
+    /// Returns whether `request` is such evidence.
     fn accepts(&self, request: &RuntimeRequest) -> bool {
         match self {
             Self::Request => true,
@@ -157,15 +159,16 @@ impl LikelyCause {
 
 impl SavedProblems {
     /// Removes the registries for which their runtime has sent a request since the file was
-    /// written. Returns whether there were any. `named` are those in the agent's configuration.
+    /// written, if the problem's `proof` accepts that request. Returns whether there were any.
+    /// `named` are the registries in the agent's configuration.
     pub fn drop_connected(&mut self, requests: &[RuntimeRequest], named: &[HostPort]) -> bool {
         let saved_at = self.saved_at;
         let is_unnamed = |name: &str| named.iter().all(|host| host.image_name_host() != name);
         self.drop_registries(|runtime, registry, proof| {
             requests.iter().any(|request| {
-                let is_meant = request.registry == registry
+                let is_for_registry = request.registry == registry
                     || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
-                is_meant
+                is_for_registry
                     && request.runtime == runtime
                     && request.is_since(saved_at)
                     && proof.accepts(request)

@@ -2,12 +2,16 @@
 //!
 //! At each start, they regenerate the `hosts.toml` of each registry in `registries.yaml`, and leave
 //! the directories of other registries alone. So a listed registry is configured in
-//! `registries.yaml`, and any other one in its own `hosts.toml`. See `cleanContainerdHosts` in
+//! `registries.yaml`, and any other one in its own `hosts.toml` if possible (see
+//! `plan_hosts_file`). See `cleanContainerdHosts` in
 //! <https://github.com/k3s-io/k3s/blob/06ea261ce3f10517abfdc3532f5a1c56db06adc2/pkg/agent/containerd/config.go>
 //!
 //! `registries.yaml` belongs to the operator and may have comments, so this module only inserts
 //! lines. The result is parsed again. If it is wrong, the operator is asked to add the lines by
 //! hand.
+//!
+//! In `registries.yaml`, `mirrors` has an entry per registry, whose *endpoints* are the URLs that
+//! containerd tries in order. `configs` has the TLS settings and credentials of each server.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -75,10 +79,10 @@ pub(super) fn check_embedded(hosts: &HostsConfig) -> Result<(), Problem> {
             .host()
             .parse()
             .is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let has_own_key = client
+        let has_node_certificate = client
             .to_string()
             .contains(&format!("client-{kind}-controller"));
-        is_local && (has_own_key || SUPERVISOR_PORTS.contains(&server.port()))
+        is_local && (has_node_certificate || SUPERVISOR_PORTS.contains(&server.port()))
     };
     if !hosts_in_order(&hosts.document).iter().any(is_embedded) {
         return Ok(());
@@ -143,8 +147,8 @@ pub(super) fn plan(
     if listed_in_yaml.is_empty() {
         return Ok(plan);
     }
-    let mut unread: Vec<_> = listed_in_yaml.into_iter().cloned().collect();
-    unread.retain(|host| !is_in_effect(setup, kind, host));
+    let mut not_in_effect: Vec<_> = listed_in_yaml.into_iter().cloned().collect();
+    not_in_effect.retain(|host| !is_in_effect(setup, kind, host));
     let problem = Problem::new(
         format!(
             "{} has not read the agent's entry in {}",
@@ -154,13 +158,14 @@ pub(super) fn plan(
         format!("run {}", kind.restart(&setup.root)),
     );
     plan.likely_causes
-        .push(LikelyCause::for_registries(&unread, problem));
+        .push(LikelyCause::for_registries(&not_in_effect, problem));
     plan.files
         .push(DesiredFile::merged(path, text, PUBLIC_MODE));
     Ok(plan)
 }
 
-/// Returns the `text` of `registries.yaml` with the agent as a registry's first endpoint.
+/// Returns the `text` of `registries.yaml` with the agent as a registry's first endpoint. Adds to
+/// `plan` the notes about settings that the agent does not support.
 fn with_agent(
     setup: &RuntimeSetup<'_>,
     path: &Path,
@@ -172,8 +177,8 @@ fn with_agent(
     if let Some(cert) = setup.tls_cert() {
         let at = setup.proxy_address();
         let cert = cert.display();
-        let known = &yaml(path, text)?["configs"][at.to_string()]["tls"]["ca_file"];
-        if known.is_null() {
+        let ca_file = &yaml(path, text)?["configs"][at.to_string()]["tls"]["ca_file"];
+        if ca_file.is_null() {
             bail!(
                 "the agent serves TLS (proxy.tls), for which {} needs its certificate. Add this \
                  there, and run this again:\nconfigs:\n  \"{at}\":\n    tls: {{ca_file: \
@@ -185,15 +190,17 @@ fn with_agent(
     let settings = yaml(path, text)?;
     let name = registry_name(host);
     let mirrors = mapping(path, settings.get("mirrors"))?;
-    let own = mapping(path, mirrors.get(&name))?;
+    let registry_entry = mapping(path, mirrors.get(&name))?;
     // A new entry replaces the wildcard entry `*` for this registry, so it starts as a copy of the
     // wildcard's settings.
-    let effective = if own.is_empty() {
+    let effective = if registry_entry.is_empty() {
         mapping(path, mirrors.get(WILDCARD))?
     } else {
-        own.clone()
+        registry_entry.clone()
     };
     let upstream = upstream::find(setup, path, &generated_hosts(&settings, &effective), host)?;
+    // `rewrite` changes the repository names in the requests to all endpoints, including the agent.
+    // Those names suit the operator's mirror, but not the registry itself.
     if !upstream.mirror
         && effective
             .get("rewrite")
@@ -207,13 +214,13 @@ fn with_agent(
     }
     plan.notes.extend(upstream.notes);
     let mut endpoints = endpoint_urls(&effective);
-    if endpoint_urls(&own).contains(&url) {
+    if endpoint_urls(&registry_entry).contains(&url) {
         return Ok(text.to_owned());
     }
     endpoints.insert(0, url.clone());
     let mut entry = effective;
     entry.insert("endpoint".to_owned(), json!(endpoints));
-    let changed = if own.is_empty() {
+    let changed = if registry_entry.is_empty() {
         with_mirror(text, &name, &entry)
     } else {
         with_endpoint(text, &name, &url)
@@ -247,9 +254,10 @@ fn is_in_effect(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour, host: &HostPo
         || config.is_some_and(|text| text.contains(&url))
 }
 
-/// Plans the `hosts.toml` of a registry that is not in `registries.yaml`. Returns `None` if the
-/// registry is listed there, if containerd reads no such file, or if the file exists with other
-/// contents.
+/// Plans the `hosts.toml` of a registry that is not in `registries.yaml`, whose contents are
+/// `settings`. Returns `None` if the registry has to be configured in `registries.yaml` instead: if
+/// it or `*` is listed there, if containerd reads no `hosts.toml`, or if that file exists with
+/// other contents.
 fn plan_hosts_file(
     setup: &RuntimeSetup<'_>,
     kind: ContainerdFlavour,
@@ -262,12 +270,12 @@ fn plan_hosts_file(
         .read(&containerd.join("config.toml"))?
         .is_some_and(|text| text.contains("config_path"));
     let registry_name = registry_name(host);
-    let is_named = |key: &str| {
+    let is_listed_under = |key: &str| {
         [registry_name.as_str(), WILDCARD]
             .iter()
             .any(|name| settings[key].get(name).is_some())
     };
-    if !has_config_path || is_named("mirrors") || is_named("configs") {
+    if !has_config_path || is_listed_under("mirrors") || is_listed_under("configs") {
         return Ok(None);
     }
     let path = containerd

@@ -118,8 +118,8 @@ impl ChangeRecord {
     /// Checks that `file` may be written, and returns its current contents or link target.
     ///
     /// # Errors
-    /// Fails if the file is a link, or if writing it would destroy contents that this command did
-    /// not write.
+    /// Fails if the path cannot be read, if it is a link although `file` is not, or if writing it
+    /// would destroy contents that this command did not write.
     pub(super) fn check(
         &self,
         root: &FsRoot,
@@ -172,7 +172,8 @@ impl ChangeRecord {
                         // Somebody has edited the file since the last run, so an undo restores
                         // their version.
                         entry.before = current;
-                        // The old permissions may be too wide for the new contents.
+                        // The recorded permissions may be too wide for their version, so an undo
+                        // must not apply them.
                         entry.mode = None;
                     }
                     entry.after.clone_from(&file.text);
@@ -215,8 +216,8 @@ impl ChangeRecord {
             if file.link {
                 root.link(&file.path, &file.text)?;
             } else if file.is_secret {
-                // `write` keeps the permissions of an existing file, so they are narrowed before
-                // the secret goes in.
+                // `FsRoot::write` keeps the permissions of an existing file, so they are narrowed
+                // before the secret goes in.
                 if root.mode(&file.path).is_some() {
                     root.set_mode(&file.path, SECRET_MODE)?;
                 }
@@ -247,10 +248,11 @@ impl ChangeRecord {
     }
 }
 
-/// Restores the original files.
+/// Restores the original files, and returns the outcome for each.
 ///
 /// # Errors
-/// Fails without restoring anything if a file was edited since.
+/// Fails without restoring anything if a file was edited since this command wrote it. Also fails on
+/// an I/O error, or if the record is corrupt or from a later release.
 pub(super) fn undo(
     root: &FsRoot,
     runtime: RuntimeKind,

@@ -17,10 +17,12 @@ pub(super) const CRIO_RESTART_STEP: &str =
 
 /// Returns the steps that remain after a runtime's files were written or restored.
 pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path]) -> String {
-    let rancher = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
+    // k3s and RKE2 read their `registries.yaml` only when they start, so they need a restart if it
+    // is among `files`.
+    let k3s_or_rke2 = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
         .into_iter()
         .find(|kind| files.contains(&&*rancher::file(*kind)));
-    let step = match (runtime, rancher) {
+    let step = match (runtime, k3s_or_rke2) {
         (RuntimeKind::Containerd, Some(kind)) => {
             format!("run `{}` (pods keep running)", kind.restart(root))
         }

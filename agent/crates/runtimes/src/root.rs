@@ -18,6 +18,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// The file system to work on: the host's, or a copy in a directory.
 #[derive(Clone, Debug)]
 pub(super) struct FsRoot {
+    /// The directory at which this process sees the host's `/`.
     folder: PathBuf,
     /// An overlay, with which changes are planned without touching the disk: these paths are read
     /// as having this text, or as missing.
@@ -55,7 +56,8 @@ impl FsRoot {
         self.folder == Path::new("/")
     }
 
-    /// Maps a host path into this root. Paths with `..` were already rejected on input.
+    /// Returns the path at which this process finds the host's `path`. A `..` is dropped and not
+    /// followed, so a path that may contain one needs `resolved` first.
     pub(super) fn locate(&self, path: &Path) -> PathBuf {
         if self.is_hidden(path) {
             // No file has the empty path.
@@ -96,7 +98,7 @@ impl FsRoot {
     }
 
     /// Lists the files that match a pattern, sorted by name. The last component may contain one
-    /// `*`.
+    /// `*`. A pattern without one is returned as it is, even if no such file exists.
     pub(super) fn matching(&self, pattern: &Path) -> anyhow::Result<Vec<PathBuf>> {
         let name = pattern
             .file_name()
@@ -173,7 +175,8 @@ impl FsRoot {
         symlink(to, &real_path).with_context(|| path.display().to_string())
     }
 
-    /// Writes a file, preserving the permissions and owner of an existing one.
+    /// Writes a file, preserving the permissions and owner of an existing one. `mode` applies only
+    /// to a new file.
     pub(super) fn write(&self, path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
         let real_path = self.locate(path);
         let shown = || path.display().to_string();

@@ -1,7 +1,8 @@
 //! The input and the result of planning a runtime's files, for any runtime.
 //!
 //! *The test* is that of `crate::connection`: it has the runtime request an image that cannot
-//! exist, and checks that the request arrives at the agent.
+//! exist, and checks that the request arrives at the agent. A *run* is one invocation of
+//! `darter node configure` or of the init container.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -38,10 +39,12 @@ const CRIO_PATHS: [&str; 3] = ["/run/crio", "/etc/crio", "/usr/bin/crio"];
 #[derive(Debug, Default)]
 pub(super) struct RuntimePlan {
     pub(super) files: Vec<DesiredFile>,
-    /// Registries that are skipped. `notes` explains why.
+    /// The registries that are left to the operator without failing the command. `notes` explains
+    /// why.
     pub(super) skipped: Vec<HostPort>,
     /// The registries that cannot be configured to use the agent, each with the reason. `files` has
-    /// nothing for them.
+    /// nothing for them. The text is a registry's name, `ALL_REGISTRIES` or `UNNAMED_REGISTRIES`,
+    /// or a list of such names with commas.
     pub(super) refused: Vec<(String, anyhow::Error)>,
     /// The certificates that the runtime has for registries.
     pub(super) tls: RuntimeTls,
@@ -55,11 +58,11 @@ pub(super) struct RuntimePlan {
     /// the test, since that host lacks the test image, but real images never reach the agent.
     pub(super) preceded: Vec<LikelyCause>,
     /// The explanation for a registry that fails the test and has no entry in `likely_causes`, if
-    /// it differs from the usual one.
+    /// it differs from `connection::usual_cause`.
     pub(super) default_cause: Option<Problem>,
     /// Whether the registries that the configuration does not name are left out. `notes` says why.
     pub(super) skips_unnamed: bool,
-    /// The steps that make the files take effect, if they differ from the usual ones.
+    /// The steps that make the files take effect, if they differ from `restart::instructions`.
     pub(super) next_steps: Option<String>,
 }
 
@@ -77,7 +80,8 @@ impl RuntimePlan {
         }
     }
 
-    /// Keeps what `step` adds only if it succeeds and all its files may be written.
+    /// Keeps the files and notes that `step` adds only if it succeeds and all its files may be
+    /// written.
     pub(super) fn all_or_nothing(
         &mut self,
         setup: &RuntimeSetup<'_>,
@@ -98,8 +102,9 @@ impl RuntimePlan {
         result
     }
 
-    /// Notes that `file` has the runtime ask `first` before the agent. Without a `host`, that
-    /// applies to the registries that the configuration does not name.
+    /// Records that `file` makes the runtime ask the server `first` before the agent, for the
+    /// registry `host`. Without a `host`, that applies to the registries that the configuration
+    /// does not name.
     pub(super) fn add_preceded(&mut self, host: Option<&HostPort>, file: &Path, first: &str) {
         let file = file.display();
         let problem = Problem::new(
@@ -135,6 +140,7 @@ pub(super) struct RuntimeSetup<'a> {
     /// The changes of earlier runs.
     pub(super) record: ChangeRecord,
     pub(super) config: Config,
+    /// The registries to configure by name.
     pub(super) registries: Vec<HostPort>,
     /// Whether the agent is also to serve the registries that are not in `registries`.
     pub(super) covers_all: bool,
@@ -178,14 +184,15 @@ impl RuntimeSetup<'_> {
         // The saved problems of all of the runtime's registries are outdated if this run covers
         // them all. A run for CRI-O always does, because it replaces the list of CRI-O's
         // registries.
-        let is_complete = self.args.registries.is_empty()
+        let covers_whole_runtime = self.args.registries.is_empty()
             || self.args.selects_all_registries()
             || self.args.runtime == RuntimeKind::Crio;
         saved.drop_registries(|runtime, registry, _| {
-            let is_named = registry
+            let is_selected = registry
                 .parse()
                 .is_ok_and(|host| self.is_selected_registry(&host));
-            RuntimeKind::from(runtime) == self.args.runtime && (is_complete || is_named)
+            RuntimeKind::from(runtime) == self.args.runtime
+                && (covers_whole_runtime || is_selected)
         });
         let problems = saved.problems.into_iter();
         problems
@@ -193,7 +200,8 @@ impl RuntimeSetup<'_> {
             .collect()
     }
 
-    /// Returns the runtime whose requests the agent must see.
+    /// Returns the runtime whose requests the agent must see. `--runtime crio` stands for podman
+    /// too, which reads the same files.
     pub(super) fn runtime(&self) -> Runtime {
         match self.args.runtime {
             RuntimeKind::Containerd => Runtime::Containerd,
@@ -203,9 +211,10 @@ impl RuntimeSetup<'_> {
         }
     }
 
-    /// Returns whether the agent becomes the runtime's proxy. CRI-O needs that for private images,
-    /// but then cannot pull while the agent is down. So if an earlier run has chosen between the
-    /// proxy and mirrors, only a flag changes that choice.
+    /// Returns whether the agent becomes the runtime's HTTP proxy, and not only its mirror. CRI-O
+    /// needs that for private images, but then cannot pull while the agent is down. So if an
+    /// earlier run has chosen between the proxy and mirrors, only `--as-proxy` or `--mirrors-only`
+    /// changes that choice.
     pub(super) fn uses_proxy(&self) -> bool {
         match self.runtime() {
             Runtime::Docker => true,
@@ -229,7 +238,8 @@ impl RuntimeSetup<'_> {
         self.record.has_file(&drop_in) || self.root.locate(&drop_in).exists()
     }
 
-    /// Returns whether this run takes back the proxy that an earlier run has given CRI-O.
+    /// Returns whether this run removes the systemd drop-in with which an earlier run has made the
+    /// agent CRI-O's proxy.
     pub(super) fn drops_proxy(&self) -> bool {
         self.args.mirrors_only && self.record.has_file(&drop_in_path(CRIO_SERVICE))
     }
@@ -241,12 +251,13 @@ impl RuntimeSetup<'_> {
             .any(|named| same_registry(named, host))
     }
 
-    /// Returns the address at which the runtime reaches the agent's proxy.
+    /// Returns the address at which the runtime reaches the agent's port for clients
+    /// (`proxy.listen`), whether it uses the agent as a proxy or as a mirror.
     pub(super) fn proxy_address(&self) -> SocketAddr {
         local_address(self.config.proxy.listen)
     }
 
-    /// Returns the certificate of the agent's proxy, if it serves TLS.
+    /// Returns the certificate of the agent's port for clients, if it serves TLS.
     pub(super) fn tls_cert(&self) -> Option<&Path> {
         self.config
             .proxy
@@ -255,7 +266,7 @@ impl RuntimeSetup<'_> {
             .map(|identity| identity.cert_file.as_path())
     }
 
-    /// Returns the URL of the agent's proxy, as the runtime's files spell it.
+    /// Returns the URL of the agent's port for clients, as the runtime's files spell it.
     pub(super) fn agent_url(&self) -> String {
         let scheme = if self.tls_cert().is_some() {
             "https"

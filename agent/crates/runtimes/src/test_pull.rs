@@ -19,13 +19,14 @@ const SERVED_METRICS: [&str; 2] = [
 ];
 
 /// The forwarded bytes that the agent cannot read because they are inside a TLS tunnel, such as
-/// those of a registry that is not in `hijack.hosts`.
+/// those of a registry that is not in `hijack.hosts`. `SERVED_METRICS` includes them.
 const TUNNELLED_METRIC: &str = "darter_tunnelled_bytes_total";
 
 /// Pulls the image of `--pull`, if that option is given.
 ///
 /// # Errors
-/// Fails if the pull fails or does not go through the agent. The files stay as written.
+/// Fails if the pull fails or does not go through the agent, or if the agent's metrics cannot be
+/// read. The runtime's files stay as they were written.
 pub(super) async fn run(setup: &RuntimeSetup<'_>) -> anyhow::Result<()> {
     let NodeConfigureArgs { pull, runtime, .. } = setup.args;
     let Some(image) = pull else {
@@ -57,7 +58,7 @@ fn clients(runtime: RuntimeKind) -> &'static [&'static str] {
     }
 }
 
-/// Pulls an image with the first installed client and returns its name.
+/// Pulls an image with the first installed client, and returns that client's name.
 async fn pull_image(runtime: RuntimeKind, image: &str) -> anyhow::Result<&'static str> {
     let clients = clients(runtime);
     for program in clients {

@@ -30,7 +30,7 @@ pub(super) struct RuntimeTls {
     /// Each CA file, with the server that it is trusted for.
     cas: Vec<(Server, PathBuf)>,
     /// The servers to which the runtime presents a client certificate.
-    clients: Vec<Server>,
+    mutual_tls_servers: Vec<Server>,
 }
 
 impl RuntimeTls {
@@ -47,7 +47,9 @@ impl RuntimeTls {
         }
     }
 
-    /// Adds what containerd finds in `folders`. `_default` counts only for the `named` registries.
+    /// Adds the certificates that containerd finds in `folders`, the directories of its
+    /// `config_path`. The fallback directory `_default` counts only for the `named` registries,
+    /// which are those that this command configures.
     pub(super) fn add_hosts(&mut self, root: &FsRoot, folders: &[PathBuf], named: &[HostPort]) {
         let Some((first, others)) = folders.split_first() else {
             return;
@@ -60,8 +62,8 @@ impl RuntimeTls {
         }
     }
 
-    /// Adds the table `tls` of an entry of the runtime's `configs`. That table has the same keys in
-    /// containerd and k3s. `get` returns a key's value.
+    /// Adds the certificates in `configs.HOST.tls`, a table with the same keys in containerd's
+    /// configuration and in the `registries.yaml` of k3s. `get` returns a key's value.
     pub(super) fn add_settings<'a>(&mut self, host: &str, get: impl Fn(&str) -> Option<&'a str>) {
         let Some(server) = host.parse().ok().and_then(|host| server(&host)) else {
             return;
@@ -71,7 +73,7 @@ impl RuntimeTls {
             self.cas.push((server.clone(), ca_file.into()));
         }
         if file("cert_file").is_some() {
-            self.clients.push(server);
+            self.mutual_tls_servers.push(server);
         }
     }
 
@@ -80,6 +82,7 @@ impl RuntimeTls {
     fn add_document(&mut self, host: &HostPort, folder: &Path, document: &DocumentMut) {
         for (url, table) in hosts_in_order(document) {
             let server = match url {
+                // An empty URL stands for the registry itself.
                 "" => server(host),
                 url => base(url, table).and_then(|url| Server::from_url(&url).ok()),
             };
@@ -93,13 +96,14 @@ impl RuntimeTls {
                 self.cas.push((server.clone(), folder.join(file)));
             }
             if table.contains_key("client") {
-                self.clients.push(server);
+                self.mutual_tls_servers.push(server);
             }
         }
     }
 
-    /// Returns the CAs that the agent does not trust yet. The agent's own CA and its proxy's
-    /// certificate are left out, because they vouch for no registry.
+    /// Returns the runtime's CAs, except those that the agent's `registries` already list for the
+    /// same server. The certificate of the agent's port and any CA from `darter gen-ca` are left
+    /// out too, because they vouch for no registry.
     pub(super) fn cas_to_import(
         &self,
         root: &FsRoot,
@@ -112,14 +116,16 @@ impl RuntimeTls {
                 darter_config::read_authorities(&root.locate(&root.resolved(file))).ok()?;
             cas.retain(|ca| {
                 keys::generated_name(ca).is_none()
-                    && !settings(config, server).any(|registry| registry.authorities.contains(ca))
+                    && !agent_settings(config, server)
+                        .any(|registry| registry.authorities.contains(ca))
             });
             let server = server.address().to_string();
-            let is_own = server == agent || file.ends_with(CERT_FILE);
-            (!is_own && !cas.is_empty()).then(|| ListedCa {
+            let is_agents_certificate = server == agent || file.ends_with(CERT_FILE);
+            (!is_agents_certificate && !cas.is_empty()).then(|| ListedCa {
                 runtime: name(&runtime),
                 server,
                 file: file.clone(),
+                // The agent can watch the file for changes only if this path is valid for it too.
                 is_followed: root.is_host(),
                 // The certificates are encoded again, because the file may also hold a private key.
                 pem: cas.iter().map(|ca| pem(ca)).collect(),
@@ -128,7 +134,9 @@ impl RuntimeTls {
         self.cas.iter().filter_map(listed).collect()
     }
 
-    /// Returns a note for each server in use for which the agent lacks a client certificate.
+    /// Returns a note for each server to which the runtime presents a client certificate, but for
+    /// which the agent has none. Only `registries` and the agent's pull-through caches (`via`)
+    /// count.
     pub(super) fn client_certificate_warnings(
         &self,
         config: &Config,
@@ -146,16 +154,18 @@ impl RuntimeTls {
         };
         let used = registries.iter().filter_map(server).chain(vias);
         let notes = used
-            .filter(|server| self.clients.contains(server))
-            .filter(|server| settings(config, server).all(|registry| registry.client.is_none()))
+            .filter(|server| self.mutual_tls_servers.contains(server))
+            .filter(|server| {
+                agent_settings(config, server).all(|registry| registry.client.is_none())
+            })
             .map(note);
         BTreeSet::from_iter(notes).into_iter().collect()
     }
 }
 
-/// Replaces a runtime's entries in the list of imported CAs at `path`. Returns the earlier ones if
-/// they differ. An unchanged list is not written, because each write makes a running agent do a hot
-/// restart.
+/// Replaces a runtime's entries in the list of imported CAs at `path`, and returns the earlier
+/// ones. An unusable list counts as empty, and is replaced. Returns `None` without writing if the
+/// list is unchanged, because each write makes a running agent do a hot restart.
 pub(super) fn save(
     path: &Path,
     runtime: RuntimeKind,
@@ -187,8 +197,8 @@ pub(super) fn save(
     Ok(Some(earlier))
 }
 
-/// Like [`save`], but adds the outcome to `notes`. A failure is not fatal, because it only affects
-/// the registries that need these CAs.
+/// Like [`save`], but adds the outcome to `notes`. A failure returns `None` and is not fatal,
+/// because it only affects the registries that need these CAs.
 pub(super) fn import_cas(
     path: &Path,
     runtime: RuntimeKind,
@@ -230,7 +240,10 @@ fn server(host: &HostPort) -> Option<Server> {
 }
 
 /// Returns the entries of the agent's `registries` that apply to a server.
-fn settings<'a>(config: &'a Config, wanted: &Server) -> impl Iterator<Item = &'a RegistryConfig> {
+fn agent_settings<'a>(
+    config: &'a Config,
+    wanted: &Server,
+) -> impl Iterator<Item = &'a RegistryConfig> {
     let registries = config.registries.iter();
     registries.filter_map(move |(host, registry)| (server(host)? == *wanted).then_some(registry))
 }

@@ -1,7 +1,8 @@
 //! Configures a node from an init container. It configures as many registries as it can, and saves
 //! the problems of the others for the agent's health checks.
 //!
-//! The previous pod's agent may still serve, so a file that stays the same is not touched.
+//! The agent of the pod that this one replaces may still serve, so a runtime's file that stays the
+//! same is not touched.
 
 use std::io;
 
@@ -49,6 +50,7 @@ pub(crate) async fn configure(
         }
         Err(error) => {
             problems.push(Problem::from_error(&error, ALL_REGISTRIES));
+            // No file is wanted then, so this undoes the earlier changes to the runtime's files.
             lines.extend(undo_unwanted(&root, args.runtime, &[]));
         }
     }
@@ -79,7 +81,8 @@ struct Written {
     is_unobserved: bool,
 }
 
-/// Writes the files that can be written.
+/// Writes the files of the registries that can be configured, and tests that the runtime uses the
+/// agent. Adds to `problems` the reasons why pulls still bypass the agent.
 async fn write(
     args: &NodeConfigureArgs,
     config: Config,
@@ -88,8 +91,8 @@ async fn write(
     let mut setup = RuntimeSetup::new(args, config)?;
     setup.is_in_pod = true;
     setup.query_runtime_version().await;
-    // The plan is made as if earlier runs had been undone. A registry that has left the
-    // configuration then loses its files.
+    // The plan is made as if this container's earlier changes had been undone. A registry that has
+    // left the configuration then loses its files. `root` remains the real file system.
     let root = setup.root.clone();
     setup.root = setup.record.view_after_undo(&root);
     let mut plan = plan(&setup)?;
@@ -98,7 +101,7 @@ async fn write(
     let refused = plan.refused.iter();
     plan.problems.splice(
         ..0,
-        refused.map(|(images, error)| Problem::from_error(error, images)),
+        refused.map(|(names, error)| Problem::from_error(error, names)),
     );
     // One refusal may list several registries.
     let is_refused = |name: &str| {
@@ -135,9 +138,11 @@ async fn write(
     let connection = connection::test(&setup, &plan).await;
     problems.extend(plan.problems);
     problems.extend(connection.problems);
-    // A problem or the test already says what remains to be done.
-    let is_said = connection.is_tested || !problems.is_empty() || args.runtime == RuntimeKind::Crio;
-    let next_steps = if is_said {
+    // A problem or the test already says what remains to be done, and CRI-O gets no next step in
+    // any case. An empty text keeps `report_lines` from adding the usual one.
+    let omits_next_step =
+        connection.is_tested || !problems.is_empty() || args.runtime == RuntimeKind::Crio;
+    let next_steps = if omits_next_step {
         Some(String::new())
     } else {
         plan.next_steps
@@ -151,7 +156,8 @@ async fn write(
     })
 }
 
-/// Restores the files that are no longer wanted, and returns the report of a failure.
+/// Undoes the recorded changes to all files but the `wanted` ones, and returns the report of a
+/// failure.
 fn undo_unwanted(root: &FsRoot, runtime: RuntimeKind, wanted: &[DesiredFile]) -> Option<String> {
     let error = record::undo_unedited(root, runtime, wanted).err()?;
     Some(format!("{error:#}"))
@@ -161,7 +167,7 @@ fn undo_unwanted(root: &FsRoot, runtime: RuntimeKind, wanted: &[DesiredFile]) ->
 /// serve them in an outage of their registry. It lists only the images of registries that use the
 /// agent.
 async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
-    // An unknown version means that no containerd is running.
+    // The version is unknown if the runtime is not containerd, or containerd does not respond.
     if setup.version.is_none() {
         return Ok(());
     }

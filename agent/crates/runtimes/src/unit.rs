@@ -70,11 +70,12 @@ impl Unit {
                 for assignment in words(assignments) {
                     self.assign(file, &assignment);
                 }
-            } else if let Some(named) = line.strip_prefix("EnvironmentFile=") {
-                let named = Path::new(named.trim_start_matches('-'));
-                if named.is_absolute() {
-                    for assignment in root.read(named)?.unwrap_or_default().lines() {
-                        self.assign(named, assignment.trim());
+            } else if let Some(value) = line.strip_prefix("EnvironmentFile=") {
+                // A leading `-` tells systemd that the file may be missing.
+                let env_file = Path::new(value.trim_start_matches('-'));
+                if env_file.is_absolute() {
+                    for assignment in root.read(env_file)?.unwrap_or_default().lines() {
+                        self.assign(env_file, assignment.trim());
                     }
                 }
             }
@@ -92,8 +93,8 @@ impl Unit {
         }
     }
 
-    /// Returns a variable such as `HTTPS_PROXY` as a runtime reads it, because runtimes are written
-    /// in Go: under `name`, which is in upper case, or else under that name in lower case.
+    /// Returns the variable `name`, such as `HTTPS_PROXY`, or else its lower-case form. The
+    /// runtimes are written in Go, which reads the proxy variables in that order.
     pub(super) fn proxy_variable(&self, name: &str) -> Option<&Setting> {
         let upper = self.environment.get(name);
         upper.or_else(|| self.environment.get(&name.to_ascii_lowercase()))

@@ -1,9 +1,11 @@
 //! Finds, in containerd's `hosts.toml` for a registry, the host that the agent replaces: the host
 //! from which containerd would pull without the agent. That host is the registry itself, or a
 //! mirror that the operator has set up. A mirror may exist for speed, for policy or for lack of
-//! internet access, so the agent must not bypass it. The agent is only inserted if
+//! internet access, so the agent must not bypass it. In that case the agent is inserted only if
 //! `registries.HOST.via` in its own configuration names that mirror, so that the agent pulls from
 //! there too.
+//!
+//! An empty URL in the list of hosts stands for the registry itself (see `hosts_in_order`).
 
 use std::path::Path;
 
@@ -26,7 +28,7 @@ pub(super) struct UpstreamHost {
     pub(super) capabilities: Vec<&'static str>,
     /// Headers for that host, which the agent forwards.
     pub(super) headers: Option<InlineTable>,
-    /// Whether the host is a mirror rather than the registry.
+    /// Whether the host is the operator's mirror rather than the registry.
     pub(super) mirror: bool,
     /// Whether containerd never resolves a tag at the registry itself, even if all mirrors fail.
     pub(super) excludes_registry: bool,
@@ -40,7 +42,7 @@ pub(super) struct UpstreamHost {
 /// # Errors
 /// Fails if that host is a mirror that the agent does not use. The message then includes the
 /// configuration to add, if the agent could use the mirror. Also fails if no host may serve pulls,
-/// or if the registry's own entry has a `rewrite`.
+/// or if the registry's own entry has a `rewrite`, with which k3s changes repository names.
 pub(super) fn find(
     setup: &RuntimeSetup<'_>,
     file: &Path,
@@ -134,8 +136,8 @@ pub(super) fn find(
     Err(Problem::new(cause, remedy).into())
 }
 
-/// Returns the host from which containerd pulls before it tries the agent at `agent_url`, if the
-/// `text` of a `hosts.toml` lists both.
+/// Returns the first host that the `text` of a `hosts.toml` lists for pulls before the agent at
+/// `agent_url`. Returns `None` if there is none, or if the agent is not listed.
 pub(super) fn before_agent(text: &str, agent_url: &str) -> Option<String> {
     let document = text.parse().ok()?;
     let hosts = hosts_in_order(&document);

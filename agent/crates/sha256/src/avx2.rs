@@ -59,7 +59,8 @@ pub(crate) fn compress(state: &mut State, blocks: &[Block]) {
     }
 }
 
-/// Splits `blocks` into eight equal slices, and hashes each slice into one of `states`.
+/// Splits `blocks` into eight equal slices, and hashes each slice into one of `states`. Any
+/// remaining blocks are left to the caller.
 #[target_feature(enable = "avx2")]
 pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
     let blocks_per_lane = blocks.len() / LANES;
@@ -94,6 +95,8 @@ fn load(schedule: &mut Schedule, blocks: [&Block; LANES]) {
             let (quarters, _) = blocks[lane].as_chunks();
             quarters[at]
         };
+        // A row has four words of the block `lane` in its low half, and those of the block `lane +
+        // 4` in its high half. The unpack instructions work on each half separately.
         let row = |lane| _mm256_shuffle_epi8(cast([quarter(lane), quarter(lane + 4)]), big_endian);
         let a = row(0);
         let b = row(1);

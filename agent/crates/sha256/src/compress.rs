@@ -1,8 +1,9 @@
 //! Chooses the implementation of SHA-256's compression function for this processor.
 //!
-//! The crate sha2 0.11 uses the SHA instructions where they exist. Without them it has half the
-//! speed of assembly, so such x86 processors use the module `avx2` instead. `multiversion` compiles
-//! each function once per listed target, and runs the first variant that the processor supports.
+//! The crate sha2 0.11 uses the SHA instructions where they exist. Without them that crate has half
+//! the speed of assembly, so such x86 processors use the module `avx2` instead. `multiversion`
+//! compiles each function once per listed target, and runs the first variant that the processor
+//! supports.
 
 use multiversion::multiversion;
 use sha2::block_api::compress256;
@@ -58,7 +59,7 @@ pub(crate) fn compress_lanes(states: &mut [State; LANES], blocks: &[Block]) {
     );
 }
 
-/// Does the work of `compress_lanes` one lane at a time.
+/// Does the work of `compress_lanes` one slice at a time.
 fn compress_each(states: &mut [State; LANES], blocks: &[Block]) {
     let blocks_per_lane = blocks.len() / LANES;
     for (lane, state) in states.iter_mut().enumerate() {
@@ -89,14 +90,14 @@ mod tests {
     }
 
     proptest! {
-            #[test]
-            fn vectors_agree_with_the_library(states: [State; LANES], blocks: Vec<Block>) {
-                let mut ours = states;
-    let mut theirs = states;
-                with_vectors(&mut ours, &blocks);
-                compress_each(&mut theirs, &blocks);
-                compress256(&mut theirs[0], &blocks);
-                prop_assert_eq!(ours, theirs);
-            }
+        #[test]
+        fn vectors_agree_with_the_library(states: [State; LANES], blocks: Vec<Block>) {
+            let mut by_vectors = states;
+            let mut by_library = states;
+            with_vectors(&mut by_vectors, &blocks);
+            compress_each(&mut by_library, &blocks);
+            compress256(&mut by_library[0], &blocks);
+            prop_assert_eq!(by_vectors, by_library);
         }
+    }
 }

@@ -3,10 +3,11 @@
 //!
 //! This crate is internal: its items may change in any release.
 //!
-//! SHA-256 carries one state through its input, so a first pass needs one core and the bytes in
-//! order. That pass can [record](Sha256::record) the states within each piece. Then any core
-//! can [hash](Midstates::check) any piece, several slices at once. The whole digest then only
-//! [skips](Sha256::skip) from piece to piece.
+//! SHA-256 carries one state through its input, so the first node that hashes a blob needs one core
+//! and the bytes in order. That node can [record](Sha256::record) the states within each piece.
+//! With those, any core can [hash](Midstates::check) any piece, several slices at once. The digest
+//! of the whole blob then [skips](Sha256::skip) from piece to piece, without hashing the bytes
+//! again.
 //!
 //! States that come from a peer need not be trusted. A piece is skipped only if its bytes were
 //! hashed from the very state that the digest has reached, so the result is always their true
@@ -56,7 +57,8 @@ pub struct Midstates {
 
 impl Midstates {
     /// Hashes the eight slices of a piece in parallel, each from its state in `starts`. Returns
-    /// `None` unless each slice ends in the state with which the next one starts.
+    /// `None` unless each slice ends in the state with which the next one starts. Also returns
+    /// `None` if the piece ends within a block, or has fewer than eight blocks.
     #[must_use]
     pub fn check(starts: &Starts, piece: &[u8]) -> Option<Self> {
         let remainder = &piece[LANES * slice_bytes(piece.len())?..];
@@ -119,7 +121,8 @@ impl Sha256 {
     }
 
     /// Hashes the next piece, which consists of `chunks`, and returns its midstates. Returns `None`
-    /// if the piece starts or ends within a block, or has fewer than eight blocks.
+    /// if the piece starts or ends within a block, or has fewer than eight blocks. The piece is
+    /// hashed in those cases too.
     pub fn record(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
         let chunks = chunks.iter().map(AsRef::as_ref);
         let length = chunks.clone().map(<[u8]>::len).sum();
@@ -178,7 +181,7 @@ impl Sha256 {
 }
 
 /// Returns the length of the slices of a piece of `length` bytes. The last slice may be longer.
-/// Returns `None` unless the piece consists of at least eight whole blocks.
+/// Returns `None` if the piece ends within a block, or has fewer than eight blocks.
 fn slice_bytes(length: usize) -> Option<usize> {
     let blocks = length / BLOCK_BYTES / LANES;
     (blocks > 0 && length.is_multiple_of(BLOCK_BYTES)).then_some(blocks * BLOCK_BYTES)

@@ -44,15 +44,17 @@ pub struct Blob {
     /// The open files, while they are in use. Never locked during a write to the disk.
     pub(super) files: Mutex<Weak<BlobFiles>>,
     /// Held while a piece is written, because the kernel serialises writes to a file and makes
-    /// other writers spin. Also held while a piece is dropped, so that the piece is not rewritten
-    /// before its record is erased.
+    /// other writers spin. Also held while a corrupt piece is *dropped* from the blob, so that the
+    /// piece is not rewritten before its record is erased. Code that replaces the blob's files or
+    /// shrinks its reservation of space holds it too.
     ///
     /// The map has the dropped pieces with their former digests, where those are known. A rewrite
     /// compares the new digest with the former one to decide whether `revision` must grow.
     pub(super) write_lock: Mutex<BTreeMap<PieceIndex, Option<PieceDigest>>>,
     /// How many dropped pieces were replaced with bytes that differ, or may differ.
     pub(crate) revision: AtomicU64,
-    /// The pieces that were verified when the files were last open.
+    /// The pieces that were known to match their proofs when the files were last open. Reads need
+    /// not hash them again.
     pub(super) check_memo: Arc<CheckMemo>,
     pub(super) context: Arc<StoreContext>,
 }
@@ -203,9 +205,11 @@ impl Blob {
     ///
     /// # Errors
     /// [`StoreError::Mismatch`] or [`StoreError::NoSuchPiece`] if the sender is at fault.
-    /// [`StoreError::Full`] or [`StoreError::Unwritable`] if the disk is. [`StoreError::Poisoned`]
-    /// or [`StoreError::Gone`] if the blob no longer accepts pieces. The piece is not stored in
-    /// these cases.
+    /// [`StoreError::Full`], [`StoreError::Unwritable`] or [`StoreError::Unreadable`] if the disk
+    /// is. [`StoreError::Poisoned`] or [`StoreError::Gone`] if the blob no longer accepts pieces.
+    /// [`StoreError::Stopped`] if the agent is shutting down. The piece is not stored in these
+    /// cases, except that a write may still finish after a shutdown has begun or the disk has timed
+    /// out.
     pub async fn write(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -220,18 +224,19 @@ impl Blob {
     /// verified recently or have stayed in memory.
     ///
     /// # Errors
-    /// [`StoreError::NotHeld`] if the piece is missing, corrupt, or was deleted externally.
-    /// [`StoreError::Poisoned`] if the blob must not be served.
+    /// [`StoreError::NotHeld`] if the piece is missing or corrupt, or the blob is transient or was
+    /// removed. [`StoreError::Poisoned`] if the blob is poisoned. [`StoreError::Unreadable`] if its
+    /// files cannot be opened, and [`StoreError::Stopped`] if the agent is shutting down.
     pub async fn read_piece(
         self: &Arc<Self>,
         piece: PieceIndex,
     ) -> Result<(PieceProof, Bytes), StoreError> {
         self.with_state(|state| state.check_servable(piece))?;
-        let read_inline = || {
+        let read_from_page_cache = || {
             self.files_if_open()
                 .and_then(|files| verify::try_read_piece(&files, &self.context.buffers, piece))
         };
-        let stored = match self.cached_piece(piece).or_else(read_inline) {
+        let stored = match self.cached_piece(piece).or_else(read_from_page_cache) {
             Some(stored) => stored,
             None => self.read_from_disk(piece).await?,
         };
