@@ -1,8 +1,9 @@
 //! Points the node's runtime at the agent, from an init container. Despite its name, the command
 //! `darter pod containerd` configures CRI-O too.
 //!
-//! The agent starts even if that fails, and the runtime then pulls from the registry. Any remaining
-//! steps appear in the container's log, in its termination message and in the agent's status.
+//! The agent starts even if the runtime cannot be configured, and the runtime then pulls from the
+//! registry. Any remaining steps appear in the container's log, in its termination message and in
+//! the agent's status.
 
 use std::fs;
 use std::path::PathBuf;

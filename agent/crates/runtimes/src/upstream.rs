@@ -1,9 +1,9 @@
 //! Finds, in containerd's `hosts.toml` for a registry, the host that the agent replaces: the host
 //! from which containerd would pull without the agent. That host is the registry itself, or a
 //! mirror that the operator has set up. A mirror may exist for speed, for policy or for lack of
-//! internet access, so the agent must not bypass it. In that case the agent is inserted only if
-//! `registries.HOST.via` in its own configuration names that mirror, so that the agent pulls from
-//! there too.
+//! internet access, so the agent must not bypass it. If there is such a mirror, the agent is
+//! inserted only if `registries.HOST.via` in its own configuration names that mirror, so that the
+//! agent pulls from there too.
 //!
 //! An empty URL in the list of hosts stands for the registry itself (see `hosts_in_order`).
 
