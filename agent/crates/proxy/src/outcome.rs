@@ -22,7 +22,8 @@ pub struct Reply {
     pub response: Response<ResponseBody>,
     /// Where the body comes from.
     pub served_from: ServedFrom,
-    /// A `Location` that the client can already use as it is, and is therefore not rewritten.
+    /// A `Location` that the agent itself has chosen. The client can use it as it is, so it is not
+    /// rewritten. An upstream's `Location` is among the headers of `response` instead.
     pub(crate) location: Option<String>,
 }
 
@@ -34,7 +35,7 @@ pub enum ServedFrom {
     /// The content bypasses the swarm for this reason. The text has any details.
     Missed(MissReason, String),
     /// The body is not content that the swarm could serve, such as a token, a page or the response
-    /// to a HEAD.
+    /// to a HEAD. A manifest has this value too, even if it comes from the swarm.
     Other,
 }
 
@@ -86,9 +87,11 @@ impl Reply {
 
 /// The reason that a client does not get what it asked for.
 pub enum Failure {
-    /// The upstream has answered, but not with the content.
+    /// The upstream has answered, but not with the content. This variant also holds the response of
+    /// a gateway in front of the upstream, and a challenge that the agent sends in an outage.
     Answered {
-        /// The kind of failure that `status` stands for.
+        /// The kind of failure. It follows from `status`, except that the response of a gateway
+        /// whose upstream is gone has the class `Down` with any status.
         error_class: ErrorClass,
         /// The status at the end of any redirects.
         status: StatusCode,
@@ -122,12 +125,14 @@ impl Failure {
         }
     }
 
-    /// Returns whether the upstream is at fault, so that another upstream might succeed.
+    /// Returns whether the failure stems from the upstream, so that another upstream might succeed.
+    /// The upstream's refusals count too.
     pub(crate) fn is_upstream_fault(&self) -> bool {
         self.error_class().is_some() || matches!(self, Self::Refused(Refusal::DigestMismatch(_)))
     }
 
-    /// Returns whether the failure suggests that the upstream is down.
+    /// Returns whether the failure suggests that the upstream is down, overloaded or limiting the
+    /// rate of requests.
     pub(crate) fn is_outage(&self) -> bool {
         match self {
             Self::Upstream(error) => error.is_outage(),
@@ -271,7 +276,8 @@ pub enum Refusal {
         /// The requested host.
         host: String,
     },
-    /// The request would go to AWS without TLS.
+    /// A signed S3 request would go to AWS without TLS, because the operator has not listed its
+    /// host.
     #[error("add {host} to endpoints.s3_hosts in the agent's configuration")]
     UnlistedStore {
         /// The requested host.
@@ -315,8 +321,9 @@ pub enum Refusal {
     /// put this URL into a challenge.
     #[error("no registry has named this token service: request the image again")]
     UnknownRealm,
-    /// The client requests a token for more than a pull, in answer to a challenge that the agent
-    /// has issued in place of a registry that did not respond.
+    /// The client answers a challenge that the agent has issued in place of a registry that did not
+    /// respond, but cannot get a substitute token. It asks for more than a pull, names no image, or
+    /// has credentials with which the agent cannot sign in.
     #[error("the registry has not answered, so tokens are issued only for pulls")]
     PullsOnly,
 }

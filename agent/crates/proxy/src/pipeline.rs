@@ -131,6 +131,7 @@ impl Pipeline {
                 }
                 response
             }
+            // The request could not be identified, so it has no host.
             Err(failure) => respond::failed("", failure, metrics),
         };
         if is_head {
@@ -162,7 +163,9 @@ impl Pipeline {
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
         let identified = FileHints::take(&mut head.headers)
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
-        let (mut direct, via_cache) = match identified {
+        // `own` goes to the server that the client has asked for. `via_cache` is the same request
+        // to a pull-through cache.
+        let (mut own, via_cache) = match identified {
             Ok(requests) => requests,
             Err(refusal) => {
                 let failure = Failure::from(refusal);
@@ -171,30 +174,33 @@ impl Pipeline {
             }
         };
         if let Some(runtime) = runtime {
-            runtime_requests::record(runtime, &direct, metrics);
+            runtime_requests::record(runtime, &own, metrics);
         }
-        if let Some(reply) = runtime_requests::answer_test(&direct, metrics) {
-            return Ok((Arc::new(direct), Ok(reply)));
+        // `darter node configure` has the runtime pull a test image, which reaches no registry.
+        if let Some(reply) = runtime_requests::answer_test(&own, metrics) {
+            return Ok((Arc::new(own), Ok(reply)));
         }
-        if let Some(identity) = &direct.node_identity
+        if let Some(identity) = &own.node_identity
             && is_from_agent
         {
-            identity.sign_in(&mut direct.upstream_request).await;
+            identity.sign_in(&mut own.upstream_request).await;
         }
-        let direct = Arc::new(direct);
+        let own = Arc::new(own);
         let (client_request, mut outcome) =
-            Box::pin(self.resolver.answer(&direct, via_cache.map(Arc::new))).await;
+            Box::pin(self.resolver.answer(&own, via_cache.map(Arc::new))).await;
         // The requests of `crate::confirm` are the agent's own, so `darter status` leaves them out.
         // It also leaves out a challenge to a preheat (a download ahead of any client), because the
         // preheat then repeats its request with a token.
-        let is_repeated = inbound.is_preheat
+        let will_be_repeated = inbound.is_preheat
             && !inbound.agent_signs_in
             && outcome.as_ref().is_err_and(Failure::asks_for_token);
-        if inbound.is_confirmation || is_repeated {
+        if inbound.is_confirmation || will_be_repeated {
             return Ok((client_request, outcome));
         }
         let requested = client_request.requested_item(self.services().blobs.names());
         outcome = respond::record(&client_request, &requested, outcome, metrics);
+        // The cluster has the content, but this client was not allowed a stale response. For that
+        // case, `darter status` tells whether the upstream is down for other members too.
         if matches!(outcome, Err(Failure::Upstream(_)))
             && client_request.notes.why_withheld.get().is_some()
             && let Some(route) = self
@@ -229,8 +235,8 @@ impl Pipeline {
     /// Identifies a request without a body.
     fn identify_read(&self, mut head: Parts, inbound: &Inbound) -> Option<ClientRequest> {
         let hints = FileHints::take(&mut head.headers).ok()?;
-        let (direct, _via_cache) = self.identifier.identify(head, None, hints, inbound).ok()?;
-        Some(direct)
+        let (own, _via_cache) = self.identifier.identify(head, None, hints, inbound).ok()?;
+        Some(own)
     }
 
     /// Makes the cluster forget an image's tag. Returns `false` if `image` names no tag.

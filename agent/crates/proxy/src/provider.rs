@@ -28,17 +28,17 @@ pub trait BlobProvider: Send + Sync {
     /// See [`Pulls::open_unknown_length`].
     fn open_unknown_length(
         self: Arc<Self>,
-        name: TaskId,
+        task: TaskId,
         upstream_request: UpstreamRequest,
     ) -> BlobStream;
 
-    /// Announces the layers that a client may request next. See [`Pulls::expect_layers`].
+    /// Records the layers that a client may request next. See [`Pulls::expect_layers`].
     fn expect(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>);
 
     /// Stores a blob that is in memory. See [`Pulls::store_in_background`].
     fn store_in_background(self: Arc<Self>, task: TaskId, bytes: Bytes);
 
-    /// Fails if a client that resumes here may have got wrong bytes before. See
+    /// Fails if a client that resumes a download with `range` may have got wrong bytes before. See
     /// [`pull::check_resumption`].
     async fn check_resumption(
         &self,
@@ -55,7 +55,8 @@ pub trait BlobProvider: Send + Sync {
     /// [`Pulls::choose_task_id`].
     fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId;
 
-    /// Reads or replaces a short text that the home of `name` keeps. See [`Pulls::note`].
+    /// Returns a short text that the home of `name` keeps, after replacing it if there is a `text`.
+    /// See [`Pulls::note`].
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
     /// Returns the map from blobs to the names of their images. See [`Pulls::names`].
@@ -78,10 +79,10 @@ impl BlobProvider for Pulls {
 
     fn open_unknown_length(
         self: Arc<Self>,
-        name: TaskId,
+        task: TaskId,
         upstream_request: UpstreamRequest,
     ) -> BlobStream {
-        Self::open_unknown_length(&self, name, upstream_request)
+        Self::open_unknown_length(&self, task, upstream_request)
     }
 
     fn expect(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {

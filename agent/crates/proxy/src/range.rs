@@ -5,7 +5,8 @@
 //!
 //! This module follows that function where RFC 9110 leaves a choice. A malformed header gets a 416.
 //! An empty list selects the whole blob, as do ranges that add up to more than the blob. An empty
-//! suffix range (`bytes=-0`) is *left to the registry*: the agent forwards the request.
+//! suffix range on its own (`bytes=-0`) is *left to the registry*: the agent forwards the request.
+//! In a list, such a range is ignored.
 
 use std::ops::Range;
 
@@ -13,14 +14,15 @@ use darter_upstream::parse_decimal;
 use http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-/// Maximum number of ranges per request. containerd's lazy-pulling snapshotters request all the
-/// ranges for one read at once. Above the limit, the error tells them to request one at a time.
+/// Maximum number of ranges per request, which is the number of runs that one lease can cover.
+/// containerd's lazy-pulling snapshotters request all the ranges for one read at once. Above the
+/// limit, the error tells them to request one at a time.
 const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 
 /// Requests for ranges of a file, up to this total length, may share one access check at the
-/// upstream. Their response starts only once all its bytes are here. So if the file has changed
-/// since the check, the agent finds out before the response starts, and does not have to break it
-/// off.
+/// upstream. Their response starts only once all its bytes have arrived, unless that takes too long
+/// (see `open::open_ranges`). So if the file has changed since the check, the agent finds out
+/// before the response starts, and does not have to break it off.
 pub(crate) const SHORT_BYTES_MAX: u64 = 1 << 20;
 
 /// A parsed `Range` header, not yet resolved against a length.
@@ -112,21 +114,21 @@ pub(crate) fn parse(header: &str) -> RangeRequest {
 /// Resolves ranges against a blob of `length` bytes. An empty result means the whole blob. Returns
 /// `None` if all ranges start past the end.
 pub(crate) fn resolve(specs: &[RangeSpec], length: u64) -> Option<Vec<Range<u64>>> {
-    let parts: Vec<Range<u64>> = specs
+    let ranges: Vec<Range<u64>> = specs
         .iter()
         .filter_map(|spec| spec.within(length))
         .collect();
-    if parts.is_empty() {
+    if ranges.is_empty() {
         return None;
     }
-    let bytes: u128 = parts
+    let bytes: u128 = ranges
         .iter()
-        .map(|part| u128::from(part.end - part.start))
+        .map(|range| u128::from(range.end - range.start))
         .sum();
     Some(if bytes > u128::from(length) {
         Vec::new()
     } else {
-        parts
+        ranges
     })
 }
 
@@ -157,7 +159,8 @@ impl RangeSpec {
     }
 }
 
-/// Builds the response for one range of `length` bytes, or for all of them.
+/// Builds the response for one range of content that has `length` bytes, or without a `range` for
+/// all of that content.
 pub(crate) fn ranged_response<B>(
     body: B,
     mut headers: HeaderMap,
@@ -191,16 +194,16 @@ mod tests {
     #[test]
     fn reads_ranges_as_the_registry_does() {
         const LENGTH: u64 = 1500;
-        let part = |range: Range<u64>| Ok(Some(range));
+        let within = |range: Range<u64>| Ok(Some(range));
         for (header, expected) in [
-            ("bytes=500-1499", part(500..1500)),
-            ("bytes=500-", part(500..1500)),
-            ("bytes=-500", part(1000..1500)),
-            ("bytes=-5000", part(0..1500)),
-            ("bytes=1000-5000", part(1000..1500)),
-            ("bytes=0-0", part(0..1)),
-            ("bytes= 3-4 ", part(3..5)),
-            ("bytes=3-4,", part(3..5)),
+            ("bytes=500-1499", within(500..1500)),
+            ("bytes=500-", within(500..1500)),
+            ("bytes=-500", within(1000..1500)),
+            ("bytes=-5000", within(0..1500)),
+            ("bytes=1000-5000", within(1000..1500)),
+            ("bytes=0-0", within(0..1)),
+            ("bytes= 3-4 ", within(3..5)),
+            ("bytes=3-4,", within(3..5)),
             ("bytes=1500-", Ok(None)),
             ("bytes=2000-5000", Ok(None)),
             ("bytes=", Err(RangeRequest::Whole)),
@@ -237,21 +240,21 @@ mod tests {
 
     #[test]
     fn several_ranges_resolve_to_a_list_or_to_the_whole_blob() {
-        let parts = |header: &str| match parse(header) {
+        let ranges = |header: &str| match parse(header) {
             RangeRequest::Several(specs) => super::resolve(&specs, 1500),
             other => panic!("{other:?}"),
         };
         assert_eq!(
-            parts("bytes=0-1,10-19,-5"),
+            ranges("bytes=0-1,10-19,-5"),
             Some(vec![0..2, 10..20, 1495..1500])
         );
-        assert_eq!(parts("bytes=0-1,1500-,2-3"), Some(vec![0..2, 2..4]));
+        assert_eq!(ranges("bytes=0-1,1500-,2-3"), Some(vec![0..2, 2..4]));
         assert_eq!(
-            parts("bytes=0-999,500-"),
+            ranges("bytes=0-999,500-"),
             Some(Vec::new()),
             "they overlap: the whole is less"
         );
-        assert_eq!(parts("bytes=1500-,2000-"), None);
+        assert_eq!(ranges("bytes=1500-,2000-"), None);
         let all = RangeSpec::From(0, None);
         let twice = [RangeSpec::From(0, None); 2];
         assert_eq!(

@@ -55,7 +55,8 @@ pub(crate) struct RealmTarget {
     pub(crate) name: String,
     /// The realm of that challenge, or `None` if the agent has generated the challenge itself.
     pub(crate) realm: Option<Uri>,
-    /// See [`RealmKeys::client_signature`].
+    /// The signature of the client's credentials other than `Authorization`, or empty if it has
+    /// none. See [`RealmKeys::client_signature`].
     pub(crate) client: String,
 }
 
@@ -80,7 +81,8 @@ struct DerivedKeys {
 }
 
 impl RealmKeys {
-    /// Returns the keys for a command that runs outside an agent, and thus has no node key.
+    /// Returns the keys for a command that runs outside an agent, and thus lacks the node's own
+    /// key.
     pub(crate) fn new<'a>(secrets: impl IntoIterator<Item = &'a [u8]>) -> Self {
         Self::on_node(secrets, FactStore::alone().into())
     }
@@ -100,8 +102,8 @@ impl RealmKeys {
     }
 
     /// Signs a client's credentials other than `Authorization`, such as a cookie. A gateway may
-    /// build its challenge from such a header, so a URL of the realm identifies only clients that
-    /// send the same such credentials.
+    /// build its challenge from such a header, so the realm's URL includes this signature. The
+    /// agent recognises a client at that URL only if the client sends the same credentials there.
     pub(crate) fn client_signature(&self, client: &UpstreamRequest) -> String {
         match other_credentials(client) {
             Some(text) => format!("{}.{}", self.current.sign(&text), self.own.sign(&text)),
@@ -139,7 +141,7 @@ impl RealmKeys {
         format!("{REALM_PATH}{signature}/{}", URL_SAFE_NO_PAD.encode(text))
     }
 
-    /// Returns the target of a path, if an agent of this cluster has made it.
+    /// Returns the target of a path, if an agent of this cluster has signed that path.
     pub(crate) fn target(&self, path: &str) -> Option<RealmTarget> {
         let (signature, text) = path.strip_prefix(REALM_PATH)?.split_once('/')?;
         let text = String::from_utf8(URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
@@ -319,15 +321,16 @@ mod tests {
     #[test]
     fn a_client_cannot_forge_a_url_for_another_realm() {
         let keys = keys_of(&["secret"]);
-        let [own, other] = ["https://auth.example/token?a=b", "https://other.example/"].map(target);
-        for target in [own.clone(), target("")] {
+        let [real, other] =
+            ["https://auth.example/token?a=b", "https://other.example/"].map(target);
+        for target in [real.clone(), target("")] {
             assert_eq!(keys.target(&keys.path(&target)), Some(target));
         }
-        let own = keys.path(&own);
+        let real = keys.path(&real);
         let other_path = keys_of(&["secret"]).path(&other);
-        let signed = own.rsplit_once('/');
+        let signed = real.rsplit_once('/');
         let text = other_path.rsplit_once('/');
-        assert!(keys_of(&["next", "secret"]).target(&own).is_some());
+        assert!(keys_of(&["next", "secret"]).target(&real).is_some());
         let spliced = format!("{}/{}", signed.unwrap().0, text.unwrap().1);
         assert_eq!(keys.target(&spliced), None);
         let (signature, text) = signed.unwrap();
@@ -342,14 +345,14 @@ mod tests {
         let before = keys_of(&["old"]);
         let after = RealmKeys::on_node([&b"new"[..]], before.facts.clone());
         let [tenant, other] = ["a", "b"].map(|it| origin("https://r/", &[("x-tenant", it)]));
-        let own = RealmTarget {
+        let real = RealmTarget {
             client: before.client_signature(&tenant),
             ..target("https://auth.example/")
         };
-        let path = before.path(&own);
-        assert_eq!(after.target(&path).as_ref(), Some(&own));
-        assert!(after.is_for(&own, &tenant));
-        assert!(!after.is_for(&own, &other) && !after.is_for(&own, &origin("https://r/", &[])));
+        let path = before.path(&real);
+        assert_eq!(after.target(&path).as_ref(), Some(&real));
+        assert!(after.is_for(&real, &tenant));
+        assert!(!after.is_for(&real, &other) && !after.is_for(&real, &origin("https://r/", &[])));
 
         let text = URL_SAFE_NO_PAD.decode(path.rsplit_once('/').unwrap().1);
         let text = String::from_utf8(text.unwrap())
@@ -363,15 +366,15 @@ mod tests {
     #[test]
     fn a_substitute_token_holds_its_password_for_one_registry() {
         let keys = keys_of(&["secret"]);
-        let [own, other] = ["https://r.example", "http://r.example"].map(|it| it.parse().unwrap());
+        let [real, other] = ["https://r.example", "http://r.example"].map(|it| it.parse().unwrap());
         let password = HeaderValue::from_static("Basic YTpi");
-        let token = keys.substitute_token(&own, Some(&password)).unwrap();
+        let token = keys.substitute_token(&real, Some(&password)).unwrap();
         let redeemed = |registry| {
             let bearer = format!("Bearer {token}");
             let mut request = origin("https://r/", &[("authorization", &bearer)]);
             keys_of(&["next", "secret"]).redeem(registry, &mut request);
             Some(request.undelegated()?.headers[AUTHORIZATION].clone())
         };
-        assert_eq!((redeemed(&own), redeemed(&other)), (Some(password), None));
+        assert_eq!((redeemed(&real), redeemed(&other)), (Some(password), None));
     }
 }

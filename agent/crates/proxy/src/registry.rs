@@ -61,6 +61,8 @@ impl Adapter for RegistryRequest<'_> {
             if let Some(reply) = shared::serve_recently_found(self).await? {
                 return Ok(reply.into());
             }
+            // `miss` is the reason that content bypasses the swarm. With `None`, the request does
+            // not count as a bypass.
             let forward = async |miss| self.services.forwarder.forward(client_request, miss).await;
             let reply = match (&self.path.resource, &client_request.method) {
                 (Resource::MalformedDigest, &Method::GET | &Method::HEAD) => {
@@ -74,6 +76,8 @@ impl Adapter for RegistryRequest<'_> {
                 (Resource::Blob(_), _) if client_request.is_get() => {
                     forward(client_request.bypass).await?
                 }
+                // A query may contain credentials or change the response, so a request with one is
+                // only forwarded.
                 _ if self.path.is_manifest() && client_request.is_read() && self.has_no_query() => {
                     manifest(self).await?
                 }
@@ -101,6 +105,7 @@ impl Adapter for RegistryRequest<'_> {
                 }
                 _ => forward(None).await?,
             };
+            // For a request without `Authorization`, this records that no challenge was needed.
             if reply.response.status().is_success()
                 && (self.path.is_content() || is_api_root(client_request, reply.response.headers()))
             {
@@ -151,6 +156,7 @@ impl Adapter for RegistryRequest<'_> {
         let client_request = self.client_request;
         let timeout = match self.path.resource {
             _ if !client_request.is_read() => return None,
+            // docker gives up sooner on `/v2/` than on other requests.
             Resource::Root => SHORT_SILENCE_TIMEOUT,
             Resource::Referrers(_) => SILENCE_TIMEOUT,
             _ if self.path.is_content() => SILENCE_TIMEOUT,
@@ -159,7 +165,7 @@ impl Adapter for RegistryRequest<'_> {
         let root = format!("{}/v2/", self.path.prefix);
         let principal = self.principal();
         // A mirror's client asks the registry itself when the pull-through cache in front of the
-        // registry fails.
+        // registry fails, unless it says otherwise with the directive `darter-no-fallback`.
         let falls_back = client_request.is_mirrored()
             && client_request.is_at_pull_through_cache()
             && !client_request.cache_control.has_no_fallback;
@@ -201,7 +207,9 @@ impl Adapter for RegistryRequest<'_> {
                 policy: self.repository.policy,
                 has_node_identity: self.client_request.node_identity.is_some(),
             };
-            // A client can provoke a rate limit on itself, which must not widen its access.
+            // A client can provoke a rate limit on itself, which must not widen its access. So
+            // unless the verdict is `Down`, the node identity does not apply, and the caller has
+            // reduced `policy` from `allow` to `seen`.
             let terms = StaleTerms {
                 policy,
                 has_node_identity: configured.has_node_identity && verdict == Verdict::Down,
@@ -226,6 +234,7 @@ impl Adapter for RegistryRequest<'_> {
         })
     }
 
+    /// Searches the nodes for an image of a `shared` repository that the registry does not serve.
     fn recover<'a>(&'a self, _: &'a ClientRequest, failure: Failure) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
             let is_missing = shared::is_missing(self, &failure);
@@ -255,11 +264,11 @@ impl Adapter for RegistryRequest<'_> {
         let Failure::Answered { status, .. } = failure else {
             return None;
         };
-        let is_hidden = matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
-        // Only the agent's own requests use the node identity, and those are not repeated without a
-        // password. No runtime would answer the challenge, and the operator needs to see the
-        // refusal.
-        if !is_hidden || request.auth.delegation()?.owner != Owner::Node {
+        let may_hide_repository = matches!(*status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
+        // A request with a password of the node identity (`Owner::CredentialProvider`) is always
+        // the agent's own, and is not repeated without a password. No runtime would answer the
+        // challenge, and the operator needs to see the refusal.
+        if !may_hide_repository || request.auth.delegation()?.owner != Owner::Node {
             return None;
         }
         Some(ClientRequest {
@@ -276,6 +285,7 @@ impl Adapter for RegistryRequest<'_> {
         Box::pin(async move {
             match outcome {
                 Ok(reply) if matches!(reply.served_from, ServedFrom::Swarm(_)) => {
+                    // Some clients need a `Location` for each blob (`Quirk::NeedsLocation`).
                     reply.location = self.services.sealed_urls.location(client_request);
                 }
                 Ok(_) => {}
@@ -291,7 +301,8 @@ fn is_api_root(client_request: &ClientRequest, headers: &HeaderMap) -> bool {
     headers.contains_key(API_VERSION) || client_request.is_trusted && !is_web_page(headers)
 }
 
-/// Authorizes the client for a blob, and describes it.
+/// Authorizes the client for a blob, and describes that blob. With a `MissReason` in place of its
+/// grant, the request is forwarded to the registry.
 async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, Failure> {
     let client_request = request.client_request;
     let grant = match range::requested(client_request.headers()) {
@@ -315,6 +326,8 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
         },
     };
     let mut content = request.blob(digest, grant);
+    // The download may outlast the client's token. If the registry has granted the blob, the agent
+    // may refresh that token.
     if matches!(
         content.kind,
         ContentKind::Blob {
@@ -328,7 +341,8 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
     Ok(content)
 }
 
-/// Finds a manifest, and lists it among this node's images.
+/// Finds a manifest, lists it among this node's images, and starts to get the further grants and
+/// proofs that an outage would need.
 async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
     let served = lookup::find(request).await?;
     // A pull-through cache that gets no credentials may respond with a sign-in page. The error

@@ -1,5 +1,6 @@
-//! Probes: the agent's own requests that show whether an upstream is up. A probe contains nothing
-//! from any client, so no client can make it fail.
+//! Probes: the agent's own requests that show whether an upstream is up. A probe has no client's
+//! headers or credentials, so no client can make it fail. The probe of a tag
+//! (`ProbeRole::FallbackTag`) does have the path that a client has requested.
 //!
 //! A gateway, such as a load balancer, responds even if its back end is gone: with a 404, a 403 or
 //! an HTML page. Some working upstreams give a probe such responses too. To tell the two apart, the
@@ -42,7 +43,8 @@ const BODY_BYTES_MAX: usize = 16 * 1024;
 /// How long a probe waits. That is longer than a dial takes to fail.
 const TIMEOUT: Duration = Duration::from_secs(35);
 
-/// How long a refused client waits for the probe that could show a gateway.
+/// How long a client's request waits for a probe, such as the one that shows whether its refusal
+/// has come from a gateway.
 pub(super) const GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An unexpected status replaces the baseline only after this many probes in a row, each sent right
@@ -53,11 +55,11 @@ const BASELINE_CHANGES_MIN: u8 = 5;
 /// The number of probes that must all fail before another member is told that the upstream is down.
 const MEMBER_PROBES: u8 = 3;
 
-/// The pause between those probes.
-const MEMBER_PROBE_PAUSE: Duration = Duration::from_secs(1);
+/// The delay between those probes.
+const MEMBER_PROBE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long the body of a response is awaited only so that its connection can be reused.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+const UNUSED_BODY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Something that can be probed: a registry, a token service or a model hub.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -104,7 +106,7 @@ impl ProbeTarget {
     /// Returns the name under which logs and `darter status` show the upstream.
     pub(crate) fn name(&self) -> String {
         match (self.role, Server::from_url(&self.url)) {
-            (ProbeRole::Tokens, Ok(own)) => format!("{}{}", own.authority(), self.url.path()),
+            (ProbeRole::Tokens, Ok(host)) => format!("{}{}", host.authority(), self.url.path()),
             _ => self.server.authority(),
         }
     }
@@ -116,7 +118,8 @@ impl ProbeTarget {
         }
     }
 
-    /// Returns where the baseline is stored among the facts.
+    /// Returns where the baseline is stored among the facts. `Subject::Realm` with a path stands
+    /// for the baseline of any upstream, and not only for that of a token service.
     fn baseline_key(&self) -> (Scope, Subject) {
         let scope = Scope::for_server(&self.server);
         (scope, Subject::Realm(self.url.path().to_owned()))
@@ -203,7 +206,7 @@ impl Prober {
         let (server, request) = self.request(target);
         let mut response = self.upstream.send_to_realm(&server, request).await?;
         let body = Limited::new(&mut response, BODY_BYTES_MAX).collect();
-        let _ = timeout(DRAIN_TIMEOUT, body).await;
+        let _ = timeout(UNUSED_BODY_TIMEOUT, body).await;
         Ok(response.map(drop))
     }
 
@@ -219,7 +222,7 @@ impl Prober {
             if self.probe(&target).await.is_ok() {
                 return Some(true);
             }
-            tokio::time::sleep(MEMBER_PROBE_PAUSE).await;
+            tokio::time::sleep(MEMBER_PROBE_DELAY).await;
         }
         Some(self.probe(&target).await.is_ok())
     }
@@ -235,7 +238,9 @@ impl Prober {
         }
     }
 
-    /// Probes an upstream that has just served a client, and records the result as its baseline.
+    /// Probes an upstream that has just served a client, and records the result as its baseline. An
+    /// unexpected status that differs from the baseline is returned as a gateway's, until it has
+    /// recurred often enough (see [`BASELINE_CHANGES_MIN`]).
     pub(super) async fn record_baseline(&self, target: &ProbeTarget) -> Result<(), ProbeError> {
         let unexpected_status = self.send(target).await?;
         let value = baseline_value(unexpected_status);
@@ -255,6 +260,7 @@ impl Prober {
         Ok(())
     }
 
+    /// Records a baseline in the form that [`baseline_value`] describes.
     pub(super) fn set_baseline(&self, target: &ProbeTarget, value: FactValue) {
         self.baseline_changes.remove(target);
         let (scope, subject) = target.baseline_key();
@@ -323,6 +329,7 @@ impl Prober {
                     .send(request.map(|_| ProxyBody::empty()))
                     .await
             } else {
+                // Despite its name, this also sends the probes of registries and hubs.
                 self.upstream.send_to_realm(&server, request).await
             };
             let response = match response {
@@ -335,15 +342,20 @@ impl Prober {
             if is_tag && status == StatusCode::OK {
                 self.record_tag(target, response.headers(), sent_at);
             }
-            let is_own =
+            // A 429 shows that the upstream is up. It still fails the probe of a tag, which tests
+            // whether the client could resolve that tag.
+            let is_from_upstream =
                 is_clearly_from_upstream(&response) || status == StatusCode::TOO_MANY_REQUESTS;
-            if (is_tag || !is_own) && error_class_of(&response).is_some_and(ErrorClass::is_outage) {
+            if (is_tag || !is_from_upstream)
+                && error_class_of(&response).is_some_and(ErrorClass::is_outage)
+            {
                 return Err(ProbeError::Status(status));
             }
             let body = Limited::new(response, BODY_BYTES_MAX).collect().await;
-            let is_own =
-                is_own || is_tag || body.is_ok_and(|body| is_registry_error(&body.to_bytes()));
-            Ok(if is_own { None } else { Some(status) })
+            let is_from_upstream = is_from_upstream
+                || is_tag
+                || body.is_ok_and(|body| is_registry_error(&body.to_bytes()));
+            Ok(if is_from_upstream { None } else { Some(status) })
         };
         let result = timeout(TIMEOUT, exchange).await;
         result.unwrap_or(Err(ProbeError::Silent))
@@ -356,7 +368,8 @@ pub(super) fn is_clearly_from_upstream<B>(response: &Response<B>) -> bool {
     status == StatusCode::UNAUTHORIZED || (status.is_success() && !is_web_page(response.headers()))
 }
 
-/// Returns the stored form of a result of [`Prober::send`].
+/// Returns the stored form of a result of [`Prober::send`]. `FactValue::Yes` means that the
+/// response was clearly the upstream's own.
 fn baseline_value(unexpected_status: Option<StatusCode>) -> FactValue {
     match unexpected_status {
         Some(status) => FactValue::Text(status.as_str().to_owned()),

@@ -3,6 +3,13 @@
 //! A *route* is one way to the upstream: directly, or through a pull-through cache. "Cache" always
 //! means such a server here. A client's *fallback* is the registry behind the cache, to which the
 //! client turns by itself after an error. A verdict is *final* if it is `Down` or `Limiting`.
+//! `Limiting` means that the upstream *limits* this client: it fails its requests, or lets them
+//! hang, although it is not down.
+//!
+//! A route's `needed` upstreams are its server and, if the agent signs in, the token service. Its
+//! `probed` upstreams include a known token service in either case. Its `tag_fallbacks` are the
+//! fallback's *root* (`/v2/`) and the requested tag there. Its `mutable_ref` is the requested tag
+//! or branch.
 //!
 //! These are the rules on which `failover` builds. They do no IO and read no clock.
 
@@ -162,7 +169,7 @@ impl Route {
 
     /// Returns the upstreams that were suspect before this request, if the route needs any of them.
     /// Probes slow down while no client asks, so the last probe may be old, and a new one is
-    /// needed.
+    /// needed. The `false` values below undo nothing that a previous suspicion has asked for.
     pub(super) fn earlier_suspicions(&self, upstreams: &impl UpstreamView) -> Vec<Suspicion> {
         let info = &self.config.info;
         let is_suspect =
@@ -204,6 +211,7 @@ impl Route {
                     let is_needed = info.needed().any(|needed| needed == upstream);
                     suspicions.push(Suspicion {
                         upstream: upstream.clone(),
+                        // The name of an untrusted upstream may be a typing mistake.
                         is_shown: is_needed && (info.is_trusted || may_serve_stale),
                         asks_members: widens_access,
                     });
@@ -219,6 +227,8 @@ impl Route {
         let started_at = self.attempts.started_at();
         for fallback in for_newer_tag.chain(for_hanging_cache) {
             let health = upstreams.status(fallback).health;
+            // No probe is requested if the fallback has responded, or has been found suspect, after
+            // this route's start.
             if !health.has_responded_since(started_at) && health.suspected_at() < Some(started_at) {
                 suspicions.push(Suspicion {
                     upstream: fallback.clone(),
@@ -288,7 +298,7 @@ impl Route {
             Verdict::Limiting => true,
             Verdict::Down => {
                 let info = &self.config.info;
-                let is_down_for_all = |upstream| {
+                let is_down_for_all_nodes = |upstream| {
                     let status = upstreams.status(upstream);
                     self.is_down(&status, now) && !status.may_limit_this_node()
                 };
@@ -297,7 +307,9 @@ impl Route {
                     self.has_responded(fallback, upstreams)
                         || (self.is_down(&status, now) && status.may_limit_this_node())
                 };
-                !info.needed().any(is_down_for_all)
+                // For a tag or branch, a cache that is down does not count as an outage while the
+                // fallback may be up.
+                !info.needed().any(is_down_for_all_nodes)
                     || (info.mutable_ref.is_some() && info.fallback.iter().any(may_be_up))
             }
         }
@@ -319,9 +331,10 @@ impl Route {
         now: Instant,
     ) -> bool {
         if next.is_last_resort {
-            // The cache may resolve the tag to an outdated digest, which this client may go on to
-            // delete at the registry. A registry that still responds might accept that deletion, so
-            // the cache is asked only if the registry is unreachable.
+            // A cache is the last resort of a client that may write. It may resolve the tag to an
+            // outdated digest, which that client may go on to delete at the registry. A registry
+            // that still responds might accept that deletion, so the cache is asked only if the
+            // registry is unreachable.
             return match self.last_failure {
                 Some(failure) => failure.is_unreachable,
                 None => self.verdict == Verdict::Down,

@@ -64,7 +64,8 @@ impl UpstreamStatus {
         if is_network_failure && !self.may_have_met_limiter {
             return false;
         }
-        // While the members' replies are outstanding, the safe assumption is a limit.
+        // While the members' replies are outstanding, the safe assumption is a limit. If the
+        // members are not asked, this node's own probes suffice to show an outage.
         self.is_up_for_members.unwrap_or(self.asks_members)
     }
 

@@ -61,6 +61,7 @@ impl Adapters {
             Item::Registry(path) => {
                 Box::new(RegistryRequest::new(services, state, client_request, path))
             }
+            // A request for a token at the agent's own realm.
             Item::Realm(target) => Box::new(TokenRequest {
                 services,
                 state,
@@ -69,17 +70,18 @@ impl Adapters {
             }),
             Item::File => Box::new(FileAdapter { services }),
             Item::Hub(hub) => Box::new(HubRequest::new(services, &self.hub, hub, client_request)),
-            Item::Index(index, proof) => Box::new(IndexRequest {
+            Item::Index(index, link_proof) => Box::new(IndexRequest {
                 services,
                 hosts: &self.index,
                 index,
-                proof: proof.as_deref(),
+                proof: link_proof.as_deref(),
             }),
             Item::S3 => Box::new(S3Request {
                 services,
                 state: &self.s3,
                 client_request,
             }),
+            // `Item::Token` is a request to the registry's own realm, which is only forwarded.
             Item::Token | Item::Other => Box::new(Passthrough { services }),
         }
     }

@@ -38,7 +38,8 @@ const LATE_ATTEMPTS_MAX: usize = 1024;
 /// How long such an attempt may go on.
 const LATE_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// In this time, one line in the log stands for all stale content of one image or model.
+/// In this time, one line in the log stands for all stale content of one image or model. A stale
+/// response for a tag or branch is always logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The number of images and models whose last log line is remembered. A name that is evicted is
@@ -83,15 +84,15 @@ impl OutcomeResolver {
             .filter_map(|request| upstream.join_image_pull(&request.upstream_request))
             .collect();
 
-        let (mut request, mut outcome) = self.first_outcome(own, via).await;
-        let second_request = match &outcome {
+        let (mut request, mut outcome) = self.run_failover(own, via).await;
+        let alternative = match &outcome {
             Err(failure) => self
                 .adapters
                 .for_request(&request)
                 .alternative_request(failure),
             Ok(_) => None,
         };
-        if let Some(second) = second_request {
+        if let Some(second) = alternative {
             let second = attempt::send(self.adapters.clone(), second.into()).await;
             request = second.request;
             match self.open(&request, second.result).await {
@@ -117,7 +118,7 @@ impl OutcomeResolver {
 
     /// Runs the failover, and runs it again without the pull-through cache if that cache has
     /// refused or failed the request.
-    async fn first_outcome(
+    async fn run_failover(
         &self,
         own: &Arc<ClientRequest>,
         mut via: Option<Arc<ClientRequest>>,
@@ -189,6 +190,8 @@ impl OutcomeResolver {
                     Ok(reply) => return Ok(reply),
                     Err(failure) => failure,
                 };
+                // A refusal counts as an outage if it is that of a gateway, such as a load
+                // balancer, whose upstream is gone.
                 match self.adapters.for_request(request).route_info() {
                     Some(route) => {
                         gateway::unmask_failure(&services.monitor, &route, failure).await

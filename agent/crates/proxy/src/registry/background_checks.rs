@@ -13,8 +13,9 @@ use super::withdraw::with_only_credentials;
 use crate::authorize::RepositoryItem;
 
 /// Starts a background check of the client's access to one blob of the repository, unless the
-/// client is already known to have access to blobs in this repository. Until that check succeeds,
-/// the client that has got `manifest` has a grant for manifests only.
+/// client's grant for `manifest` already covers the blobs that it lists. A registry may serve
+/// manifests to credentials that may only push, so until the check succeeds, that grant covers no
+/// blob.
 pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
@@ -45,9 +46,9 @@ pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     request.state.checks.spawn(check.map(drop));
 }
 
-/// Starts background checks of the client's access to the manifests that `index` lists, if the
-/// registry has just responded to the client's HEAD with that index. An index may list any digest,
-/// so each entry needs the registry's confirmation.
+/// Starts background checks of the client's access to the manifests that `index` lists, if a
+/// trusted registry has just responded to the client's HEAD with that index. An index may list any
+/// digest, so each entry needs the registry's confirmation.
 pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: ResolvedTag) {
     let client_request = request.client_request;
     let repository = &request.repository;
@@ -75,7 +76,8 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
         let item = RepositoryItem::manifest(digest);
         let key = (repository.clone(), identity, item);
         // A password or the node identity gets a lasting grant for each image that it pulls. It
-        // needs that grant for each manifest, so another client's check is of no use to it.
+        // needs that grant for each manifest, so another client's check is of no use to it. For any
+        // other client, it is enough to know that the repository has the manifest.
         let is_confirmed = if identity.has_image_grants() {
             state.confirmed_platforms.contains(&key)
         } else {

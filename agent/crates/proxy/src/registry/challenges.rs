@@ -43,8 +43,8 @@ pub(crate) struct Challenges {
     /// The latest challenges to clients without `Authorization`. An empty list means that the
     /// registry has served such a client without a challenge.
     last: LruTable<ChallengeKey, Vec<HeaderValue>, ENTRIES_MAX>,
-    /// Whether the agent fetches a registry's tokens from a token service, and until when that
-    /// holds.
+    /// Whether clients get a token service's tokens through the agent, as opposed to going there
+    /// directly, and until when that holds.
     realms: LruTable<RealmKey, (bool, Instant), ENTRIES_MAX>,
     /// The running probes that decide an entry of `realms`.
     pub(super) realm_probes: SingleFlight<RealmKey, Option<bool>>,
@@ -54,7 +54,8 @@ pub(crate) struct Challenges {
 }
 
 /// Returns whether a request is one that a registry would challenge first: a read of the root
-/// (`/v2/`) or of a repository's content, without `Authorization`.
+/// (`/v2/`) or of a repository's content, without `Authorization`. A request from which the agent
+/// has removed the client's credentials does not count.
 pub(super) fn is_before_sign_in(client_request: &ClientRequest, path: &RegistryPath) -> bool {
     let has_no_authorization = client_request.is_read()
         && !client_request.upstream_request.has_authorization()
@@ -105,7 +106,8 @@ impl Challenges {
     }
 
     /// Learns a registry's token service from a challenge. If the client's headers may have chosen
-    /// the challenge's realm, only the challenge to the agent's own probe of `root` counts.
+    /// the challenge's realm, only the challenge to the agent's own probe of `root` counts. Returns
+    /// `None` if nothing was learned.
     pub(super) async fn find_token_service(
         &self,
         monitor: &UpstreamMonitor,
@@ -142,7 +144,8 @@ impl Challenges {
         ))
     }
 
-    /// Records whether the agent fetches a registry's tokens from a realm, for the next `lifetime`.
+    /// Records whether clients get a registry's tokens from a realm through the agent, for the next
+    /// `lifetime`.
     pub(super) fn record_realm(&self, key: RealmKey, is_used: bool, lifetime: Duration) {
         self.realms
             .insert(key, (is_used, Instant::now() + lifetime));
@@ -159,6 +162,7 @@ impl Challenges {
 /// host from a gateway's header, and distribution 3.0.0 takes its scheme from `X-Forwarded-Proto`:
 /// <https://github.com/distribution/distribution/blob/v3.0.0/registry/auth/token/accesscontroller.go#L110>
 fn may_influence_realm(request: &HeaderMap) -> bool {
+    // Any header that the agent does not know counts as a credential, and so stays in `others`.
     let mut others = request.clone();
     keep_credentials(&mut others);
     others.remove(AUTHORIZATION);

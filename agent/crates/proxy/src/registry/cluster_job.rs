@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::tags::{TagHomes, TagQuery};
 use crate::authorize::Repository;
 
-/// The result that tells the other members that the work has begun.
+/// The result that tells the other members that the work has begun. Its fields are placeholders.
 const BEGUN: ResolvedTag = ResolvedTag {
     digest: Digest::Sha256([0; 32]),
     media_type: ManifestType::OciImage,

@@ -37,6 +37,8 @@ pub(super) fn fetch_missing(
         let item = RepositoryItem::blob(blob.digest);
         let upstream_request = request.request_for(item)?;
         let mut whole = BlobRequest::whole(task, blob.size, upstream_request);
+        // No client waits for response headers, so the read may wait out the upstream's failures.
+        // It also waits for a slow disk, because the purpose is to store the blob.
         whole.is_committed = true;
         whole.intent.keeps_copy = true;
         Some((item, whole))
@@ -61,6 +63,7 @@ pub(super) fn fetch_missing(
                     .await;
             }
         }
+        // The image is complete if any node has all its blobs.
         if images.is_complete(&name.with_digest(digest)).await {
             return;
         }

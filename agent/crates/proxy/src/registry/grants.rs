@@ -35,7 +35,8 @@ impl GrantSharing {
 
     /// Returns the query for the grant that belongs to a client's lookup and credentials. With
     /// `needs_get`, only a grant from a GET counts. Those grants have an entry of their own,
-    /// because the grant in the ordinary entry may come from a HEAD.
+    /// because the grant in the ordinary entry may come from a HEAD, and a registry may allow a
+    /// HEAD but refuse the GET.
     pub(super) fn entry(
         &self,
         query: &TagQuery,
@@ -46,6 +47,8 @@ impl GrantSharing {
         if needs_get {
             credential = blake3::derive_key("darter grant from a GET v1", &credential);
         }
+        // A home keeps one result for each pair of `tag` and `accepts`. So `tag` is an ID for all
+        // grants of the tag or digest, and `accepts` also includes the credentials.
         TagQuery {
             tag: query.tag.grants(),
             accepts: query

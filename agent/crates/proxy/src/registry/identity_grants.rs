@@ -31,18 +31,18 @@ const PULL_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// clients.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The pauses, in seconds, after which a node looks for the result of a check that it has left to
+/// The delays, in seconds, after which a node looks for the result of a check that it has left to
 /// another member, or that has failed. Without a result, one node repeats the check. During a
 /// rollout the registry may limit its rate, and the image may never be pulled again.
-const RETRY_PAUSES_S: [u64; 4] = [10, 30, 120, 600];
+const RETRY_DELAYS_S: [u64; 4] = [10, 30, 120, 600];
 
 /// How long a check may take, including a run of the provider. No client waits for it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A check needs a witness, which is any blob that the repository is known to have. On the first
-/// pull, none is known until the client has got from the index to an image's manifest. These are
-/// the pauses, in milliseconds, before each look for a witness.
-const WITNESS_PAUSES_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
+/// pull, none is known while the client has only the index, and has not yet requested a platform's
+/// manifest. These are the delays, in milliseconds, before each look for a witness.
+const WITNESS_DELAYS_MS: [u64; 6] = [0, 250, 750, 2000, 6000, 20_000];
 
 /// Starts a check of the identity's access to a manifest that a client on this node has just got
 /// with credentials.
@@ -58,7 +58,8 @@ pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) 
 }
 
 /// Starts a check of the identity's access to a repository that has just refused a client on this
-/// node. If that client is the kubelet, the node's role has lost its permission.
+/// node. If that client is the kubelet, the node's role may have lost its permission. The check is
+/// left out unless the identity has a grant to lose.
 pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
     if let Some(check) = IdentityCheck::new(request, "(node identity)", None) {
         let work = async move {
@@ -129,7 +130,9 @@ struct IdentityCheck {
 }
 
 impl IdentityCheck {
-    /// Returns `None` unless a client on a node with an identity has used other credentials.
+    /// Returns `None` unless the node has an identity, the client has sent credentials that the
+    /// agent does not know as the identity's, and the settings allow grants to be recorded. `name`
+    /// is the name of the check's [`ClusterJob`].
     fn new(request: &RegistryRequest<'_>, name: &str, manifest: Option<Digest>) -> Option<Self> {
         let client_request = request.client_request;
         let identity = client_request.node_identity.clone()?;
@@ -143,14 +146,14 @@ impl IdentityCheck {
         if !applies {
             return None;
         }
-        let mut own = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
-        own.auth.certificate = client_request.upstream_request.auth.certificate;
+        let mut bare = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
+        bare.auth.certificate = client_request.upstream_request.auth.certificate;
         let homes = request.state.tags.homes.clone();
         Some(Self {
             authorizer: request.services.authorizer.clone(),
             identity,
             repository: request.repository.clone(),
-            request: with_only_credentials(own),
+            request: with_only_credentials(bare),
             manifest,
             job: ClusterJob::new(homes, &request.repository, name),
         })
@@ -165,14 +168,14 @@ impl IdentityCheck {
         if self.job.begin(interval).await && self.ask_and_record().await {
             return;
         }
-        for pause in RETRY_PAUSES_S.map(Duration::from_secs) {
+        for delay in RETRY_DELAYS_S.map(Duration::from_secs) {
             if has_result() {
                 return;
             }
-            sleep(pause).await;
+            sleep(delay).await;
             let facts = &self.authorizer.outage_grants.facts;
             facts.fetch(&self.repository.scope(), self.subjects()).await;
-            if has_result() || (self.job.begin(pause / 2).await && self.ask_and_record().await) {
+            if has_result() || (self.job.begin(delay / 2).await && self.ask_and_record().await) {
                 return;
             }
         }
@@ -201,6 +204,8 @@ impl IdentityCheck {
                 // This grant for the repository may be the result for another manifest.
                 Some(_) if self.manifest.is_some() && subject.pulled_image().is_none() => false,
                 Some(_) => fact.confirmed_at > started_at.minus(interval),
+                // A refusal counts only briefly, because the operator may be granting the
+                // permission.
                 None => fact.withdrawn_at > started_at.minus(interval.min(REFUSED_CHECK_INTERVAL)),
             }
         })
@@ -248,8 +253,8 @@ impl IdentityCheck {
 
     async fn wait_for_witness(&self) -> Option<Digest> {
         let grants = &self.authorizer.outage_grants;
-        for pause in WITNESS_PAUSES_MS.map(Duration::from_millis) {
-            sleep(pause).await;
+        for delay in WITNESS_DELAYS_MS.map(Duration::from_millis) {
+            sleep(delay).await;
             let known = grants.get(&self.repository, &Subject::Witness);
             if let Some(blob) = known.value() {
                 return blob.digest();
@@ -281,11 +286,12 @@ impl IdentityCheck {
             {
                 AccessResult::Granted { .. } => {}
                 // The image may have been deleted since the pull. The request for the blob shows
-                // whether the registry hides the whole repository. After a 403 the blob is not
-                // requested, because its grant would count for the whole repository, including the
-                // refused manifest.
+                // whether the registry hides the whole repository. After a 400, 401 or 403 the blob
+                // is not requested, because its grant would count for the whole repository,
+                // including the refused manifest.
                 AccessResult::Refused(response)
                     if item.is_manifest && !is_about_password(response.status()) => {}
+                // `BLOB_UNKNOWN` only says that the witness is gone, and nothing about access.
                 AccessResult::Refused(response) if !is_blob_unknown(&response) => {
                     return CheckResult::Refused;
                 }

@@ -7,7 +7,8 @@
 //!
 //! A client's GET needs a grant from a GET, unless the registry *meters* GETs, which means that it
 //! counts them against a quota (see `quota`). Without such a grant, the GET itself goes to the
-//! registry, and no check precedes it.
+//! registry, and no check precedes it. The reason is that a registry may allow a HEAD and still
+//! refuse the GET, for example of a vulnerable image.
 
 use darter_common::single_flight::JoinOutcome;
 use darter_swarm::tags::ResolvedTag;
@@ -27,7 +28,8 @@ use crate::outcome::Failure;
 type Found = Result<Option<ServedManifest>, Failure>;
 
 /// Returns the query to the cluster for a read of a manifest, or `None` if only the registry may
-/// answer it.
+/// answer it. For a request by digest, the digest takes the place of the tag, and the query only
+/// names shared grants.
 pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
     let client_request = request.client_request;
     if !request.path.is_manifest()
@@ -88,7 +90,7 @@ async fn find_in_order(
     };
     // Whether this node has cached the registry's decision on this client and manifest. If so, it
     // needs no other node's grant.
-    let has_own_verdict = match digest.filter(|_| client_request.is_get()) {
+    let is_decided = match digest.filter(|_| client_request.is_get()) {
         Some(digest) if needs_get => granted_at(digest).is_some(),
         Some(digest) => authorizer.has_cached_access(repository, client, digest),
         None => false,
@@ -98,7 +100,7 @@ async fn find_in_order(
     let is_shareable =
         client_request.is_trusted && client_request.is_plain() && !client_request.is_no_cache();
     let sharing = request.state.grants.as_ref();
-    let Some(sharing) = sharing.filter(|_| is_shareable && !has_own_verdict) else {
+    let Some(sharing) = sharing.filter(|_| is_shareable && !is_decided) else {
         return find_with_own_grant(request, &query, needs_get).await;
     };
     // `entry` names the shared grant for this lookup and these credentials. Like a blob, it has a
@@ -114,8 +116,8 @@ async fn find_in_order(
             let resolved_tag = served.resolved_tag?;
             let granted_at = granted_at(resolved_tag.digest)?;
             // The tag may come from a lookup that another client has begun earlier. A push of the
-            // tag voids only the entries that date from before it. It must void this grant too if
-            // it came after that lookup began, so the grant gets the earliest of these times.
+            // tag voids only the entries that are older than the push. A push after the start of
+            // that lookup must void this grant too, so the grant gets the earliest of these times.
             let looked_up_at = served.looked_up_at.unwrap_or(granted_at);
             Some((resolved_tag, granted_at.min(looked_up_at).min(requested_at)))
         });
@@ -129,8 +131,8 @@ async fn find_in_order(
     if digest.is_none_or(|digest| digest == resolved_tag.digest) {
         authorizer.record_shared_grant(repository, client, resolved_tag, granted_at, needs_get);
         if let Some(served) = serve_resolved(request, resolved_tag, needs_get).await? {
-            // The member may have resolved the tag up to `age_max` before its grant, so the tag is
-            // recorded with that earlier time.
+            // The member may have resolved the tag up to `tag_ttl` (`query.age_max`) before its
+            // grant, so the tag is recorded with that earlier time.
             let resolved_at = granted_at.checked_sub(query.age_max);
             request.record_tag((resolved_tag, resolved_at.unwrap_or(granted_at)));
             if digest.is_none() {
@@ -153,6 +155,7 @@ async fn find_with_own_grant(
         Some(item) if client_request.is_get() && client_request.is_plain() => {
             find_by_digest(request, item.digest, needs_get).await?
         }
+        // The request is for a tag. Its `age_max` is `tag_ttl`, which is off if it is zero.
         None if !query.age_max.is_zero() && !client_request.is_no_cache() => {
             find_by_tag(request, query, needs_get).await?
         }
@@ -184,6 +187,9 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
     let tags = &request.state.tags;
     let client_method = &request.client_request.method;
     let method = if needs_get { Method::GET } else { Method::HEAD };
+    // With `needs_get`, `fetched` keeps the registry's response for the client that has sent the
+    // GET. `Private(None)` means that the tag is not resolved and there is no failure to return.
+    // Without `fetched`, the client's request then goes to the registry.
     let mut fetched = None;
     let resolve = async {
         let started_at = Instant::now();
@@ -216,11 +222,12 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
             }
             // The failure of the HEAD also answers the client's request. A challenge (401) needs no
             // body, and a failing registry is not asked twice.
-            Err(failure) if is_final(&failure) => {
+            Err(failure) if would_fail_client_too(&failure) => {
                 JoinOutcome::Private(Some(failure_of_head(failure, client_method)))
             }
             _ => JoinOutcome::Private(None),
         };
+        // This releases the members that wait at the tag's home for this node's result.
         query.report(&*tags.homes, None).await;
         outcome
     };
@@ -283,7 +290,7 @@ async fn get_by_digest(
                 fetched = Some(served);
                 JoinOutcome::Shared(())
             }
-            Err(failure) if is_final(&failure) => JoinOutcome::Private(Some(failure)),
+            Err(failure) if would_fail_client_too(&failure) => JoinOutcome::Private(Some(failure)),
             _ => JoinOutcome::Private(None),
         }
     };
@@ -330,14 +337,14 @@ async fn authorize(
             _ => None,
         }
     };
-    let is_served = grant.is_some() && request.client_request.is_get();
-    if is_served && authorizer.is_blocked(repository, digest).await {
+    let would_get_body = grant.is_some() && request.client_request.is_get();
+    if would_get_body && authorizer.is_blocked(repository, digest).await {
         return Ok(None);
     }
     Ok(grant)
 }
 
 /// Returns whether the client's own request would fail like this one for the same manifest.
-fn is_final(failure: &Failure) -> bool {
+fn would_fail_client_too(failure: &Failure) -> bool {
     failure.is_outage() || failure.challenge().is_some()
 }

@@ -41,15 +41,16 @@ const PEERS_TIMEOUT: Duration = Duration::from_millis(600);
 /// A reply to a request for a manifest.
 pub(super) struct ServedManifest {
     pub(super) reply: Reply,
-    /// The manifest's digest, length and type. It is `None` if the reply is not a manifest that the
-    /// cluster can record, for example because it is too long or of an unknown type.
+    /// The manifest's digest, length and type, whether it was requested by tag or by digest. It is
+    /// `None` if the reply is not a manifest that the cluster can record, for example because it is
+    /// too long or of an unknown type.
     pub(super) resolved_tag: Option<ResolvedTag>,
     /// When the lookup of its tag began, if concurrent clients may have shared that lookup.
     pub(super) looked_up_at: Option<Instant>,
 }
 
-/// Sends the client's request to the registry, and records what its response says. `query` is the
-/// client's tag lookup, if the cluster may answer such requests.
+/// Sends the client's request to the registry with `method`, and records what its response says.
+/// `query` is the client's tag lookup, if the cluster may answer such requests.
 pub(super) async fn from_registry(
     request: &RegistryRequest<'_>,
     method: &Method,
@@ -62,8 +63,8 @@ pub(super) async fn from_registry(
         return Ok(served);
     };
     let Some(resolved_tag) = served.resolved_tag else {
-        // The tag may now point to something that the cluster cannot record. If the digest is new,
-        // the recorded one is out of date.
+        // The tag may now point to something that the cluster cannot record. If the response names
+        // another digest than the facts, those facts are out of date.
         let known = tag_subjects(tag).map(|subject| {
             request
                 .fact(&subject)
@@ -79,6 +80,7 @@ pub(super) async fn from_registry(
     };
     let resolved = (resolved_tag, requested_at);
     request.record_tag(resolved);
+    // An `age_max` of zero means that `tag_ttl` is off.
     if let Some(query) = query.filter(|query| !query.age_max.is_zero()) {
         let homes = &*request.state.tags.homes;
         query.report(homes, Some(resolved)).await;
@@ -87,23 +89,24 @@ pub(super) async fn from_registry(
 }
 
 /// Requests a manifest of the client's repository, and records the grants in the response. With
-/// `is_shared`, the manifest goes into the cache, so that other nodes can serve it.
+/// `may_cache`, the manifest goes into the cache, so that other nodes can serve it.
 pub(super) async fn fetch(
     request: &RegistryRequest<'_>,
     method: &Method,
     mut upstream_request: UpstreamRequest,
-    is_shared: bool,
+    may_cache: bool,
 ) -> Result<ServedManifest, Failure> {
     let client_request = request.client_request;
     let repository = &request.repository;
     let requested_at = Instant::now();
-    let needs_bytes = is_shared && client_request.is_plain();
+    let needs_bytes = may_cache && client_request.is_plain();
     // The agent cannot read a compressed manifest, and its compressed length is not the manifest's
     // length.
     if needs_bytes && let Some(codings) = upstream_request.headers.get_mut(ACCEPT_ENCODING) {
         *codings = HeaderValue::from_static("identity");
     }
     let forwarder = &request.services.forwarder;
+    // With `needs_bytes`, the agent follows redirects itself.
     let upstream_response = forwarder
         .read(method, &upstream_request, needs_bytes)
         .await?;
@@ -130,7 +133,7 @@ pub(super) async fn fetch(
     if let Some((bytes, kind)) = found.as_ref().filter(|_| method == Method::GET) {
         let manifest =
             authorizer.record_manifest(repository, client, media_type(*kind), bytes, requested_at);
-        announce_layers(
+        prepare_layers(
             request,
             &manifest,
             resolved_tag.map(|resolved_tag| resolved_tag.digest),
@@ -148,7 +151,7 @@ pub(super) async fn fetch(
         return Ok(served);
     }
     authorizer.record_manifest_get(repository, client, resolved_tag, &headers, requested_at);
-    if is_shared && let Some(task) = request.task(resolved_tag.digest) {
+    if may_cache && let Some(task) = request.task(resolved_tag.digest) {
         request
             .services
             .blobs
@@ -177,8 +180,10 @@ fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Opti
     servable_manifest(digest, length, headers).filter(|_| length > 0)
 }
 
-/// Notifies the swarm that the client has this manifest, and may request its layers soon.
-fn announce_layers(
+/// Notifies the swarm that the client has this manifest, and may request its layers soon. If the
+/// manifest's `digest` is known, this also starts `complete`, and records which image the listed
+/// digests belong to.
+fn prepare_layers(
     request: &RegistryRequest<'_>,
     manifest: &ImageManifest,
     digest: Option<Digest>,
@@ -256,9 +261,9 @@ pub(super) async fn from_swarm(
 ) -> Result<Option<ServedManifest>, Refusal> {
     let ResolvedTag { digest, length, .. } = resolved_tag;
     let services = request.services;
-    // The registry's quota of GETs for manifests is used up, and no node has the manifest. The
-    // swarm's request to the registry would only get a 429, and the client's own request would then
-    // be sent as well.
+    // If the registry's quota of GETs for manifests is used up and no node has the manifest, the
+    // swarm's request to the registry would only get a 429. The client's own request would then be
+    // sent as well.
     if request.state.quotas.is_exhausted(&request.repository)
         && !is_in_cluster(request, resolved_tag).await
     {
@@ -292,7 +297,7 @@ pub(super) async fn from_swarm(
         kind,
         &bytes,
     );
-    announce_layers(request, &manifest, Some(digest), &bytes);
+    prepare_layers(request, &manifest, Some(digest), &bytes);
     let mut served = head(resolved_tag, headers);
     if request.client_request.method == Method::GET {
         *served.reply.response.body_mut() = body::full(reservation.hold(bytes));

@@ -27,6 +27,8 @@ pub(super) struct Attempt {
 pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> PendingAttempt {
     let attempt = async move {
         let mut result = adapters.for_request(&request).describe(&request).await;
+        // A response counts as an outage if it is that of a gateway, such as a load balancer, whose
+        // upstream is gone.
         if let Some(route) = adapters.for_request(&request).route_info() {
             result = gateway::unmask(&adapters.services.monitor, &route, result).await;
         }

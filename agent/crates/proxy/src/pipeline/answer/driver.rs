@@ -91,6 +91,7 @@ impl Driver<'_> {
                 biased;
                 Some(Attempt { request, result }) = attempts.next() => match result {
                     Err(failure) if failure.is_outage() => {
+                        // The code that finds and serves a stale response reads these notes.
                         request.notes.has_failed.store(true, Ordering::Relaxed);
                         let summary = summarize(&failure);
                         let is_rate_limited = &request.notes.is_rate_limited;
@@ -166,6 +167,8 @@ impl Driver<'_> {
         let failure = match (error, own_failure) {
             (FinalError::LastFailure, Some(failure)) => failure,
             (FinalError::Abandoned(error), _) => error.into(),
+            // The server that the client has asked for has no result. It was either not asked, or
+            // its attempt is still under way.
             _ => UpstreamError::Broken("it was not asked").into(),
         };
         Resolution::Upstream(Attempt {

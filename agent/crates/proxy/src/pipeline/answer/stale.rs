@@ -15,9 +15,9 @@ use crate::outcome::Outcome;
 use crate::pipeline::adapters::Adapters;
 use crate::respond;
 
-/// The pause between two tries to serve a stale response while a member is in a hot restart, in
+/// The delay between two tries to serve a stale response while a member is in a hot restart, in
 /// which a new agent replaces it.
-const HOT_RESTART_PAUSE: Duration = Duration::from_secs(1);
+const HOT_RESTART_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A candidate for a stale response, with the request on its route. A *route* is one way to the
 /// upstream: directly, or through a pull-through cache.
@@ -27,7 +27,7 @@ pub(super) struct StaleResponder<'a> {
     pub(super) adapters: &'a Adapters,
     /// Tells whether any member is in a hot restart.
     pub(super) members: &'a OnceLock<Arc<MemberReports>>,
-    /// The names whose stale responses have recently been logged.
+    /// The images, models and hosts whose stale responses have recently been logged.
     pub(super) logged: &'a Expiring<String>,
 }
 
@@ -41,6 +41,7 @@ impl StaleResponder<'_> {
                 .stale_response(candidate.policy, candidate.verdict)
                 .await
             {
+                // Only content has a time of confirmation. A challenge or a token has none.
                 return match stale.confirmed_at {
                     Some(_) => Some(StaleKind::Content),
                     None => Some(StaleKind::SignIn),
@@ -65,7 +66,7 @@ impl StaleResponder<'_> {
             // The only member that has the facts or the bytes may be in a hot restart. A client
             // that has got a 429 does not wait for that member, and neither does one that the
             // policy `deny` would not serve.
-            let is_final = |(candidate, request): &CandidateRequest| {
+            let does_not_wait = |(candidate, request): &CandidateRequest| {
                 candidate.policy == WhenRegistryDown::Deny || request.is_rate_limited()
             };
             let is_restarting = || {
@@ -73,10 +74,13 @@ impl StaleResponder<'_> {
                     .get()
                     .is_some_and(|members| members.is_hot_restart_in_progress())
             };
-            if candidates.iter().all(is_final) || !is_restarting() || Instant::now() >= deadline {
+            if candidates.iter().all(does_not_wait)
+                || !is_restarting()
+                || Instant::now() >= deadline
+            {
                 return None;
             }
-            sleep(HOT_RESTART_PAUSE).await;
+            sleep(HOT_RESTART_RETRY_DELAY).await;
         }
     }
 
