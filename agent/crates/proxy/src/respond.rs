@@ -33,8 +33,8 @@ use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/utils/_http.py>
 pub(crate) const HUB_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
 
-/// Whether a missing registry name or an unknown host name has been logged. Each is logged once,
-/// because such clients retry constantly.
+/// Whether a request that names no registry, or one that calls the agent by an unknown host name,
+/// has been logged. Each is logged once, because such clients retry constantly.
 static NO_REGISTRY_LOGGED: AtomicBool = AtomicBool::new(false);
 static UNKNOWN_HOST_NAME_LOGGED: AtomicBool = AtomicBool::new(false);
 
@@ -76,16 +76,18 @@ pub(crate) fn record(
     {
         metrics.misses.record_push(&repository);
     }
+    // The name is empty if the request is for no particular image, as with `/v2/`.
     if client_request.is_read() && requested.is_image && !requested.name.is_empty() {
-        let mut is_shared_layer = false;
+        let mut is_layer_from_swarm = false;
         if client_request.method == Method::GET
             && let Some(Resource::Blob(digest)) = client_request.resource()
         {
+            // Without this record, a blob that the runtime stores counts as a bypass.
             metrics.runtime_bypasses.record_served(*digest);
-            is_shared_layer = matches!(reply.served_from, ServedFrom::Swarm(_));
+            is_layer_from_swarm = matches!(reply.served_from, ServedFrom::Swarm(_));
         }
         let misses = &metrics.misses;
-        misses.record_success(&requested.host, is_shared_layer);
+        misses.record_success(&requested.host, is_layer_from_swarm);
         misses
             .challenges
             .record_accepted(&requested.host, &requested.name);
@@ -135,6 +137,7 @@ fn record_error_response(
     if status == StatusCode::UNAUTHORIZED && requested.is_image && !is_ping {
         challenges.record(&requested.host, &requested.name);
     } else if status == StatusCode::NOT_FOUND && requested.is_image {
+        // A 404 shows that the client has got past the challenge.
         challenges.record_accepted(&requested.host, &requested.name);
     }
     if is_redirect(response.status()) {
@@ -199,7 +202,8 @@ fn is_routine_error(client_request: &ClientRequest, status: StatusCode) -> bool 
 /// <https://github.com/containers/image/blob/v5.23.1/docker/docker_image_src.go>
 ///
 /// Such a client signs in after `/v2/`, and silently turns to the registry if the mirror then
-/// refuses the manifest.
+/// refuses the manifest. A recorded challenge counts as a failed sign-in once it is refused or
+/// overdue, unless `close` forgets it.
 fn record_mirror_sign_in(
     client_request: &ClientRequest,
     requested: &RequestedItem,
@@ -237,13 +241,13 @@ fn record_mirror_sign_in(
     }
 }
 
-/// Marks a stale response with a header, counts it, and logs it if `is_logged`. `confirmed_at` is
+/// Marks a stale response with a header, counts it, and logs it if `should_log`. `confirmed_at` is
 /// the time of the upstream's own response that it repeats.
 pub(crate) fn record_stale_response(
     requested: &RequestedItem,
     verdict: Verdict,
     confirmed_at: Option<WallTime>,
-    is_logged: bool,
+    should_log: bool,
     outcome: &mut Outcome,
     metrics: &Metrics,
 ) {
@@ -266,7 +270,7 @@ pub(crate) fn record_stale_response(
     metrics
         .outages
         .record_stale_response(requested, is_down, age);
-    if !is_logged {
+    if !should_log {
         return;
     }
     tracing::warn!(
@@ -308,14 +312,17 @@ fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(Mis
             (MissReason::Failed, error_chain(refusal))
         }
         Failure::Upstream(error) => {
-            let reason = if is_blocked(error) && requested.is_unconfigured_host {
+            // A client may have made up a host that the configuration lacks. If the agent denies
+            // the address of a configured host, that is a failure for the operator to fix.
+            let reason = if is_address_denied(error) && requested.is_unconfigured_host {
                 MissReason::Refused
             } else {
                 MissReason::Failed
             };
             let cause = error_chain(&**error);
             let detail = match &**error {
-                // This cause names the host itself.
+                // The text of a failed connection already names the host, unless the agent has
+                // denied the address.
                 UpstreamError::Dial(error) if !error.is_refused() => cause,
                 _ => format!("{}: {cause}", summary(&requested.host, error)),
             };
@@ -354,6 +361,7 @@ pub(crate) fn response(
     if client_request.is_anonymized() {
         headers.remove(SET_COOKIE);
     }
+    // The agent has chosen this URL for the client, so it is added after the links are rewritten.
     if let Some(location) = location.and_then(|location| location.try_into().ok()) {
         headers.insert(LOCATION, location);
     }
@@ -367,22 +375,23 @@ pub(crate) fn response(
     response
 }
 
-/// Returns whether the agent itself has blocked the connection, because `darter_upstream::dial`
-/// does not allow the address.
-fn is_blocked(error: &UpstreamError) -> bool {
+/// Returns whether the agent itself has refused to connect, because `darter_upstream::dial` does
+/// not allow the address. That is what `DialError::is_refused` means.
+fn is_address_denied(error: &UpstreamError) -> bool {
     matches!(error, UpstreamError::Dial(error) if error.is_refused())
 }
 
-/// Redirects a runtime to a registry that the agent may not contact, such as one on a node port.
+/// Redirects a runtime to a registry that the agent may not contact, such as one on a Kubernetes
+/// NodePort.
 ///
 /// An error status could hide the registry's own response, because containerd 2.2 reports only one
 /// error for all hosts of a lookup:
 /// <https://github.com/containerd/containerd/blob/v2.2.0/core/remotes/docker/resolver.go>
 fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Option<Reply> {
-    let is_filtered = matches!(failure, Failure::Upstream(error) if is_blocked(error));
+    let is_denied = matches!(failure, Failure::Upstream(error) if is_address_denied(error));
     let is_lookup =
         client_request.method == Method::HEAD && client_request.quirks.has(Quirk::ResolvesByHead);
-    if !is_filtered || !is_lookup || !client_request.is_mirrored() {
+    if !is_denied || !is_lookup || !client_request.is_mirrored() {
         return None;
     }
     Some(Reply::redirect(client_request.url().to_string()))
@@ -479,13 +488,13 @@ fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<Respon
 
 /// Builds the response for a request that the agent refuses.
 fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
-    let logged = match refusal {
+    let was_logged = match refusal {
         Refusal::NoRegistry => Some(&NO_REGISTRY_LOGGED),
         Refusal::UnknownHostName => Some(&UNKNOWN_HOST_NAME_LOGGED),
         _ => None,
     };
-    if let Some(logged) = logged
-        && !logged.swap(true, Ordering::Relaxed)
+    if let Some(was_logged) = was_logged
+        && !was_logged.swap(true, Ordering::Relaxed)
     {
         tracing::warn!("refused a client's request: {refusal}");
     }

@@ -20,11 +20,11 @@ use serde_json::Value;
 
 use crate::body::{self, ResponseBody};
 
-/// Longest entry that is rewritten; a longer one passes unchanged. An entry takes under 2 KiB.
+/// An entry is cut off at this length, and its rest passes unchanged. Most take under 2 KiB.
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
-/// The bytes of input that are rewritten into one frame of output. The frame is somewhat longer,
-/// because rewriting makes links longer.
+/// The bytes of an uncompressed page that are rewritten into one frame of output. The frame is
+/// somewhat longer, because rewriting makes links longer.
 const STEP_BYTES: usize = 16 * 1024;
 
 /// Finds the entries of a page.
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     /// Wraps each entry in parentheses, feeding the page in steps of `step` bytes.
-    fn marked(scanner: EntryScanner, page: &str, step: usize) -> String {
+    fn parenthesised(scanner: EntryScanner, page: &str, step: usize) -> String {
         let mut rewriter = PageRewriter {
             scanner,
             edit: |entry: &[u8]| Some([b"(", entry, b")"].concat()),
@@ -254,7 +254,7 @@ mod tests {
         for step in 1..80 {
             for (scanner, expected) in [(EntryScanner::json(2), json), (EntryScanner::Html, html)] {
                 let page = expected.replace(['(', ')'], "");
-                assert_eq!(marked(scanner, &page, step), expected);
+                assert_eq!(parenthesised(scanner, &page, step), expected);
             }
         }
     }
@@ -284,7 +284,7 @@ mod tests {
     #[test]
     fn an_endless_entry_is_neither_buffered_whole_nor_lost() {
         let page = format!("[{{\"a\":\"{}\"}},{{}}]", "x".repeat(5 * ENTRY_BYTES_MAX));
-        let output = marked(EntryScanner::json(1), &page, 1000);
+        let output = parenthesised(EntryScanner::json(1), &page, 1000);
         assert!(output.ends_with("\"},({})]"));
         assert!(output.replace(['(', ')'], "") == page);
     }

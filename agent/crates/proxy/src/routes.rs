@@ -22,6 +22,7 @@ const DOCKER: &str = "docker/";
 
 impl PullRoutes for Proxy {
     fn routes(&self, name: &ImageName) -> Vec<PullRoute> {
+        // Only the repository is taken from the result, so any tag will do.
         let path = format!("/v2/{}/manifests/latest", name.path());
         let mirrored = format!("{path}?{NAMESPACE}{}", name.registry());
         let mut requests = vec![(CONTAINERD, mirrored.clone()), (DOCKER, mirrored)];
@@ -31,8 +32,8 @@ impl PullRoutes for Proxy {
             );
         }
         let mut routes = Vec::new();
-        for (client, url) in requests {
-            let Some((client_request, via)) = identify(self, client, &url) else {
+        for (user_agent, url) in requests {
+            let Some((client_request, via)) = identify(self, user_agent, &url) else {
                 continue;
             };
             // If a pull-through cache is configured, only requests that use the agent as a proxy
@@ -41,8 +42,8 @@ impl PullRoutes for Proxy {
                 .hijack
                 .iter()
                 .any(|interception| interception.intercepts(&client_request.named));
-            let is_proxied = is_intercepted || !client_request.named.is_https();
-            let reaches_registry = via.is_none() || is_proxied;
+            let can_use_proxy = is_intercepted || !client_request.named.is_https();
+            let reaches_registry = via.is_none() || can_use_proxy;
             let direct = reaches_registry.then_some(client_request);
             for route in via
                 .into_iter()
@@ -61,10 +62,10 @@ impl PullRoutes for Proxy {
 /// Identifies a GET from this node. Also returns the same request to a pull-through cache, if any.
 fn identify(
     proxy: &Proxy,
-    client: &str,
+    user_agent: &str,
     url: &str,
 ) -> Option<(ClientRequest, Option<ClientRequest>)> {
-    let request = Request::get(url).header(USER_AGENT, client).body(());
+    let request = Request::get(url).header(USER_AGENT, user_agent).body(());
     let (head, ()) = request.ok()?.into_parts();
     let inbound = Inbound {
         is_trusted_client: true,

@@ -24,11 +24,14 @@ const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 /// and on other hosts send the same `User-Agent`, but say nothing about this node's pulls.
 pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
-    let is_its_port = match runtime {
+    // `darter node configure` gives only CRI-O and podman a port that mirrors one further registry,
+    // which `inbound.remote` then names.
+    let is_configured_port = match runtime {
         Runtime::Containerd | Runtime::Docker => inbound.remote.is_none(),
         Runtime::Crio | Runtime::Podman => true,
     };
-    (inbound.is_at_runtime_address && is_its_port && !inbound.endpoints_only).then_some(runtime)
+    (inbound.is_at_runtime_address && is_configured_port && !inbound.endpoints_only)
+        .then_some(runtime)
 }
 
 /// Records whether CRI-O signs in with credentials at a port on which the agent is its mirror.
@@ -67,8 +70,8 @@ pub(crate) fn answer_test(client_request: &ClientRequest, metrics: &Metrics) -> 
     if !client_request.is_read() || !is_test_path(client_request.requested.path()) {
         return None;
     }
-    // docker and CRI-O begin the test with `/v2/`. Unless it is forgotten here, the registry's
-    // challenge to that request would count as the refusal of a private image.
+    // docker and CRI-O begin the test with `/v2/`. The registry's challenge to that request is
+    // forgotten here, or it would count as the refusal of a private image.
     let host = client_request.contacted.authority();
     metrics.misses.mirror_challenges.close(&host);
     metrics.misses.challenges.close_nameless(&host);
@@ -121,6 +124,8 @@ mod tests {
         };
         let realm = format!("{REALM_PATH}a/b");
         let login = [("authorization", "Basic Y2k6cHc=")];
+        // The rows share `metrics`, so a request that is no sign-in keeps the result of the row
+        // before.
         for (method, uri, headers, expected) in [
             (Method::GET, "http://r.example/v2/", &login[..], false),
             (Method::GET, &realm, &login, true),

@@ -57,7 +57,7 @@ const FORWARDED_BYTES_MAX: u64 = 4 << 20;
 /// reads.
 const RANGE_BYTES_MAX: u64 = 256 << 20;
 
-/// The longest shared range that has no end. boto3 requests its last part in this way, but other
+/// The longest shared range that has no end. boto3 requests its last range in this way, but other
 /// clients do so for every seek, and then read little of it.
 const OPEN_RANGE_BYTES_MAX: u64 = 16 << 20;
 
@@ -73,7 +73,8 @@ const SINGLE_REQUEST_BYTES_MAX: u64 = 8 << 20;
 const RANGES_MAX: usize = 256;
 
 /// How long a signed range waits for the swarm's first bytes, before the store serves it. Most
-/// clients give up after 30 s or more.
+/// clients give up after 30 s or more. For the same reason, it limits the wait for a whole object
+/// in `pull_into_cache`.
 const RANGE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The same for the AWS SDK for C++, which gives up after 3 s.
@@ -99,7 +100,7 @@ pub(crate) struct S3State {
     pending_notes: BackgroundTasks,
     /// Whether each bucket is *strict*: it checks permissions before conditions such as
     /// `If-None-Match`, so its 304 proves access. A public bucket refuses nobody, and so never
-    /// counts as strict.
+    /// counts as strict. The result is kept as long as the description of an object.
     strict: Expiring<blake3::Hash, Arc<OnceCell<bool>>>,
 }
 
@@ -157,14 +158,14 @@ impl S3Request<'_> {
             return self.head(signature).await;
         }
         if let Some(reason) = client_request.bypass {
-            return self.pass(reason).await;
+            return self.bypass(reason).await;
         }
         let has_condition = CONDITIONS
             .iter()
             .any(|name| *name != IF_MATCH && client_request.headers().contains_key(name));
         let selects_part = parameters(client_request.url()).any(|name| name == PART_NUMBER);
         if has_condition || selects_part || client_request.cache_control.no_cache {
-            return self.pass(MissReason::Unusual).await;
+            return self.bypass(MissReason::Unusual).await;
         }
         match (signature, range::requested(client_request.headers())) {
             (Some(signature), RangeRequest::One(spec)) if signature.covers_range => {
@@ -175,12 +176,12 @@ impl S3Request<'_> {
             {
                 self.read_object(signature).await
             }
-            _ => self.pass(MissReason::Unusual).await,
+            _ => self.bypass(MissReason::Unusual).await,
         }
     }
 
     /// Forwards the client's request to the store as it is.
-    async fn pass(&self, reason: MissReason) -> Outcome {
+    async fn bypass(&self, reason: MissReason) -> Outcome {
         let forwarder = &self.services.forwarder;
         forwarder.forward(self.client_request, Some(reason)).await
     }
@@ -229,7 +230,8 @@ impl S3Request<'_> {
         if is_from_members {
             known = self.ask_members(signer).await;
         }
-        // Stores differ in whether a 304 implies that `If-Match` holds, so the agent checks it.
+        // The description is used only for a range whose length is worth sharing. Stores differ in
+        // whether a 304 implies that `If-Match` holds, so the agent checks that header too.
         let known = known.filter(|object| {
             let range = spec.within(object.length);
             range.is_some_and(|range| (FILE_BYTES_MIN..=bytes_max).contains(&length_of(&range)))
@@ -237,6 +239,7 @@ impl S3Request<'_> {
         });
         let mut request = upstream_request.clone();
         if let Some(object) = &known {
+            // An object's `tag` is its ETag.
             request.headers.insert(IF_NONE_MATCH, object.tag.clone());
         }
         let mut response = self.get(&request).await?;
@@ -251,8 +254,8 @@ impl S3Request<'_> {
             // This 304 is no grant, so the client's own request is sent.
             response = self.get(upstream_request).await?;
         }
-        let sent = content_range(response.headers()).map(|(range, _)| range);
-        let Some((object, range)) = ObjectVersion::from_response(&response).zip(sent) else {
+        let sent_range = content_range(response.headers()).map(|(range, _)| range);
+        let Some((object, range)) = ObjectVersion::from_response(&response).zip(sent_range) else {
             return Ok(Reply::bypassed(response, MissReason::Unsuited));
         };
         self.state
@@ -269,12 +272,12 @@ impl S3Request<'_> {
             if is_long && length_of(&range) >= FILE_BYTES_MIN && !has_checksum {
                 let task = object.task(self.client_request.url(), Some(&range));
                 let blobs = self.services.blobs.clone();
-                let keep = move |bytes, is_whole| {
+                let cache_copy = move |bytes, is_whole| {
                     if is_whole {
                         blobs.store_in_background(task, bytes);
                     }
                 };
-                response = documents::copy_while_streaming(self.services, response, keep);
+                response = documents::copy_while_streaming(self.services, response, cache_copy);
             }
             let served_from =
                 ServedFrom::Missed(MissReason::Small, "a first range up to 4 MiB".to_owned());
@@ -297,6 +300,7 @@ impl S3Request<'_> {
             return None;
         }
         let name = versionless_id(&self.client_request.upstream_request, signer);
+        // Without a text, `note` only reads.
         let (text, ..) = self.services.blobs.clone().note(name, None).await;
         postcard::from_bytes(&text).ok()
     }
@@ -322,8 +326,8 @@ impl S3Request<'_> {
 
     /// Leaves a note with the object that the store has described to the signer. `None` erases the
     /// note.
-    fn share_with_members(&self, signer: &str, shown: Option<&ObjectVersion>) {
-        let text = shown.and_then(|object| postcard::to_stdvec(object).ok());
+    fn share_with_members(&self, signer: &str, described: Option<&ObjectVersion>) {
+        let text = described.and_then(|object| postcard::to_stdvec(object).ok());
         let blobs = self.services.blobs.clone();
         let name = versionless_id(&self.client_request.upstream_request, signer);
         let send = blobs.note(name, Some(text.unwrap_or_default()));
@@ -352,6 +356,8 @@ impl S3Request<'_> {
     async fn open_range(&self, signer: &str, object: ObjectVersion, range: Range<u64>) -> Outcome {
         let client_request = self.client_request;
         let task = object.task(client_request.url(), Some(&range));
+        // The task is only this range of the object. The signature covers `Range`, so the pull must
+        // send the client's headers unchanged, and can fetch the range only as a whole.
         let upstream_request = UpstreamRequest {
             version: Some(FileVersion::Tag(object.tag)),
             part: Some(FilePart {
@@ -424,24 +430,24 @@ impl S3Request<'_> {
             .objects
             .get(&client_request.upstream_request, signature.signer);
         if known.is_some_and(|object| object.length < FILE_BYTES_MIN) {
-            return self.pass(MissReason::Small).await;
+            return self.bypass(MissReason::Small).await;
         }
-        let mut probe = client_request.upstream_request.clone();
+        let mut access_check = client_request.upstream_request.clone();
         let first_byte = HeaderValue::from_static("bytes=0-0");
-        probe.headers.insert(RANGE, first_byte);
-        let mut response = match self.get(&probe).await {
+        access_check.headers.insert(RANGE, first_byte);
+        let mut response = match self.get(&access_check).await {
             // The object is empty.
             Err(Failure::Answered { status, .. })
                 if status == StatusCode::RANGE_NOT_SATISFIABLE =>
             {
-                return self.pass(MissReason::Small).await;
+                return self.bypass(MissReason::Small).await;
             }
             response => response?,
         };
         // A listing ignores the range, and is then the complete response to a request without one.
         if response.status() != StatusCode::PARTIAL_CONTENT {
             return if client_request.has_any(&[RANGE]) {
-                self.pass(MissReason::Unsuited).await
+                self.bypass(MissReason::Unsuited).await
             } else {
                 Ok(Reply::new(response, ServedFrom::Other))
             };
@@ -453,18 +459,18 @@ impl S3Request<'_> {
         // Reading the body to its end frees the connection for the next request.
         while let Some(Ok(_)) = response.body_mut().frame().await {}
         let Some(object) = object else {
-            return self.pass(MissReason::Unsuited).await;
+            return self.bypass(MissReason::Unsuited).await;
         };
         // The store's own 416 has an error code in its body, which clients read.
         if let RangeRequest::One(spec) = range::requested(client_request.headers())
             && spec.within(object.length).is_none()
         {
-            return self.pass(MissReason::Unusual).await;
+            return self.bypass(MissReason::Unusual).await;
         }
         let mut deadline = None;
         if let Some(time_left) = time_left {
             let Some(usable) = time_left.checked_sub(EXPIRY_MARGIN) else {
-                return self.pass(MissReason::Unusual).await;
+                return self.bypass(MissReason::Unusual).await;
             };
             deadline = Instant::now().checked_add(usable);
         }
@@ -472,7 +478,8 @@ impl S3Request<'_> {
     }
 
     /// Opens an object that the store has granted. The store sends the rest of the response from
-    /// `deadline` on, or if the swarm fails.
+    /// `deadline` on, or if the swarm fails. `deadline` is shortly before the signature expires, if
+    /// it does.
     async fn open_object(
         &self,
         signer: &str,
@@ -490,7 +497,7 @@ impl S3Request<'_> {
         if must_not_abort {
             let request = BlobRequest::whole(task, length, upstream_request.clone());
             if !self.pull_into_cache(request).await {
-                return self.pass(MissReason::Uncached).await;
+                return self.bypass(MissReason::Uncached).await;
             }
         }
         let content = Content {
@@ -521,8 +528,9 @@ impl S3Request<'_> {
     }
 }
 
-/// Returns whether the client may resume an aborted download without checking its version. AWS's
-/// own clients never do, although the request for their last part looks like a resumption.
+/// Returns whether the client may resume an aborted download without checking its version. The
+/// known S3 clients (`Quirk::SpeaksS3`), such as AWS's own, count as never doing so, although the
+/// request for their last range looks like a resumption.
 fn may_resume(client_request: &ClientRequest) -> bool {
     !client_request.has_any(&[IF_MATCH]) && !client_request.quirks.has(Quirk::SpeaksS3)
 }

@@ -44,7 +44,9 @@ use crate::{documents, open};
 /// apply, which serves clients without a grant.
 const BACK_END_PAUSES_MS: [u64; 4] = [0, 200, 300, 500];
 
-/// Returns the stale response to a request, if the cluster has one and `terms` allow it.
+/// Returns the stale response to a request, if the cluster has one and `terms` allow it. `terms`
+/// are the outage policy that applies to this request, and whether the grants of the node identity
+/// count for its client.
 pub(super) async fn stale_response<'a>(
     request: &'a RegistryRequest<'_>,
     terms: StaleTerms,
@@ -86,11 +88,12 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     }
     let upstream_request =
         with_only_credentials(password::with_only_accepted_password(request).await);
+    let follows_redirects = true;
     for pause in BACK_END_PAUSES_MS.map(Duration::from_millis) {
         sleep(pause).await;
         let head = services
             .forwarder
-            .read(&Method::HEAD, &upstream_request, true);
+            .read(&Method::HEAD, &upstream_request, follows_redirects);
         let result = timeout(SILENCE_TIMEOUT, head).await;
         let Ok(Ok(response)) = result else {
             return false;
@@ -174,7 +177,8 @@ async fn note_if_blocked(request: &RegistryRequest<'_>) {
 }
 
 /// Returns the fact about `subject` if the client may have that content. `digest` names the blob or
-/// manifest that the content is, or refers to.
+/// manifest that the content is, or refers to. `subject` is `None` for the empty blob, which every
+/// repository has.
 async fn permitted_fact(
     request: &RegistryRequest<'_>,
     terms: StaleTerms,
@@ -246,6 +250,8 @@ async fn stale_blob<'a>(
 /// Returns the tasks from which a blob of an untrusted registry may be read, if the blob's
 /// repository has proved that it has the bytes (see `possession`). A registry is *untrusted* if the
 /// operator has not listed it. Each of its repositories then has its own task for a blob.
+///
+/// Also returns `None` if this node has all of the repository's own task, which then suffices.
 async fn proved_tasks(
     request: &RegistryRequest<'_>,
     digest: Digest,
@@ -302,8 +308,9 @@ async fn stale_manifest<'a>(
     request: &'a RegistryRequest<'_>,
     terms: StaleTerms,
 ) -> Option<StaleResponse<'a>> {
+    // `tag_query` returns `None` for a request that only the registry may answer.
     tag_query(request)?;
-    let (digest, tagged_at) = match request.item() {
+    let (digest, tag_confirmed_at) = match request.item() {
         _ if terms.policy == WhenRegistryDown::Deny => return withhold(request),
         Some(item) => (item.digest, None),
         None => {
@@ -312,23 +319,21 @@ async fn stale_manifest<'a>(
         }
     };
     let fact = permitted_fact(request, terms, Some(Subject::Manifest(digest)), digest).await?;
-    let resolved_tag = fact.manifest()?;
+    let recorded = fact.manifest()?;
     let upstream_request = request.request_for(RepositoryItem::manifest(digest))?;
-    let headers = default_manifest_headers(&digest, resolved_tag.media_type);
-    let resolved_tag = manifest::servable_manifest(digest, resolved_tag.length, &headers)?;
+    let headers = default_manifest_headers(&digest, recorded.media_type);
+    let servable = manifest::servable_manifest(digest, recorded.length, &headers)?;
     // A HEAD has made the manifest known, but the rate limit may have kept its bytes from every
     // node. The client must then get the 429, without waiting for retries.
-    if request.client_request.is_rate_limited()
-        && !manifest::is_in_cluster(request, resolved_tag).await
+    if request.client_request.is_rate_limited() && !manifest::is_in_cluster(request, servable).await
     {
         return None;
     }
     Some(StaleResponse::new(
-        tagged_at.or(Some(fact.confirmed_at)),
+        tag_confirmed_at.or(Some(fact.confirmed_at)),
         async move {
             let served =
-                match manifest::from_swarm(request, &upstream_request, resolved_tag, headers).await
-                {
+                match manifest::from_swarm(request, &upstream_request, servable, headers).await {
                     Ok(served) => served?,
                     Err(refusal) => return Some(Err(refusal.into())),
                 };
@@ -343,6 +348,7 @@ async fn stale_manifest<'a>(
 /// Returns the manifest to which the registry last resolved the requested tag, and when it did.
 async fn resolve_tag(request: &RegistryRequest<'_>) -> Option<(ResolvedTag, WallTime)> {
     let tag = request.tag()?;
+    // `any` is the fact for clients that accept an index, and `narrow` the one for the others.
     let ([any, narrow], behind) =
         tokio::join!(request.fetch_tag_facts(tag), tag_behind_cache(request, tag));
     let any = match behind {
@@ -379,8 +385,8 @@ fn acceptable_manifest(
 ) -> Option<(ResolvedTag, WallTime)> {
     let accepts_index = |kind| accepts_index_for(client, kind);
     let (resolved_tag, confirmed_at) = tag::resolve_tag(any, narrow, accepts_index).ok()?;
-    let accepts_any = !client.contains_key(ACCEPT)
+    let accepts_every_type = !client.contains_key(ACCEPT)
         || list_elements(client, &ACCEPT).any(|media_type| media_type.starts_with("*/*"));
-    (accepts_any || accepts(client, resolved_tag.media_type))
+    (accepts_every_type || accepts(client, resolved_tag.media_type))
         .then_some((resolved_tag, confirmed_at))
 }

@@ -53,9 +53,9 @@ impl PasswordTest {
 /// The reason to test a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TestReason {
-    /// The registry has answered it with a 401. It counts as wrong unless it passes the test.
+    /// The password has got a 401, and counts as wrong unless it passes the test.
     Rejected,
-    /// The registry has given it less access than expected. It counts as wrong only if it fails the
+    /// The password has got less access than expected, and counts as wrong only if it fails the
     /// test.
     Restricted,
 }
@@ -63,7 +63,8 @@ pub(super) enum TestReason {
 /// Revokes an identity's grants for the whole registry, if its password is wrong.
 ///
 /// Only a password that the registry has accepted before is tested. One that was never valid thus
-/// causes no further failed sign-in.
+/// causes no further failed sign-in. `test` is `None` if the password cannot be tested. Without the
+/// result of a test, `reason` alone decides.
 pub(super) async fn revoke_if_wrong(
     services: &Services,
     repository: &Repository,
@@ -104,8 +105,10 @@ pub(super) async fn test_after_challenge(
     if token::has_error(challenge, "insufficient_scope") {
         return;
     }
+    // If the agent signs in for the client, the password is in the request's delegation.
+    // `undelegated` moves it back into `Authorization`.
     let mut headers = match client.undelegated() {
-        Some(own) => own.headers,
+        Some(undelegated) => undelegated.headers,
         None => client.headers.clone(),
     };
     let realm = token::url_without_scope(challenge);
@@ -113,6 +116,7 @@ pub(super) async fn test_after_challenge(
         // The client's other credentials are meant for the registry alone.
         retain_headers(&mut headers, |name| name == AUTHORIZATION);
     }
+    // Without a token service, the password is tested at the registry's root (`/v2/`).
     let test = PasswordTest {
         may_be_open: realm.is_none(),
         url: realm.unwrap_or_else(|| route_info.upstream.url.clone()),
@@ -139,6 +143,7 @@ pub(super) fn delegation_behind_token(
     let key = (registry.clone(), request.principal().identity);
     let (url, sealed) = request.state.sealed_passwords.get(&key)?;
     let mut delegated = request.client_request.upstream_request.clone();
+    // The password is stored in the sealed form of a substitute token.
     delegated.delegate(request.services.realm.open_substitute(registry, &sealed)?);
     Some((url, delegated))
 }
@@ -146,18 +151,18 @@ pub(super) fn delegation_behind_token(
 /// Returns the client's request without any of its headers or credentials, except a password that
 /// the registry accepts. Without such a password, the agent signs in anonymously.
 pub(super) async fn with_only_accepted_password(request: &RegistryRequest<'_>) -> UpstreamRequest {
-    let mut plain = request.client_request.upstream_request.clone();
-    plain.headers.clear();
-    plain.auth.certificate = None;
+    let mut stripped = request.client_request.upstream_request.clone();
+    stripped.headers.clear();
+    stripped.auth.certificate = None;
     let Some(accepted) = with_accepted_password(request).await else {
-        plain.delegate(Delegation::ANONYMOUS);
-        return plain;
+        stripped.delegate(Delegation::ANONYMOUS);
+        return stripped;
     };
     if let Some(password) = accepted.headers.get(AUTHORIZATION) {
-        plain.headers.insert(AUTHORIZATION, password.clone());
+        stripped.headers.insert(AUTHORIZATION, password.clone());
     }
-    plain.auth.credentials = accepted.auth.credentials;
-    plain
+    stripped.auth.credentials = accepted.auth.credentials;
+    stripped
 }
 
 /// Returns the client's request with its password, if the registry has accepted that password

@@ -12,7 +12,9 @@
 //! - Otherwise it must serve the whole layer. Any server can list a digest, and one that knows a
 //!   whole layer except for a secret in it would pass a test of random ranges.
 //!
-//! One node gets each proof, with the credentials of the client that has got the manifest.
+//! One node gets each proof, with the credentials of the client that has got the manifest. The
+//! proof is recorded as a fact, which also names the copies from the same registry that the
+//! repository's clients may read in an outage.
 //!
 //! A trusted registry needs no proof, but its clients cannot read the tasks of untrusted ones. So
 //! one node downloads a layer that it has only in such a task.
@@ -121,7 +123,8 @@ enum Attempt {
 /// The result of comparing the repository's ranges with a copy.
 enum Comparison {
     Equal,
-    /// The registry has responded with more than a range.
+    /// The registry has responded with the whole blob, or with another range than the requested
+    /// one.
     RangeIgnored,
     Different,
     /// The registry or the copy has not delivered a range.
@@ -134,9 +137,10 @@ struct Prover {
     authorizer: Arc<Authorizer>,
     upstream: Arc<Upstream>,
     blobs: Arc<dyn BlobProvider>,
+    /// The homes through which a [`ClusterJob`] chooses one node for each attempt.
     homes: Arc<dyn TagHomes>,
-    /// The blobs whose proof this node is working on, or for which the repository has recently
-    /// served wrong bytes.
+    /// The blobs whose proof this node is working on, or whose attempt has recently ended with
+    /// [`Attempt::Done`].
     attempted: Arc<Expiring<(Repository, Digest)>>,
     repository: Repository,
     scope: Scope,
@@ -221,14 +225,15 @@ impl Prover {
         }
     }
 
-    /// Returns whether this node has some content, but not in the repository's own task.
+    /// Returns whether this node has `content`, but not in the repository's own task.
     async fn is_only_in_other_task(&self, content: ImageContent) -> bool {
         let others = self.images.copies().others(&self.scope, content).await;
         let mut local = others.iter().filter(|copy| copy.is_local).peekable();
         local.peek().is_some() && local.all(|copy| Some(copy.task) != self.task(content))
     }
 
-    /// Returns the repository's own task for some content.
+    /// Returns the repository's own task for some content. An untrusted registry has none for a
+    /// SHA-512 digest.
     fn task(&self, content: ImageContent) -> Option<TaskId> {
         if self.is_trusted {
             return Some(content.task());
@@ -237,7 +242,8 @@ impl Prover {
     }
 
     /// Tries to get the proofs for these blobs, and returns those that are worth another attempt.
-    async fn attempt(&self, blobs: Vec<ImageContent>, is_first: bool) -> Vec<ImageContent> {
+    /// `is_first_attempt` is false for the retries.
+    async fn attempt(&self, blobs: Vec<ImageContent>, is_first_attempt: bool) -> Vec<ImageContent> {
         let subjects = blobs.iter().map(|blob| Subject::possession(blob.digest));
         let subjects = subjects.collect();
         self.images.facts().fetch(&self.scope, subjects).await;
@@ -246,9 +252,10 @@ impl Prover {
             // If the blob's own task has begun, the client is probably downloading it. The client
             // may break off, so the blob is left to a later attempt.
             let has_begun = |task| self.images.copies().has_begun(task);
-            let waits = is_first && own_task(&self.scope, blob.digest).is_some_and(has_begun);
+            let is_postponed =
+                is_first_attempt && own_task(&self.scope, blob.digest).is_some_and(has_begun);
             if self.needs_proof(blob).await
-                && (waits || self.attempt_one(blob).await == Attempt::Retry)
+                && (is_postponed || self.attempt_one(blob).await == Attempt::Retry)
             {
                 pending.push(blob);
             }
@@ -281,11 +288,12 @@ impl Prover {
         let copies = self.images.copies().others(&self.scope, blob).await;
         let local = copies.iter().find(|copy| copy.is_local);
         if self.proof(blob).value().is_some() {
-            let from_registry = local.filter(|copy| copy.is_from_same_registry);
-            self.record_proof(blob, from_registry.map(|copy| copy.task));
+            let same_registry_copy = local.filter(|copy| copy.is_from_same_registry);
+            self.record_proof(blob, same_registry_copy.map(|copy| copy.task));
             return Attempt::Done;
         }
-        // The nodes that can only search for a copy must not hold up those that have one.
+        // The nodes that can only search for a copy must not hold up those that have one, so each
+        // group has its own job.
         let place = if local.is_some() { "local" } else { "remote" };
         let name = format!("(possession) {place} {}", blob.digest);
         let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
@@ -357,6 +365,7 @@ impl Prover {
             } else if copy.is_from_same_registry {
                 reader.fetch_and_verify(copy.task, blob.length).await
             } else {
+                // Reading one byte shows whether a peer has the copy.
                 let last_byte = blob.length - 1..blob.length;
                 copy.is_local
                     || reader
@@ -451,6 +460,8 @@ impl Prover {
     ) -> Result<(), PullError> {
         let task = self.task(content).ok_or(PullError::Refused)?;
         let mut whole = BlobRequest::whole(task, content.length, request);
+        // No client waits for a status, so the read waits as long as the pull does. The bytes are
+        // read only to be stored, so they must not become stream-only.
         whole.is_committed = true;
         whole.intent.keeps_copy = true;
         let chunks = self.blobs.clone().open(whole).try_flatten_stream();
@@ -466,6 +477,8 @@ impl Prover {
         self.images.facts().get(&self.scope, &subject)
     }
 
+    /// Records that the repository has proved a blob. `other_task` is a copy from the same
+    /// registry, which the repository's clients may then read in an outage.
     fn record_proof(&self, blob: ImageContent, other_task: Option<TaskId>) {
         let subject = Subject::possession(blob.digest);
         let value = proof_value(blob.digest, &self.proof(blob), other_task);

@@ -124,14 +124,14 @@ mod tests {
             (429, "retry-after", "3600", false),
         ] {
             let quotas = Quotas::new();
-            let [own, other] = ["hub/app", "app"].map(|name| repository("cache.example", name));
+            let [asked, other] = ["hub/app", "app"].map(|name| repository("cache.example", name));
             let response = Response::builder().status(status).header(name, value);
-            quotas.record(&own, &Method::GET, &response.body(()).unwrap());
-            quotas.record(&own, &Method::HEAD, &Response::new(()));
-            assert_eq!(quotas.is_metered(&own), expected, "{name}: {value}");
+            quotas.record(&asked, &Method::GET, &response.body(()).unwrap());
+            quotas.record(&asked, &Method::HEAD, &Response::new(()));
+            assert_eq!(quotas.is_metered(&asked), expected, "{name}: {value}");
             assert!(!quotas.is_metered(&other));
-            quotas.record(&own, &Method::GET, &Response::new(()));
-            assert!(!quotas.is_metered(&own), "the quota has gone");
+            quotas.record(&asked, &Method::GET, &Response::new(()));
+            assert!(!quotas.is_metered(&asked), "the quota has gone");
         }
     }
 

@@ -20,9 +20,10 @@ pub(super) fn subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<S
     let query = client_request.url().query().unwrap_or_default();
     // The query becomes part of the fact's subject, which other members see. Any parameter but
     // `artifactType` may be a credential.
-    let is_known = query.is_empty() || query.starts_with("artifactType=") && !query.contains('&');
-    let is_saved = client_request.bypass.is_none() && request.repository.allows_stale();
-    (is_known && is_saved && client_request.is_get() && client_request.is_plain())
+    let is_safe_query =
+        query.is_empty() || query.starts_with("artifactType=") && !query.contains('&');
+    let allows_stale = client_request.bypass.is_none() && request.repository.allows_stale();
+    (is_safe_query && allows_stale && client_request.is_get() && client_request.is_plain())
         .then(|| Subject::Document(format!("referrers/{digest}?{query}")))
 }
 
@@ -30,10 +31,14 @@ pub(super) fn subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<S
 pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Outcome {
     let services = request.services;
     let mut upstream_request = request.client_request.upstream_request.clone();
+    // The list can be saved only if it arrives whole, and in an encoding that the agent can decode.
     rewrite::request_rewritable(&mut upstream_request.headers);
     let method = &request.client_request.method;
     let requested_at = Instant::now();
-    let pending = services.forwarder.read(method, &upstream_request, false);
+    let follows_redirects = false;
+    let pending = services
+        .forwarder
+        .read(method, &upstream_request, follows_redirects);
     let mut response = services.forwarder.require_success(pending.await?)?;
     if response.status() == StatusCode::OK
         && known_manifest_type(response.headers()) == Some(ManifestType::OciIndex)
@@ -41,6 +46,7 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
         let authorizer = services.authorizer.clone();
         let repository = request.repository.clone();
         let principal = request.principal();
+        // The response shows access to the repository, but to no particular image (`None`).
         authorizer.record_served(&repository, &principal, None, requested_at);
         response = documents::save_while_streaming(
             services,
@@ -51,6 +57,8 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
                 let Ok((saved, _)) = saved else {
                     return;
                 };
+                // An anonymous grant dates from the client's token, and covers only what was known
+                // by then. So for such a client the list is also recorded at that earlier time.
                 for at in principal
                     .confirmation_times(requested_at)
                     .map(WallTime::from_instant)

@@ -42,8 +42,8 @@ pub(super) const REFUSED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const SERVED_STALE_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 const SERVED_STALE_TTL: Duration = Duration::from_secs(60);
 
-/// The number of images whose missing blobs `complete` fetches at one time. A further image is
-/// skipped until its next pull.
+/// The number of images whose missing blobs the module `complete` fetches at one time. A further
+/// image is skipped until its next pull.
 const COMPLETIONS_MAX: usize = 16;
 
 /// The number of tokio tasks of `background_checks` that run at one time. They get grants for the
@@ -57,7 +57,7 @@ const CHECKS_MAX: usize = 64;
 const PULLS_MAX: usize = 512;
 
 /// How many results of `background_checks` are remembered, and for how long. A forgotten check is
-/// repeated.
+/// repeated. `attempted_proofs` has the same limits, and `started_identity_checks` the same size.
 const CONFIRMED_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 const CONFIRMED_TTL: Duration = Duration::from_secs(3600);
 
@@ -72,32 +72,35 @@ const SEALED_TTL: Duration = Duration::from_secs(900);
 /// What this process remembers of registries. The facts that outlast it are in `FactStore`.
 pub(crate) struct RegistryState {
     pub(crate) tags: TagResolver,
-    /// The tasks of `background_checks`.
+    /// The tokio tasks of `background_checks`.
     pub(super) checks: BackgroundTasks,
     /// The manifests below an index for which `background_checks` has recently got an identity's
     /// grant.
     pub(super) confirmed_platforms: Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
+    /// `None` unless the setting `manifest_ttl` lets nodes share their grants for manifests.
     pub(crate) grants: Option<GrantSharing>,
     pub(crate) challenges: Challenges,
+    /// `None` until `Proxy::with_images` sets it, which an agent does at its start.
     pub(crate) images: Option<Arc<Images>>,
     /// The downloads of blobs that clients have left out of images which the nodes keep or unpack
     /// (`complete`).
     pub(crate) completions: BackgroundTasks,
-    /// The tasks of `identity_grants` that follow a pull.
+    /// The tokio tasks of `identity_grants` that follow a pull.
     pub(super) identity_checks: BackgroundTasks,
     /// The manifests for which such a task has just started.
     pub(super) started_identity_checks: Expiring<(Repository, Digest)>,
-    /// The tasks of `identity_grants` that follow a refusal. Pulls must not crowd these out,
-    /// because they end grants.
+    /// The tokio tasks of `identity_grants` that follow a refusal. They may end grants, so they
+    /// have their own limit, which the checks after pulls cannot use up.
     pub(super) identity_rechecks: BackgroundTasks,
-    /// The tasks of `possession`. Each has a repository of an untrusted registry prove that it has
-    /// the layers that a client has skipped.
+    /// The tokio tasks of `possession`. Each has a repository of an untrusted registry prove that
+    /// it has the layers that a client has skipped.
     pub(super) proofs: BackgroundTasks,
-    /// The blobs whose proof `possession` is working on, or for which the repository has
-    /// recently served wrong bytes.
+    /// The blobs whose proof `possession` is working on, or has recently settled: it has got the
+    /// proof, or the repository has served wrong bytes.
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
     pub(super) quotas: Quotas,
-    /// The GETs of manifests behind resolved tags that are in flight, by URL and credentials.
+    /// The running GETs, by digest, of the manifests that tags have resolved to. The key is a hash
+    /// of the URL and the credentials.
     pub(super) manifest_gets: SingleFlight<blake3::Hash, ()>,
     /// For each password, the token service that it was sent to, and the sealed password. The
     /// sealed form is that of a token which the agent issues itself (see `crate::realm`).
@@ -214,7 +217,8 @@ impl<'a> RegistryRequest<'a> {
         })
     }
 
-    /// Returns the same request under each name of its registry.
+    /// Returns the same request under each name of its registry, that is, each scheme and host
+    /// under which the registry is known.
     pub(super) fn under_all_names(&self) -> Vec<Self> {
         let aliases = self.repository.aliases(&self.services.upstream);
         Vec::from_iter(aliases.into_iter().map(|repository| Self {
@@ -258,8 +262,8 @@ impl<'a> RegistryRequest<'a> {
         ImageName::from_registry_path(&self.client_request.named.authority(), &path)
     }
 
-    /// Returns the task for a digest, or `None` if the swarm cannot isolate it from other
-    /// upstreams.
+    /// Returns the task for a digest. Returns `None` for a SHA-512 digest at an untrusted registry,
+    /// because a repository can have no task of its own for such a digest.
     ///
     /// Any server can claim to have a digest. Trusted registries share one task per
     /// digest. Any other repository has its own, so its clients cannot read what it would not
@@ -306,7 +310,8 @@ impl<'a> RegistryRequest<'a> {
         authorizer.check(request, &self.repository, item).await
     }
 
-    /// Describes the requested blob.
+    /// Describes the requested blob. `grant` is an error if the blob must bypass the swarm, and
+    /// then gives the reason.
     pub(super) fn blob(&self, digest: Digest, grant: Result<Grant, MissReason>) -> Content {
         let client_request = self.client_request;
         let authorizer = &self.services.authorizer;
@@ -331,7 +336,7 @@ impl<'a> RegistryRequest<'a> {
         &self.services.authorizer.outage_grants
     }
 
-    /// Returns what this node knows about the repository.
+    /// Returns what this node knows about `subject` in the repository, without asking the cluster.
     pub(super) fn fact(&self, subject: &Subject) -> Fact {
         self.outage_grants().get(&self.repository, subject)
     }
@@ -347,7 +352,8 @@ impl<'a> RegistryRequest<'a> {
         subjects.map(|subject| facts.get(scope, &subject))
     }
 
-    /// Returns what the cluster knows about a tag, in the order of [`tag_subjects`].
+    /// Returns what the cluster knows about a tag, in the order of [`tag_subjects`]. Under
+    /// `when_registry_down: deny`, only this node's facts are read.
     pub(super) async fn fetch_tag_facts(&self, tag: &str) -> [Fact; 2] {
         let subjects = tag_subjects(tag);
         if self.repository.allows_stale() {

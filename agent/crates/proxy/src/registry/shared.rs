@@ -56,7 +56,8 @@ pub(crate) fn is_pull(
 /// the nodes are searched for it. Many registries respond with 401 or 403 for a missing repository.
 pub(super) fn is_missing(request: &RegistryRequest<'_>, failure: &Failure) -> bool {
     let Some(response) = failure.challenge() else {
-        // In an outage, `outage::failover` decides when a tag may be resolved without the registry.
+        // In an outage, only a digest counts as missing. `outage::failover` decides when a tag may
+        // be resolved without the registry.
         return (failure.is_outage() && request.tag().is_none())
             || failure
                 .refusal()
@@ -96,6 +97,7 @@ pub(super) async fn stale_response<'a>(
 ) -> Option<StaleResponse<'a>> {
     let (images, name) = shared_name(request)?;
     let (content, named_at) = images.find(&name).await?;
+    // No registry has confirmed this content, so its age counts from when the image got its name.
     Some(StaleResponse::new(Some(named_at.into()), async move {
         let reply = serve(request, images, Some(content)).await;
         reply.map_err(Failure::from).transpose()
@@ -131,6 +133,7 @@ async fn serve(
     };
     let headers = match (request.path.is_manifest(), content.manifest) {
         (true, Some(kind)) => default_manifest_headers(&content.digest, kind),
+        // The client asks for a manifest, but the digest is that of a blob.
         (true, None) => return Ok(None),
         (false, _) => default_blob_headers(&content.digest),
     };

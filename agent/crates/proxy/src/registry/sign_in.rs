@@ -34,7 +34,8 @@ use crate::outage::probe::ProbeTarget;
 use crate::outcome::{Failure, Outcome, Reply};
 use crate::realm::{REALM_PATH, RealmTarget};
 
-/// How long a challenge waits for the request that shows whether the agent can reach its realm.
+/// How long a challenge waits for the probe that shows whether the agent can reach the token
+/// service that the challenge names.
 const REACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a token service counts as reachable after a response.
@@ -54,6 +55,8 @@ const SILENT_TTL: Duration = Duration::from_secs(300);
 /// time. Otherwise it may be reachable only for clients.
 const KNOWN_REALM_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
+/// The ways in which a client may have signed in. `Open` means that the registry has served it
+/// without `Authorization`.
 const SCHEMES: [SignInScheme; 3] = [
     SignInScheme::Open,
     SignInScheme::Basic,
@@ -74,11 +77,11 @@ pub(super) async fn point_challenge_at_agent(request: &RegistryRequest<'_>, fail
         return;
     };
     let headers = response.headers_mut();
-    let Some(own) = replacement_realm(request, headers).await else {
+    let Some(new_realm) = replacement_realm(request, headers).await else {
         return;
     };
     // `$` is special in the replacement, and `${1}` is the text before the parameter.
-    let parameter = format!("${{1}}realm=\"{}\"", own.replace('$', "$$"));
+    let parameter = format!("${{1}}realm=\"{}\"", new_realm.replace('$', "$$"));
     let edited = |challenge: &HeaderValue| {
         let text = REALM
             .as_ref()?
@@ -99,7 +102,7 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
         .get("realm")?
         .parse()
         .ok()?;
-    let own = own_realm(request, Some(realm.clone()))?;
+    let replacement = agent_realm(request, Some(realm.clone()))?;
     // A client may refuse to send its password to a realm without TLS. The client must see such a
     // realm in order to refuse, and the agent's own realm would hide it.
     let registry = request
@@ -107,20 +110,23 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
         .upstream
         .server_of(request.client_request.url());
     let is_downgrade = registry.ok()?.is_https() && !Server::from_url(&realm).ok()?.is_https();
-    if is_downgrade || realm.path().starts_with(REALM_PATH) {
+    let is_already_at_agent = realm.path().starts_with(REALM_PATH);
+    if is_downgrade || is_already_at_agent {
         return None;
     }
     // In an outage, the agent would not recognise a token that the client has fetched directly. So
     // a challenge that the agent itself sends in an outage names the agent's realm without a probe,
     // if any agent has reached the registry's realm.
-    let is_used = challenge.contains_key(STALE_RESPONSE)
+    let is_replaced = challenge.contains_key(STALE_RESPONSE)
         && was_reached(request, &Server::from_url(&realm).ok()?).await
-        || uses_realm(request, token::url_without_scope(challenge)?).await?;
-    is_used.then_some(own)
+        || fetches_through_agent(request, token::url_without_scope(challenge)?).await?;
+    is_replaced.then_some(replacement)
 }
 
-/// Returns the URL at which this client fetches its tokens from `realm` through the agent.
-fn own_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String> {
+/// Returns the URL at which this client fetches its tokens from `realm` through the agent, or
+/// `None` if the client must not do so. Without a `realm`, the agent issues only substitute tokens
+/// at that URL.
+fn agent_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String> {
     let client_request = request.client_request;
     let keys = &request.services.realm;
     let path = keys.path(&RealmTarget {
@@ -141,13 +147,13 @@ fn own_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String
 /// Returns whether clients fetch their tokens through the agent. They do if the agent can reach the
 /// token service, or could if that service were not down. The agent finds out with a request for an
 /// anonymous token at `url`.
-async fn uses_realm(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
+async fn fetches_through_agent(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     let client_request = request.client_request;
     let challenges = &request.state.challenges;
     let realm = Server::from_url(&url).ok()?;
     let key = (client_request.contacted.clone(), realm.clone());
-    if let Some(is_used) = challenges.uses_realm(&key) {
-        return Some(is_used);
+    if let Some(through_agent) = challenges.uses_realm(&key) {
+        return Some(through_agent);
     }
     let probe = probe_realm(request, realm, url);
     challenges.realm_probes.share(key, probe).await
@@ -187,16 +193,16 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
         Ok(Err(error)) => (error.is_outage(), FAILED_TTL),
         Err(_) => (true, SILENT_TTL),
     };
-    let is_used = is_down && was_reached(request, &realm).await;
-    if !is_used {
+    let through_agent = is_down && was_reached(request, &realm).await;
+    if !through_agent {
         tracing::debug!(%realm, "a token service is out of reach, so clients go there directly");
     }
-    challenges.record_realm(key, is_used, lifetime);
-    Some(is_used)
+    challenges.record_realm(key, through_agent, lifetime);
+    Some(through_agent)
 }
 
-/// Returns whether a failure may be that of a proxy which cannot reach `realm`. A proxy can respond
-/// in a server's place only over plain HTTP.
+/// Returns whether a failure may come from the agent's HTTP proxy, because that proxy cannot reach
+/// `realm`. A proxy can respond in a server's place only over plain HTTP.
 fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
     error_class_of(response).is_some_and(ErrorClass::is_outage)
         && response.status() != StatusCode::TOO_MANY_REQUESTS
@@ -288,6 +294,7 @@ async fn challenges_for_root(
                 .await;
             let [has_open, has_basic, has_bearer] = facts.map(|fact| fact.value().is_some());
             let basic = || generate_challenge(request, SignInScheme::Basic).filter(|_| has_basic);
+            // An arm that yields `None` makes the list empty, so the client gets a 200.
             Vec::from_iter(match (has_open, has_basic, has_bearer) {
                 (false, false, false) => return None,
                 (true, false, false) => None,
@@ -329,19 +336,20 @@ async fn challenges_for_repository(
 ) -> Option<Vec<HeaderValue>> {
     let client_request = request.client_request;
     let outage_grants = request.outage_grants();
+    // Only under `seen` do credentials decide whether a client is served.
     if policy != WhenRegistryDown::Seen || !is_before_sign_in(client_request, request.path) {
         return None;
     }
     let schemes = [SignInScheme::Bearer, SignInScheme::Basic];
     let [bearer, basic] = schemes.map(Subject::SignIn);
     let subjects = [bearer, basic, Subject::Access(Grantee::NoCredentials)];
-    let [.., open] = request
+    let [.., public_access] = request
         .fetch_facts(&request.repository.scope(), subjects)
         .await;
-    let is_used =
+    let was_recently_used =
         |scheme: &SignInScheme| outage_grants.is_recent(&request.fact(&Subject::SignIn(*scheme)));
-    let mut schemes = schemes.into_iter().filter(is_used).peekable();
-    if schemes.peek().is_none() || open.value().is_some() {
+    let mut schemes = schemes.into_iter().filter(was_recently_used).peekable();
+    if schemes.peek().is_none() || public_access.value().is_some() {
         return None;
     }
     let last = request.state.challenges.last(client_request, request.path);
@@ -363,7 +371,7 @@ fn generate_challenge(request: &RegistryRequest<'_>, scheme: SignInScheme) -> Op
         SignInScheme::Bearer => {
             format!(
                 "Bearer realm=\"{}\",service=\"{service}\"",
-                own_realm(request, None)?
+                agent_realm(request, None)?
             )
         }
     };

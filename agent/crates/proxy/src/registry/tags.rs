@@ -5,11 +5,12 @@
 //! authorized, then the swarm serves the verified bytes. A tag is resolved by:
 //!
 //! 1. its home, if that has a fresh entry, so the cluster asks the registry only once;
-//! 2. the registry, with a HEAD and the client's headers. The result is reported to the home.
+//! 2. the registry, with the client's headers. The request is a HEAD, unless the client's GET must
+//!    be sent anyway (see `quota`). The result is reported to the home.
 //!
 //! The request goes to the registry as it would without `tag_ttl` if both fail, the client is not
 //! authorized, or it sends `Cache-Control: no-cache`. A push or deletion through the proxy
-//! invalidates the tag at its homes.
+//! invalidates the tag at its home, under each of the registry's names.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +65,8 @@ pub(crate) struct TagQuery {
     /// The hash of the client's `Accept` headers. A registry may resolve one tag to different
     /// manifests for different media types.
     pub(crate) accepts: AcceptHash,
-    /// The maximum age of the result.
+    /// The maximum age of a result from the tag's home. With zero, a client's lookup skips the
+    /// home.
     pub(crate) age_max: Duration,
 }
 

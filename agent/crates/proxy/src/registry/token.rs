@@ -37,7 +37,7 @@ use crate::realm::{RealmTarget, SUBSTITUTE_TOKEN_TTL};
 const FORM_BYTES_MAX: usize = 64 * 1024;
 
 /// The lifetime of a token whose response states none, by the specification.
-const LIFETIME: Duration = Duration::from_secs(60);
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A token with a longer lifetime counts as expired after this time.
 const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -74,9 +74,9 @@ struct TokenForm {
     /// further credential.
     has_only_known_credentials: bool,
     has_refresh_token: bool,
-    /// The repositories that it asks for.
+    /// The repositories for which the request asks for the right to pull.
     names: Vec<String>,
-    /// Whether it asks for nothing but to pull.
+    /// Whether the request asks for no other right than to pull.
     is_pull: bool,
 }
 
@@ -99,6 +99,8 @@ impl Adapter for TokenRequest<'_> {
             let form = TokenForm::parse(client_request);
             let reply = match &self.target.realm {
                 Some(realm) => self.fetch(client_request, realm, &form).await?,
+                // The agent has generated the challenge itself in an outage, so the URL names no
+                // token service of the registry.
                 None => self.substitute_token(&form).ok_or(Refusal::PullsOnly)?,
             };
             Ok(reply.into())
@@ -153,6 +155,7 @@ impl Adapter for TokenRequest<'_> {
                 StatusCode::FORBIDDEN => is_single,
                 _ => false,
             };
+            // The refusal of a request for more than a pull may be about the further rights.
             if is_refused && form.is_pull {
                 for name in self.repositories(&form) {
                     let authorizer = &self.services.authorizer;
@@ -191,7 +194,7 @@ impl TokenRequest<'_> {
         *request.method_mut() = client_request.method.clone();
         *request.uri_mut() = url.clone();
         *request.headers_mut() = client_request.headers().clone();
-        // The agent reads the response, so that must not be compressed.
+        // The agent reads the response, which must therefore not be compressed.
         request.headers_mut().remove(ACCEPT_ENCODING);
         request
             .extensions_mut()
@@ -233,6 +236,8 @@ impl TokenRequest<'_> {
             self.services.monitor.record_served(&route_info);
         }
         let registry = &self.target.registry;
+        // The password is kept, sealed as a substitute token, so that the module `password` can
+        // test it or sign in with it later.
         if !form.has_refresh_token
             && let Some(password) = form.client.headers.get(AUTHORIZATION)
             && let Some(sealed) = self
@@ -248,7 +253,7 @@ impl TokenRequest<'_> {
         }
         let lifetime = response["expires_in"]
             .as_u64()
-            .map_or(LIFETIME, Duration::from_secs);
+            .map_or(DEFAULT_LIFETIME, Duration::from_secs);
         let issued = IssuedToken {
             identity,
             requested_at,
@@ -276,7 +281,7 @@ impl TokenRequest<'_> {
 
     /// Tests a refused password without any scope, and revokes its grants if it is wrong.
     async fn test_password(&self, form: &TokenForm, identity: OutageIdentity, status: StatusCode) {
-        let suspicion = match status {
+        let reason = match status {
             StatusCode::FORBIDDEN => TestReason::Restricted,
             _ => TestReason::Rejected,
         };
@@ -287,7 +292,7 @@ impl TokenRequest<'_> {
             may_be_open: false,
         });
         let registry = self.repository(String::new());
-        password::revoke_if_wrong(self.services, &registry, identity, suspicion, test).await;
+        password::revoke_if_wrong(self.services, &registry, identity, reason, test).await;
     }
 
     /// Returns the token service, with the parameters of the registry's challenge if those are
@@ -306,6 +311,7 @@ impl TokenRequest<'_> {
         )
     }
 
+    /// Returns a repository of the registry. The empty name stands for the registry as a whole.
     fn repository(&self, name: String) -> Repository {
         Repository {
             registry: self.target.registry.clone(),
@@ -358,6 +364,8 @@ impl TokenRequest<'_> {
 
     /// Returns who asks, if the agent can tell.
     fn identity(&self, form: &TokenForm) -> Option<OutageIdentity> {
+        // The realm's URL is bound to the credentials other than `Authorization`, such as a cookie,
+        // of the client that has got the challenge.
         let is_same_client = self.services.realm.is_for(self.target, &form.client);
         (form.has_only_known_credentials && is_same_client)
             .then(|| OutageIdentity::at_realm(&form.client))
@@ -373,6 +381,8 @@ impl TokenRequest<'_> {
             name,
             ..
         } = self.target;
+        // The suffix, `?ns=...`, keeps apart the repositories of two registries that one
+        // pull-through cache serves under the same URL. It is usually empty.
         let (base_path, suffix) =
             base_path.split_at(base_path.find('?').unwrap_or(base_path.len()));
         let is_abbreviation = |scoped: &String| name.ends_with(&format!("/{scoped}"));
@@ -405,6 +415,7 @@ impl TokenForm {
             .as_bytes();
         let mut form = Self {
             client: client_request.upstream_request.clone(),
+            // A body that has not been read (`None`) might contain any credentials.
             has_only_known_credentials: body.is_some()
                 && matches!(client_request.method, Method::GET | Method::POST),
             has_refresh_token: false,

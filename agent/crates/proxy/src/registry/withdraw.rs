@@ -47,7 +47,8 @@ const PUSHED_TAGS_MAX: usize = 256;
 /// What a registry's refusal of a read may mean.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Denial {
-    /// These clients are refused.
+    /// The registry refuses these identities. The list is empty if a 401 says nothing about any
+    /// identity, as with an expired token.
     Refused(Vec<OutageIdentity>),
     /// The item is gone, or the repository is hidden from this client.
     Missing,
@@ -60,7 +61,7 @@ pub(super) enum Denial {
 /// The registry's response to an ordinary request for an item that it has denied.
 #[derive(PartialEq, Eq)]
 enum Retest {
-    /// The denial stands.
+    /// The registry has denied the item again, or the denial was not worth testing.
     Denied,
     /// The registry has failed or has not responded in time.
     Inconclusive,
@@ -100,6 +101,8 @@ impl Denial {
         match failure.refusal()?.as_u16() {
             404 | 410 if !is_before_push => Some(Self::Missing),
             403 | 451 => Some(Self::Forbidden),
+            // A 412 is a normal response to a conditional request, so it counts only for one
+            // without conditions or a range.
             412 if client_request.is_plain() => Some(Self::Blocked),
             401 => Some(Self::Refused(match failure.challenge() {
                 Some(challenge) => principal.refused_by(challenge.headers()),
@@ -131,7 +134,7 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     }
     let grants = request.outage_grants();
     let had_access = || grants.had_access(&request.repository, request.principal().identity);
-    let is_gone = match (&denial, has_access) {
+    let is_about_item = match (&denial, has_access) {
         (_, Some(true)) | (Denial::Blocked, None) => true,
         // The registry may have blocked the witness along with the image, so the refusal of the
         // witness does not show that the client has lost its access.
@@ -153,10 +156,11 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
         Some(has_access) => !has_access && denial != Denial::Blocked,
         None => denial == Denial::Forbidden,
     };
+    // The refusal of an expired token, or of one for another repository, ends no grant.
     if is_client_refused && principal.speaks_for_identity() {
         revoke(request, &principal.identity.equivalents()).await;
     }
-    if !is_gone {
+    if !is_about_item {
         return;
     }
     let aliases = request.under_all_names();
@@ -277,6 +281,7 @@ pub(super) async fn check_for_rejected_password(
 ) {
     let services = request.services;
     let principal = request.principal();
+    // A 401 that refuses no identity only asks for a token, or for a new one.
     if principal.refused_by(challenge).is_empty() {
         return;
     }
@@ -315,7 +320,8 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
     let witness = authorizer.outage_grants.witness(repository).await?;
     let upstream_request =
         with_only_credentials(request.request_for(RepositoryItem::blob(witness))?);
-    let check = check_file(&request.services.upstream, &upstream_request, true);
+    let by_get = true;
+    let check = check_file(&request.services.upstream, &upstream_request, by_get);
     match timeout(WITNESS_TIMEOUT, check).await.ok()? {
         AccessResult::Granted { .. } | AccessResult::UnknownLength { .. } => Some(true),
         // The registry shows the repository to this client, and has deleted the witness too.
@@ -337,6 +343,7 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
 /// <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
 async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -> Retest {
     let known = match (request.tag(), request.item()) {
+        // Under `when_registry_down: deny`, no outage needs the facts, so the denial is not tested.
         _ if !request.repository.allows_stale() => return Retest::Denied,
         (Some(tag), _) => request.fetch_tag_facts(tag).await.into(),
         (_, Some(item)) => {
@@ -370,7 +377,8 @@ async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -
 async fn repeat(request: &RegistryRequest<'_>, method: &Method) -> Option<Parts> {
     let upstream_request = with_only_credentials(request.client_request.upstream_request.clone());
     let forwarder = &request.services.forwarder;
-    let pending = forwarder.read(method, &upstream_request, true);
+    let follows_redirects = true;
+    let pending = forwarder.read(method, &upstream_request, follows_redirects);
     let upstream_response = timeout(WITNESS_TIMEOUT, pending).await.ok()?.ok()?;
     let (head, _) = upstream_response.response.into_parts();
     Some(head)

@@ -1,4 +1,5 @@
-//! Records metrics for the files that `darter get` and Dragonfly's client `dfget` request.
+//! Records metrics for the files that `darter get` requests, also in its `dfget` mode, which
+//! imitates Dragonfly's client.
 
 use std::sync::Arc;
 use std::task::{Poll, ready};
@@ -26,6 +27,8 @@ impl DownloadMetrics {
         Self {
             metrics: Arc::clone(metrics),
             started_at: Instant::now(),
+            // `Refused` covers every end before the response begins, except an error response of
+            // the upstream, which is `Source`.
             failure: Some(FileFailure::Refused),
         }
     }
