@@ -60,6 +60,7 @@ pub(crate) struct TlsInterceptor {
     certificates: CertificateSource,
     /// The validity period of each certificate in the operator's chain.
     validities: Vec<Validity>,
+    /// Limits the warnings about clients that do not trust the certificate.
     distrust: DistrustWarnings,
 }
 
@@ -111,8 +112,8 @@ impl TlsInterceptor {
             }
         };
         let accepted = identity.accept(io, Some(host.host())).await;
-        // An expired certificate explains any failed handshake, whichever alert the client has
-        // sent.
+        // If a certificate of the chain is outside its validity period, every failed handshake is
+        // attributed to that, whichever alert the client has sent.
         if matches!(accepted, Err(TlsError::Handshake(_)))
             && !self.validities.iter().all(Validity::is_valid)
         {

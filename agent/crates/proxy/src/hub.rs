@@ -89,7 +89,8 @@ pub(crate) struct HubRequest<'a> {
 struct HubRefusal {
     status: StatusCode,
     headers: HeaderMap,
-    /// When the request was sent, which dates the facts that follow from the refusal.
+    /// When the agent began to handle the client's request. This dates the facts that follow from
+    /// the refusal.
     asked_at: WallTime,
 }
 
@@ -213,7 +214,8 @@ impl Adapter for HubRequest<'_> {
             let client_request = self.client_request;
             let mut refusal = response.extensions().get::<HubRefusal>().cloned();
             // Without an attached refusal, the hub's storage may have refused. If the hub has
-            // granted this file before, it is asked whether it still does.
+            // described this URL to the client before, the agent asks the hub whether it refuses
+            // too.
             if refusal.is_none()
                 && self
                     .grants
@@ -231,9 +233,13 @@ impl Adapter for HubRequest<'_> {
             // the grant for all.
             let may_be_firewall =
                 status == StatusCode::FORBIDDEN && !headers.contains_key(ERROR_CODE);
-            if may_be_firewall && hub_facts.identity.is_anonymous() && self.is_public().await {
+            if may_be_firewall
+                && hub_facts.identity.is_anonymous()
+                && self.is_served_to_anyone().await
+            {
                 return;
             }
+            // A token that the hub does not know loses its grants in all of the hub's repositories.
             if list_elements(&headers, &HUB_MESSAGE).any(|message| message == BAD_TOKEN) {
                 let outage_grants = &self.services.authorizer.outage_grants;
                 outage_grants
@@ -243,8 +249,9 @@ impl Adapter for HubRequest<'_> {
             let mut hub_facts = hub_facts.clone();
             hub_facts.at = refusal.asked_at;
             // This asks whether this very client has had access, so it searches with the policy
-            // `seen` even if `when_registry_down` is `allow`. A 404 for a client that never had
-            // access says nothing about what other clients have seen.
+            // `seen`, which needs a grant for this client or for anonymous ones, even if
+            // `when_registry_down` is `allow`. A 404 for a client that never had access says
+            // nothing about what other clients have seen.
             let was_served = async {
                 let stale = self.find_stale(WhenRegistryDown::Seen).await;
                 stale.is_some_and(|stale| !matches!(stale.content, StaleContent::Absent(_)))
@@ -266,7 +273,7 @@ impl Adapter for HubRequest<'_> {
         Box::pin(async move {
             // huggingface_hub 2.8.0 takes a 401 for a missing repository if the URL matches a
             // pattern for the hub's API, or else if this header says so. The pattern requires
-            // `https`, so it misses an agent on plain HTTP.
+            // `https`, so it misses an agent without TLS.
             // <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/utils/_http.py>
             let url = client_request.url();
             if let Failure::Answered {
@@ -370,7 +377,8 @@ impl<'a> HubRequest<'a> {
         ))
     }
 
-    /// Records the commit that a successful response names. Failures are left to `learn`.
+    /// Records the commit that a successful response names. Only the hub itself names a commit, so
+    /// such a response also ends any outage. Failures are left to `learn`.
     fn record_commit(&self, upstream_response: &UpstreamResponse) {
         let Some(hub_facts) = &self.hub_facts else {
             return;
@@ -385,8 +393,8 @@ impl<'a> HubRequest<'a> {
         }
     }
 
-    /// Returns the head of a response that refuses the client, if facts are kept for this kind of
-    /// request.
+    /// Returns the head of a response that refuses the client. Returns `None` for any other
+    /// response, and for any request without `hub_facts`.
     fn refusal(&self, upstream_response: &UpstreamResponse) -> Option<HubRefusal> {
         let asked_at = self.hub_facts.as_ref()?.at;
         let status = upstream_response.response.status();
@@ -409,7 +417,7 @@ impl<'a> HubRequest<'a> {
 
     /// Returns whether the hub serves the client's URL to a request without any of the client's
     /// headers. A sign-in page does not count.
-    async fn is_public(&self) -> bool {
+    async fn is_served_to_anyone(&self) -> bool {
         let plain = UpstreamRequest::new(self.client_request.url().clone(), HeaderMap::new());
         let forwarder = &self.services.forwarder;
         let sent = forwarder.send(&Method::HEAD, &plain, ProxyBody::empty());
@@ -432,7 +440,7 @@ impl<'a> HubRequest<'a> {
         if let Some(hub_facts) = self
             .hub_facts
             .as_ref()
-            .filter(|hub_facts| hub_facts.is_saved())
+            .filter(|hub_facts| hub_facts.may_save())
             && let Some(commit) = file_url::named_commit(&file.headers)
         {
             self.grants.prepare(Preparation {
@@ -456,7 +464,7 @@ impl<'a> HubRequest<'a> {
         if let Some(hub_facts) = self
             .hub_facts
             .clone()
-            .filter(|hub_facts| hub_facts.is_saved() && is_whole)
+            .filter(|hub_facts| hub_facts.may_save() && is_whole)
         {
             if file.length < FILE_BYTES_MIN {
                 reply.response =
@@ -480,9 +488,9 @@ impl<'a> HubRequest<'a> {
             .is_some_and(|path| path.starts_with("/api/"));
         // The response to a write names its result by a URL on the hub. Clients map the public
         // hub's URLs to their endpoint themselves, but no other hub's.
-        let names_result = is_api && !client_request.is_read() && !paths::is_public(hub);
+        let names_result = is_api && !client_request.is_read() && !paths::is_public_hub(hub);
         let hub_facts = self.hub_facts.clone().filter(|hub_facts| {
-            hub_facts.is_saved() && client_request.is_get() && client_request.is_plain()
+            hub_facts.may_save() && client_request.is_get() && client_request.is_plain()
         });
         if is_listing || names_result || hub_facts.is_some() {
             rewrite::request_rewritable(&mut upstream_request.headers);
@@ -511,6 +519,7 @@ impl<'a> HubRequest<'a> {
         let mut response = self.success(upstream_response)?;
         listing::keep_pagination_on_server(hub, &upstream_request.url, response.headers_mut());
         let is_json = is_json(response.headers());
+        // `json(1)` finds the objects in a top-level array, and `json(0)` the top-level object.
         if is_listing {
             response = rewrite::entries(response, EntryScanner::json(1), listing::without_xet_hint);
         } else if names_result
@@ -527,6 +536,8 @@ impl<'a> HubRequest<'a> {
         {
             response = hub_facts.save_api_response_while_streaming(self.services, response);
         }
+        // A GET outside the API may be a download, so it counts as a bypass. The other requests
+        // have no content that the swarm could serve.
         let served_from = if client_request.is_get() && !is_api {
             ServedFrom::Missed(MissReason::Unusual, String::new())
         } else {
@@ -539,19 +550,18 @@ impl<'a> HubRequest<'a> {
     fn content(&self, client_request: &ClientRequest, mut file: HubFile) -> Content {
         // An entity tag that looks like a SHA-256 is trusted as one if a member has a copy that has
         // matched it. `choose_task_id` serves as the test: it returns its second argument only if a
-        // member is known to hold that task. Its first argument, `other`, is a name that no
-        // download has.
+        // member is known to hold that task. Its first argument is a name that no download has.
         let is_held = |digest: &Digest| {
             let blobs = &self.services.blobs;
-            let other = name::for_any_version(&client_request.upstream_request);
+            let unused_name = name::for_any_version(&client_request.upstream_request);
             let task = self.task(&file.url, *digest);
-            task.is_some_and(|task| blobs.choose_task_id(other, task) == task)
+            task.is_some_and(|task| blobs.choose_task_id(unused_name, task) == task)
         };
         file.digest = file.digest.or_else(|| file.tag_as_digest().filter(is_held));
         let mut upstream_request =
             raw_file_request(&client_request.upstream_request, file.url.clone());
         upstream_request.redirects_to_storage = file.is_in_storage;
-        // The digest is stronger than a validator.
+        // With a digest, the bytes are verified against that, so the requests need no validator.
         upstream_request.version = match file.digest {
             Some(_) => None,
             None => file.version(),
@@ -564,7 +574,8 @@ impl<'a> HubRequest<'a> {
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
         // a branch's URL could get the rest from the branch's next commit, so `guard` refuses that
         // request.
-        let is_at_branch = file.is_at_commit && !file_url::is_at_commit(client_request.url());
+        let is_requested_by_branch =
+            file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {
             kind: ContentKind::HubFile,
             intent: client_request.intent(),
@@ -583,7 +594,7 @@ impl<'a> HubRequest<'a> {
                 length,
                 headers: file.headers,
             }),
-            guard: is_at_branch.then(|| VersionGuard {
+            guard: is_requested_by_branch.then(|| VersionGuard {
                 name: name::for_any_version(&client_request.upstream_request),
                 aborts: |error| matches!(error, PullError::Poisoned | PullError::Damaged),
             }),

@@ -57,6 +57,7 @@ pub(crate) struct Identifier {
     /// The host names that loopback clients may use for this machine.
     names: HostNames,
     rules: Rules,
+    /// The endpoint for the model hub (`/hf`), if there is one.
     pub(crate) hub: Option<Arc<Endpoint>>,
     endpoints: Endpoints,
     s3: S3Stores,
@@ -67,6 +68,7 @@ pub(crate) struct Identifier {
     mirror_port_upstreams: Vec<HostPattern>,
     /// Decrypts the credentials that the agent has encrypted (*sealed*) into a URL for a client.
     sealed_urls: SealedUrls,
+    /// The keys of the agent's own token service (its *realm*), and of the node's sealed passwords.
     realm: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
     pub(crate) credential_providers: Option<Arc<CredentialProviders>>,
@@ -110,13 +112,13 @@ impl Identifier {
 
     /// Returns whether the server is in the configuration. Clients may reach it from anywhere.
     pub(crate) fn is_configured(&self, server: &Server) -> bool {
-        let mut named = self.registries.iter().chain(&self.mirror_port_upstreams);
-        named.any(|pattern| server.is_allowed_by(pattern))
+        let mut patterns = self.registries.iter().chain(&self.mirror_port_upstreams);
+        patterns.any(|pattern| server.is_allowed_by(pattern))
     }
 
-    /// Returns whether the configuration has a registry at this server and path prefix. Anywhere
-    /// else, a user may have uploaded a file under the path of a blob, so a response proves nothing
-    /// about that digest.
+    /// Returns whether the configuration has a registry at this server and path prefix, which is
+    /// what precedes `/v2/`. Anywhere else, a user may have uploaded a file under the path of a
+    /// blob, so a response proves nothing about that digest.
     fn is_trusted_registry(&self, server: &Server, path: &RegistryPath) -> bool {
         match path.prefix.as_str() {
             "" => self
@@ -146,9 +148,9 @@ impl Identifier {
             (Some(scheme), Some(host)) => format!("{scheme}://{host}{path}").parse().ok(),
             _ => None,
         };
-        let is_foreign =
+        let is_for_other_server =
             |url: &Uri| inbound.intercepted_host.is_some() || !self.s3.is_agent(url, inbound);
-        if let Some(url) = url.filter(is_foreign).or_else(|| path.parse().ok()) {
+        if let Some(url) = url.filter(is_for_other_server).or_else(|| path.parse().ok()) {
             head.uri = url;
         }
     }
@@ -164,7 +166,7 @@ impl Identifier {
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
         // Sealed credentials are meant for the agent alone, so they leave the request before
         // anything reads it.
-        let sealed_url = sealed_urls::take(&mut head.uri);
+        let url_credentials = sealed_urls::take(&mut head.uri);
         let sealed_password = node_credentials::take_sealed(&mut head.headers);
         let url = match (&inbound.intercepted_host, head.uri.scheme_str()) {
             (Some(tunnel), _) => Some(tunnel_url(&head, tunnel)?),
@@ -219,16 +221,17 @@ impl Identifier {
             &client_request.contacted,
         );
         // Two kinds of client fetch their tokens from the registry's token service (its *realm*),
-        // and not from the agent's. The first kind uses the agent as an HTTP proxy, and one of the
-        // operator's `rules` has sent this request to another registry. That rule may not cover the
-        // client's other requests. The second kind is never served in an outage.
+        // and not from the agent's. The first kind uses the agent as an HTTP proxy, so it has no
+        // `links`, and one of the operator's `rules` has sent this request to another registry.
+        // That rule may not cover the client's other requests. The second kind never gets a stale
+        // response.
         let is_rewritten =
             client_request.links.is_none() && client_request.named != client_request.contacted;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
             || client_request.bypass == Some(MissReason::Direct);
         client_request.realm_origin =
             realm_origin.filter(|_| !is_rewritten && !is_never_served_stale);
-        self.choose_credentials(&mut client_request, inbound, sealed_url, sealed_password)?;
+        self.choose_credentials(&mut client_request, inbound, url_credentials, sealed_password)?;
         for request in iter::once(&mut client_request).chain(&mut via) {
             if node_credentials::may_act_as_node(inbound, has_gateway, request) {
                 request.upstream_request.auth.certificate =
@@ -252,7 +255,7 @@ impl Identifier {
         &self,
         client_request: &mut ClientRequest,
         inbound: &Inbound,
-        sealed_url: Option<String>,
+        url_credentials: Option<String>,
         sealed_password: Option<String>,
     ) -> Result<(), Refusal> {
         if inbound.agent_signs_in && !client_request.is_anonymized() {
@@ -260,14 +263,15 @@ impl Identifier {
                 .upstream_request
                 .delegate_authorization(Owner::Client);
         }
-        if let Some(sealed_url) = sealed_url
+        if let Some(url_credentials) = url_credentials
             && client_request.is_get()
         {
-            let credentials = self.sealed_urls.unseal(&sealed_url, client_request.url());
+            let credentials = self.sealed_urls.unseal(&url_credentials, client_request.url());
             client_request
                 .upstream_request
                 .restore_credentials(credentials.ok_or(Refusal::ExpiredUrl)?);
         }
+        // A substitute token has the client's sealed credentials for the registry.
         if matches!(client_request.item, Item::Registry(_)) && client_request.is_read() {
             self.realm.redeem(
                 &client_request.contacted,
@@ -303,21 +307,27 @@ impl Identifier {
             None if inbound.endpoints_only => Err(Refusal::NotAnEndpoint),
             None if uri.path().starts_with(REALM_PATH) => self.identify_at_realm(request, inbound),
             None => {
-                let is_ambiguous =
+                // The client may use endpoints, and neither its port nor `ns` names a server.
+                let could_mean_endpoint =
                     inbound.may_use_endpoints() && inbound.remote.is_none() && !has_namespace(uri);
-                let is_at_hub = self
+                let has_hub_prefix = self
                     .hub
                     .as_ref()
                     .is_some_and(|hub| hub.contains_path(uri.path()));
                 let mut client_request = self.identify_mirrored(request, inbound)?;
                 // Clients choose their credentials by the agent's host name. The credentials may
-                // thus be meant for an endpoint, and must not reach the mirrored server.
+                // thus be meant for an endpoint, and must not reach the mirrored server. A request
+                // to a registry's API keeps them. An endpoint counts if the operator has set its
+                // URL, and every endpoint counts if the path begins with `/hf`.
                 let is_on_other_server = |endpoint: &Arc<Endpoint>| {
-                    (endpoint.is_explicit || is_at_hub)
+                    (endpoint.is_explicit || has_hub_prefix)
                         && endpoint.server != client_request.contacted
                 };
-                let may_be_for_endpoint = self.endpoints.iter().any(is_on_other_server);
-                if is_ambiguous && may_be_for_endpoint && client_request.resource().is_none() {
+                let has_endpoint_elsewhere = self.endpoints.iter().any(is_on_other_server);
+                if could_mean_endpoint
+                    && has_endpoint_elsewhere
+                    && client_request.resource().is_none()
+                {
                     client_request.anonymize();
                 }
                 Ok(client_request)
@@ -328,15 +338,17 @@ impl Identifier {
     /// Refuses a request for the agent's own origin that a web page may have caused.
     fn check_browser(&self, headers: &HeaderMap, inbound: &Inbound) -> Result<(), Refusal> {
         browsers::check(headers)?;
-        // Remote clients are exempt: they get nothing here that they could not get from the
-        // upstream.
+        // An unknown name in `Host` may be that of a web page which has pointed its name at
+        // loopback (DNS rebinding). With TLS, the certificate prevents that. Remote clients are
+        // exempt: they get nothing here that they could not get from the upstream.
         if inbound.is_local && !inbound.is_tls && !self.names.accept_host_header(headers) {
             return Err(Refusal::UnknownHostName);
         }
         Ok(())
     }
 
-    /// Handles a request for a token. Its URL says which registry's challenge it answers.
+    /// Handles a request to the agent's own token service. Its URL says which registry's challenge
+    /// it answers.
     fn identify_at_realm(
         &self,
         request: RawRequest,
@@ -353,8 +365,8 @@ impl Identifier {
         Ok(client_request)
     }
 
-    /// Checks that the client may reach the server. `darter_upstream` still checks the IP address
-    /// when it connects.
+    /// Checks that the client may reach the server, and sets the request's `is_trusted`.
+    /// `darter_upstream` still checks the IP address when it connects.
     fn check_may_reach(
         &self,
         client_request: &mut ClientRequest,
@@ -405,6 +417,8 @@ impl Identifier {
         let mut client_request =
             request.into_client_request(item, endpoint.server.clone(), url, Some(links))?;
         client_request.is_at_endpoint = true;
+        // The client's credentials are for the endpoint's upstream, but a path may lead to another
+        // server, such as one that a package index links to.
         if !self
             .upstream
             .is_same_server(client_request.url(), &endpoint.url)
@@ -433,7 +447,7 @@ impl Identifier {
             self.rules
                 .decide_mirrored([&mirrored.named_url, &mirrored.url])
         };
-        let is_via = mirrored.url != mirrored.named_url;
+        let is_at_pull_through_cache = mirrored.url != mirrored.named_url;
         let mut client_request = request.into_client_request(
             Item::Other,
             mirrored.named,
@@ -441,7 +455,7 @@ impl Identifier {
             Some(mirrored.links),
         )?;
         self.classify(&mut client_request, &decision, inbound)?;
-        if is_via {
+        if is_at_pull_through_cache {
             client_request
                 .upstream_request
                 .auth
@@ -462,6 +476,8 @@ impl Identifier {
         inbound: &Inbound,
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
         let named = server_of(url)?;
+        // This is the URL at the pull-through cache, if the registry has one, with its map of
+        // links.
         let cache = self.mirror.via(&named, url);
         let mut decision = self.rules.decide_proxied(url);
         if inbound.is_preheat {
@@ -479,9 +495,10 @@ impl Identifier {
         let path = RegistryPath::parse(url.path());
         let is_manifest = path.as_ref().is_some_and(RegistryPath::is_manifest);
         let is_pull = is_pull(method, headers, request.quirks, is_manifest);
-        let path = path.filter(|path| is_pull && path.prefix.is_empty() && path.is_content());
+        let pulled_path =
+            path.filter(|path| is_pull && path.prefix.is_empty() && path.is_content());
         let is_tag = matches!(
-            path.as_ref().map(|path| &path.resource),
+            pulled_path.as_ref().map(|path| &path.resource),
             Some(Resource::Tag(_))
         );
         let rewritten = if is_pull {
@@ -490,7 +507,7 @@ impl Identifier {
             Ok(url.clone())
         };
         let rewritten = rewritten.map_err(|_| Refusal::Malformed("the URL cannot be rewritten"))?;
-        let copy = RawRequest {
+        let via_request = RawRequest {
             head: request.head.clone(),
             body: None,
             hints: request.hints.clone(),
@@ -510,12 +527,13 @@ impl Identifier {
         // back to the registry by itself. So the pull-through cache gets only its pulls, without
         // its credentials, and the registry the rest.
         let (url, links) = match cache {
-            Some(cache) if path.is_some() && client_request.is_read() => cache,
+            Some(cache) if pulled_path.is_some() && client_request.is_read() => cache,
             _ => return Ok((client_request, None)),
         };
-        let mut via = copy.into_client_request(Item::Other, named, url, Some(links))?;
+        let mut via = via_request.into_client_request(Item::Other, named, url, Some(links))?;
         self.classify(&mut via, &decision, inbound)?;
         via.anonymize();
+        // This lets the agent get an anonymous token, which `anonymize` alone does not allow.
         via.upstream_request.auth.credentials = Credentials::Anonymous;
         via.upstream_request.auth.may_use_credentials_file = true;
         via.upstream_request.namespace = namespace;
@@ -539,7 +557,7 @@ impl Identifier {
         client_request.hints.apply_rule(decision.filter);
         let url = client_request.url();
         let path = RegistryPath::parse(client_request.url().path());
-        let is_shared = client_request.hints.is_from_darter_get
+        let may_use_swarm = client_request.hints.is_from_darter_get
             || if path.is_some() {
                 decision.blobs
             } else {
@@ -548,18 +566,18 @@ impl Identifier {
         let is_manifest = path.as_ref().is_some_and(RegistryPath::is_manifest);
         let hub = self.hub.as_ref().filter(|hub| {
             // A preheat's API calls are saved for an outage, like those of the hub's own clients.
-            let is_call = inbound.is_preheat && HubResource::parse(hub, url).is_some();
-            is_shared && (is_call || hub::is_file(hub, url))
+            let is_preheat_read = inbound.is_preheat && HubResource::parse(hub, url).is_some();
+            may_use_swarm && (is_preheat_read || hub::is_file(hub, url))
         });
-        let is_token = client_request.is_get()
+        let is_token_request = client_request.is_get()
             && client_request.is_plain()
             && !client_request.hints.is_from_darter_get
             && asks_for_token(url, decision.files);
         client_request.item = match (path, hub) {
-            (Some(path), _) if path.resource != Resource::Other || !is_token => {
+            (Some(path), _) if path.resource != Resource::Other || !is_token_request => {
                 Item::Registry(path)
             }
-            _ if is_token => Item::Token,
+            _ if is_token_request => Item::Token,
             // A preheat resolves a branch with a HEAD, whose response is saved too.
             (_, Some(hub)) if inbound.is_preheat => Item::Hub(hub.clone()),
             _ if !client_request.is_get() => Item::Other,
@@ -574,7 +592,7 @@ impl Identifier {
         } else {
             MissReason::Unruled
         };
-        client_request.bypass = (!is_shared).then_some(reason);
+        client_request.bypass = (!may_use_swarm).then_some(reason);
         // The API's root (`/v2/`) is never requested with the credentials of `credentials_file`.
         // Clients that pull a pull-through cache's own images must get its challenge there.
         if client_request
@@ -589,7 +607,7 @@ impl Identifier {
         // containerd 2.1.4 adds this range to every request if it fetches in chunks. It accepts a
         // 200.
         // <https://github.com/containerd/containerd/blob/v2.1.4/core/remotes/docker/fetcher.go#L456>
-        if is_shared
+        if may_use_swarm
             && is_manifest
             && client_request
                 .headers()
@@ -613,6 +631,8 @@ struct RawRequest {
 }
 
 impl RawRequest {
+    /// Builds a request to `url`. The fields that depend on the settings get defaults, which the
+    /// later steps of `Identifier::identify` replace.
     fn into_client_request(
         self,
         item: Item,
@@ -653,8 +673,9 @@ fn server_of(url: &Uri) -> Result<Server, Refusal> {
 
 /// Returns whether a URL is a token request by the distribution specification. A `scope` names a
 /// resource of a registry. The request of `docker login` has only a `service`. A file may have such
-/// a parameter too, so that does not count if a rule shares the URL as a file (`is_shared`).
-fn asks_for_token(url: &Uri, is_shared: bool) -> bool {
+/// a parameter too, so `service` does not count if the rules let the swarm serve the URL as a file
+/// (`is_file_by_rule`).
+fn asks_for_token(url: &Uri, is_file_by_rule: bool) -> bool {
     let mut parameters = form_urlencoded::parse(url.query().unwrap_or_default().as_bytes());
     parameters.any(|(name, value)| match &*name {
         "scope" => {
@@ -663,6 +684,6 @@ fn asks_for_token(url: &Uri, is_shared: bool) -> bool {
                 .any(|kind| value.starts_with(kind))
                 && value.split(':').count() > 2
         }
-        name => name == "service" && !is_shared,
+        name => name == "service" && !is_file_by_rule,
     })
 }

@@ -19,7 +19,8 @@ const LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// How far a leaf is backdated, for clients (containers, virtual machines) whose clocks are behind.
 const BACKDATE: Duration = Duration::from_secs(60 * 60);
 
-/// A leaf is replaced this long before it expires, so that it outlasts a handshake or session.
+/// A leaf is replaced this long before it expires, so that it outlasts a handshake or a TLS
+/// session.
 const REPLACEMENT_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 /// A leaf is also used this long before the time at which it was minted. Concurrent handshakes read
@@ -112,7 +113,7 @@ impl LeafIssuer {
     }
 
     fn mint(&self, host: &str, now: SystemTime) -> Result<ServerIdentity, LeafError> {
-        // An address becomes an IP name, everything else a DNS name.
+        // The host becomes the subject alternative name, as an IP address or else as a DNS name.
         let mut params = CertificateParams::new([host.to_owned()]).map_err(LeafError::Mint)?;
         // Clients use only the alternative name. Omit the common name: GnuTLS treats it as a host
         // name, which the CA may not be allowed to sign.
@@ -180,8 +181,8 @@ mod tests {
         let pair = ca(&KeyPair::generate().unwrap());
         let authority = LeafIssuer::new(&pair).unwrap().unwrap();
         let now = SystemTime::now();
-        let early = authority.leaf("a.example", now + 2 * BACKDATE).unwrap();
-        assert!(!early.ptr_eq(&authority.leaf("a.example", now).unwrap()));
+        let from_future = authority.leaf("a.example", now + 2 * BACKDATE).unwrap();
+        assert!(!from_future.ptr_eq(&authority.leaf("a.example", now).unwrap()));
     }
 
     /// Checks the median, so that a busy machine does not fail the test.

@@ -9,8 +9,8 @@
 
 use serde_json::{Value, json};
 
-/// Returns a description with the fields that clients need for a download. `listing` is a JSON
-/// array of all entries of the commit.
+/// Returns a description with the fields that clients need for a download. `name` is the
+/// repository's name. `listing` is a JSON array of all entries of the commit.
 pub(super) fn compose(name: &str, commit: &str, listing: &str) -> Option<String> {
     let entries: Vec<Value> = serde_json::from_str(listing).ok()?;
     let files = entries.iter().filter(|entry| entry["type"] != "directory");
@@ -28,7 +28,8 @@ pub(super) fn compose(name: &str, commit: &str, listing: &str) -> Option<String>
     Some(description.to_string())
 }
 
-/// Converts a listing's entry to the form that a description has with `blobs=true`.
+/// Converts a listing's entry to a *sibling*, which is the hub's word for a file in a description.
+/// It has the fields that the hub sends for the query `blobs=true`.
 fn sibling(file: &Value) -> Value {
     let mut sibling =
         json!({"rfilename": file["path"], "size": file["size"], "blobId": file["oid"]});

@@ -24,6 +24,8 @@ const TRACE_ID: HeaderName = HeaderName::from_static("x-amzn-trace-id");
 pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
     let split = |(at, _)| Some((&path[..at], path[at..].strip_prefix("/resolve/")?));
     let mut splits = path.match_indices('/').filter_map(split);
+    // A `/resolve/` belongs to the repository's name if another follows at once, or if no name
+    // precedes it, but only the root or a kind of repository.
     let is_part_of_name = |(repository, rest): &(&str, &str)| {
         let last = repository.rsplit('/').next().unwrap_or_default();
         rest.starts_with("resolve/") || ["", "datasets", "spaces", "kernels"].contains(&last)
@@ -35,7 +37,8 @@ pub(super) fn split_repository(path: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Splits a file's path into its repository, its revision and the file's own path.
+/// Splits a URL's path into the repository, the revision (a branch, tag or commit) and the file's
+/// path within the repository.
 pub(super) fn split(path: &str) -> Option<(&str, &str, &str)> {
     let (repository, rest) = split_repository(path)?;
     // The slashes of `refs/pr/1` need not be escaped.
@@ -65,8 +68,9 @@ pub(super) fn at_commit(url: &Uri, response: &HeaderMap) -> Option<Uri> {
     Uri::from_parts(parts).ok()
 }
 
-/// Returns the path on the agent to which the client should be redirected. Returns `None` if the
-/// client has requested that path already, or would not resume there.
+/// Returns the path on the agent to which the client should be redirected. It leads to the file at
+/// the commit that the hub's `response` names. Returns `None` if there is no such path, if the
+/// client has requested it already, or if the client would not resume there.
 pub(super) fn commit_location(
     client_request: &ClientRequest,
     response: &HeaderMap,
@@ -85,6 +89,7 @@ pub(super) fn commit_location(
         .links
         .as_ref()
         .and_then(|links| links.to_agent_path(&commit_url));
+    // A client of the HTTP proxy has no `links`, because it uses the hub's own paths.
     let path = mapped.unwrap_or_else(|| {
         format!(
             "{}{}",
@@ -96,8 +101,9 @@ pub(super) fn commit_location(
     (!path.starts_with("//")).then_some(path)
 }
 
-/// Returns whether the client may join this response to another from the same branch. It must then
-/// get no stale response, which may be from an older commit than the other.
+/// Returns whether the client might join this response to another download from the same branch.
+/// Such a client must get no stale response, which could be from an older commit than that
+/// download.
 pub(super) fn may_mix_commits(client_request: &ClientRequest) -> bool {
     let resumes =
         client_request.has_any(&[RANGE]) || client_request.quirks.has(Quirk::ResumesInLaterRun);
@@ -114,6 +120,8 @@ fn follows_redirect(method: &Method, quirks: Quirks, client: &HeaderMap) -> bool
     if method == Method::GET {
         return quirks.has(Quirk::ResumesAtRedirectTarget);
     }
+    // The request is a HEAD. huggingface_hub sends one before each download, and then downloads
+    // from the URL that the HEAD has led to.
     if quirks.has(Quirk::HuggingFaceHub) {
         // huggingface_hub 0.20.3 follows a relative redirect, but then downloads the file without
         // its token. The quirk covers all versions before 0.21.
@@ -142,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_may_be_resolve() {
+    fn an_organisation_or_a_repository_may_be_called_resolve() {
         for repository in [
             "/o/m",
             "/gpt2",
@@ -160,7 +168,7 @@ mod tests {
         let commit = "c".repeat(40);
         let response = HeaderMap::from_iter([(COMMIT, commit.parse().unwrap())]);
         let url = |revision: &str| format!("https://hub.example/o/m/resolve/{revision}/d/w?a=1");
-        for (method, program, revision, is_at_commit) in [
+        for (method, program, revision, is_redirected) in [
             ("HEAD", "unknown/None; hf_hub/1.9.2", "main", true),
             ("HEAD", "unknown/None; hf_hub/0.21.4", "refs%2Fpr%2F1", true),
             ("HEAD", "hf_hub/2.8.0", "refs/pr/1", true),
@@ -181,7 +189,7 @@ mod tests {
                         Quirks::from_headers(&request.headers),
                         &request.headers
                     )),
-                is_at_commit.then(|| url(&commit).parse().unwrap()),
+                is_redirected.then(|| url(&commit).parse().unwrap()),
                 "{method} {program} {revision}"
             );
         }

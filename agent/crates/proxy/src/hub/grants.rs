@@ -1,6 +1,6 @@
 //! Caches the hub's description of a file at a commit, per client. The description is what the
-//! hub's response to a HEAD says about the file. It is also the client's grant, so a GET after a
-//! HEAD needs no second check with the hub.
+//! hub's response to a HEAD says about the file. If it has `is_granted`, it is also the client's
+//! grant, so a GET after a HEAD needs no second check with the hub.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,11 +22,11 @@ use crate::authorize::grant_cache::{CachedGrant, GrantCache};
 use crate::background::BackgroundTasks;
 
 /// The number of commits that are *prepared* at once. To prepare a commit is to save the listing of
-/// its files and the hub's description of it, for an outage (see `prepare`). A further commit is
-/// prepared only when one of its files is downloaded again.
+/// its files and the hub's description of it, for an outage (see `prepare`). A commit beyond this
+/// limit is skipped until a client next downloads one of its files.
 const PREPARATIONS_MAX: usize = 8;
 
-/// How often a commit is prepared while a client keeps downloading from it.
+/// The shortest time between two preparations of one commit with the same credentials.
 const PREPARATION_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The number of saved listings that are searched for stale responses at once. Further requests
@@ -55,14 +55,15 @@ impl HubGrants {
         }
     }
 
-    /// Returns the description of the file at `url`, if the client's grant for it is still valid.
+    /// Returns the client's cached description of the file at `url`, unless it has expired. Only a
+    /// URL that names a commit can have one.
     pub(super) fn get(&self, url: &Uri, client: &UpstreamRequest) -> Option<HubFile> {
         let key = (url.clone(), client.credential_hash());
         let mut grants = lock(&self.files);
         Some(grants.get(&key, Instant::now())?.value.clone())
     }
 
-    /// Returns the description that the hub last sent to this client. It authorizes nothing.
+    /// Like `get`, but also returns a description that has expired. The result authorizes nothing.
     pub(super) fn last_description(&self, url: &Uri, client: &UpstreamRequest) -> Option<HubFile> {
         let key = (url.clone(), client.credential_hash());
         let mut grants = lock(&self.files);

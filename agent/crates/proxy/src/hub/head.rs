@@ -22,7 +22,7 @@ use super::{
     API_TIMEOUT, HubRefusal, HubRequest, agent_request, file_url, paths, raw_file_request,
 };
 
-/// Maximum size of the hub's description of one file.
+/// Maximum size of the response to the API's call `paths-info` for one file.
 const ENTRY_BYTES_MAX: usize = 64 * 1024;
 
 impl HubRequest<'_> {
@@ -36,19 +36,23 @@ impl HubRequest<'_> {
         let mut commit: Option<HeaderValue> = None;
         for _ in 0..=REDIRECTS_MAX {
             let forwarder = &self.services.forwarder;
-            let mut upstream_response = forwarder.read(&Method::HEAD, &head_request, false).await?;
+            let follows_redirects = false;
+            let mut upstream_response = forwarder
+                .read(&Method::HEAD, &head_request, follows_redirects)
+                .await?;
             let response = &mut upstream_response.response;
             // In a chain of redirects, the first response may be the only one that names the
             // commit. So the commit is copied into the later responses, unless a redirect has led
-            // to another repository.
+            // to another repository. A URL without `/resolve/` names no repository, and counts as
+            // the same one.
             let is_same_repository = file_url::split_repository(head_request.url.path())
                 .is_none_or(|(name, _)| name == file_url::repository(upstream_request.url.path()));
-            let earlier = if is_same_repository { commit } else { None };
+            let inherited = if is_same_repository { commit } else { None };
             commit = response
                 .headers()
                 .get(file_url::COMMIT)
                 .cloned()
-                .or(earlier);
+                .or(inherited);
             if let Some(commit) = &commit {
                 response
                     .headers_mut()
@@ -93,7 +97,8 @@ impl HubRequest<'_> {
     pub(super) async fn can_read_first_byte(&self, file: &HubFile) -> Result<bool, Failure> {
         let upstream_request =
             agent_request(&self.client_request.upstream_request, file.url.clone());
-        let access_result = check_file(&self.services.upstream, &upstream_request, true).await;
+        let by_get = true;
+        let access_result = check_file(&self.services.upstream, &upstream_request, by_get).await;
         Ok(match access_result {
             AccessResult::Granted { length, .. } => length == file.length,
             AccessResult::UnknownLength { headers } => headers.get(ETAG) == file.headers.get(ETAG),
@@ -106,8 +111,10 @@ impl HubRequest<'_> {
     /// the hub's own response.
     pub(super) async fn forward_refused(&self) -> Outcome {
         let forwarder = &self.services.forwarder;
+        let upstream_request = &self.client_request.upstream_request;
+        let follows_redirects = false;
         let upstream_response = forwarder
-            .read(&Method::GET, &self.client_request.upstream_request, false)
+            .read(&Method::GET, upstream_request, follows_redirects)
             .await?;
         Ok(Reply::bypassed(
             self.success(upstream_response)?,
@@ -115,8 +122,9 @@ impl HubRequest<'_> {
         ))
     }
 
-    /// Asks the hub's API for a file's SHA-256. A mirror of the hub that sends the bytes itself may
-    /// send any entity tag. So a tag that looks like a SHA-256 need not be the file's.
+    /// Asks the hub's API for a file's SHA-256, unless the last description with this entity tag
+    /// has it. An entity tag that looks like a SHA-256 need not be the file's, because a
+    /// third-party copy of the hub that sends the bytes itself may send any tag.
     async fn digest_from_api(
         &self,
         upstream_request: &UpstreamRequest,
@@ -159,7 +167,8 @@ impl HubRequest<'_> {
         format!("sha256:{oid}").parse().ok()
     }
 
-    /// Returns the hub's own response for a file that the hub has not described.
+    /// Returns the hub's own response for a file that `head_response`, its response to the agent's
+    /// HEAD, does not describe.
     pub(super) async fn forward_undescribed(&self, head_response: UpstreamResponse) -> Outcome {
         let client_request = self.client_request;
         let forwarder = &self.services.forwarder;
@@ -168,6 +177,7 @@ impl HubRequest<'_> {
         // token, and each request counts against its rate limit.
         if client_request.is_get() && !matches!(head_response.response.status().as_u16(), 401 | 429)
         {
+            // There is no refusal to record, so the GET is forwarded like any other request.
             if refusal.is_none() {
                 return forwarder
                     .forward(client_request, Some(MissReason::Unsuited))
@@ -177,7 +187,10 @@ impl HubRequest<'_> {
             // the refusal of the HEAD stands.
             let mut upstream_request = client_request.upstream_request.clone();
             upstream_request.url = head_response.url.clone();
-            let upstream_response = forwarder.read(&Method::GET, &upstream_request, false).await;
+            let follows_redirects = false;
+            let upstream_response = forwarder
+                .read(&Method::GET, &upstream_request, follows_redirects)
+                .await;
             match upstream_response
                 .map(|upstream_response| forwarder.require_success(upstream_response))
             {

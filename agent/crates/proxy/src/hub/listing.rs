@@ -16,9 +16,8 @@ use crate::rewrite;
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/hf_api.py>
 const XET_HINT: &str = "xetHash";
 
-/// Points the `Link` headers for further pages of `url` at `url`'s own server. If that server is
-/// itself a mirror of a hub, its links may name the hub behind it, which would then get the
-/// client's token.
+/// Points the `Link` headers for further pages of `url` at `url`'s own server. If that server is a
+/// proxy for another hub, its links may name that hub, which would then get the client's token.
 pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut HeaderMap) {
     let Some(path) = hub.relative_path(url) else {
         return;
@@ -34,8 +33,8 @@ pub(super) fn keep_pagination_on_server(hub: &Endpoint, url: &Uri, headers: &mut
     });
 }
 
-/// Returns a JSON object with its URLs on the hub mapped to the agent, or `None` if it has no such
-/// URL.
+/// Returns a JSON object in which each top-level field with a URL on the hub points to the agent,
+/// or `None` if it has no such URL.
 pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) -> Option<Vec<u8>> {
     let mapped = |value: &Value| {
         let url: Uri = value.as_str()?.parse().ok()?;
@@ -61,8 +60,8 @@ pub(super) fn with_agent_urls(hub: &Endpoint, links: &LinkMap, object: &[u8]) ->
     })
 }
 
-/// Returns an entry without its hint, or `None` if it is unchanged. Files too large for plain HTTP
-/// keep their hints.
+/// Returns an entry without its hint, or `None` if it is unchanged. A file keeps its hint if it is
+/// so large that huggingface_hub downloads it only with Xet.
 pub(super) fn without_xet_hint(entry: &[u8]) -> Option<Vec<u8>> {
     rewrite::json_entry(entry, |entry| {
         let size = entry.get("size").and_then(Value::as_u64);

@@ -27,17 +27,19 @@ const XET_HINTS: [HeaderName; 3] = [
     HeaderName::from_static("x-xet-refresh-route"),
 ];
 
-/// huggingface_hub 2.8.0 refuses to download larger files over plain HTTP
-/// (`MAX_HTTP_DOWNLOAD_SIZE`), so those keep their Xet hints.
+/// huggingface_hub 2.8.0 refuses to download larger files without Xet (`MAX_HTTP_DOWNLOAD_SIZE`),
+/// so those keep their Xet hints.
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/constants.py>
 pub(super) const HTTP_FILE_BYTES_MAX: u64 = 50_000_000_000;
 
 /// A file as the hub describes it to one client.
 #[derive(Clone, Debug)]
 pub(super) struct HubFile {
-    /// The file's URL after redirects within the hub.
+    /// The file's URL after redirects within the hub. If the hub has named a commit, that replaces
+    /// the URL's branch or tag.
     pub(super) url: Uri,
     pub(super) length: u64,
+    /// The file's SHA-256, if it is known.
     pub(super) digest: Option<Digest>,
     /// Whether `url` names a commit, and not a branch or tag that can move (see `file_url`).
     pub(super) is_at_commit: bool,
@@ -51,8 +53,8 @@ pub(super) struct HubFile {
 }
 
 impl HubFile {
-    /// Returns the entity tag as a SHA-256, if it has that form. Only the tag in `X-Linked-Etag` is
-    /// known to be the file's SHA-256.
+    /// Returns the entity tag as a SHA-256, if it has that form. The result need not be the file's
+    /// SHA-256: only a tag from `X-Linked-Etag` is known to be that.
     pub(super) fn tag_as_digest(&self) -> Option<Digest> {
         let tag = self.headers.get(ETAG)?.to_str().ok()?;
         format!("sha256:{}", tag.trim_matches('"')).parse().ok()
@@ -73,7 +75,7 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     let linked = response.get(LINKED_TAG);
     let (tag, size) = match linked {
         Some(tag) => (tag, response.get(LINKED_SIZE)?),
-        // These headers describe the redirect, and not the file.
+        // The `ETag` and `Content-Length` of a redirect describe the redirect, and not the file.
         None if response.contains_key(LOCATION) => return None,
         None => (response.get(ETAG)?, response.get(CONTENT_LENGTH)?),
     };
@@ -152,7 +154,7 @@ mod tests {
         );
         assert_eq!(file.url.path(), format!("/org/model/resolve/{commit}/a"));
         assert!(!file.headers.contains_key(LOCATION) && !file.headers.contains_key("x-xet-hash"));
-        // Clients need the other protocol for files this large.
+        // Clients need Xet for files this large.
         let giant = parse_file(&url, &response("50000000001")).unwrap();
         assert!(giant.headers.contains_key("x-xet-hash"));
         assert!(

@@ -1,7 +1,9 @@
 //! Records a model hub's responses as facts, from which stale responses are built in an outage.
 //!
-//! A branch is recorded with its newest known commit, and everything else is stored by commit. A
-//! client therefore never gets a mix of versions.
+//! A branch is recorded with its newest known commit, and responses are stored by commit, so that a
+//! client gets no mix of versions. The exceptions are the list of branches and tags, and the
+//! responses that name no commit, such as a listing of files. The latter are stored under the
+//! requested *revision*, which is a branch, a tag or a commit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,8 +26,8 @@ use crate::client_request::ClientRequest;
 use crate::documents;
 use crate::endpoint::Endpoint;
 
-/// The start of a masked hash. A gated model shows its listing to everybody, but its files only to
-/// approved users. For any other client, the hub replaces the files' hashes with asterisks.
+/// The start of a masked hash. A *gated* model shows its listing to everybody, but its files only
+/// to approved users. For any other client, the hub replaces the files' hashes with asterisks.
 const MASKED_HASH: &str = "\"********************************";
 
 /// Records and looks up the facts that concern one request of a client.
@@ -89,8 +91,9 @@ impl HubFacts {
         })
     }
 
-    /// Returns whether the response to this request is recorded.
-    pub(super) fn is_saved(&self) -> bool {
+    /// Returns whether the response to this request may be recorded. `resource.query` is `None` if
+    /// the query has an unknown parameter, which may be a credential.
+    pub(super) fn may_save(&self) -> bool {
         self.repository.allows_stale() && self.resource.query.is_some()
     }
 
@@ -115,15 +118,16 @@ impl HubFacts {
         let code = headers.get(ERROR_CODE).and_then(|code| code.to_str().ok());
         let is_refused = match (status.as_u16(), code) {
             (401 | 451, _) | (403, Some(_)) | (404, Some("RepoNotFound")) => true,
-            // A mirror of the hub may not implement this call, so its error is no refusal unless
-            // the call has worked before.
+            // A third-party copy of the hub may not implement the list of branches and tags, so its
+            // error is no refusal unless a list has been saved before. The list's subject ignores
+            // the revision, hence the empty string.
             _ if self.resource.item == HubItem::Refs
                 && self.get(&self.subject("")).value().is_none() =>
             {
                 false
             }
             (403, None) => true,
-            (404, Some("RevisionNotFound")) if self.is_saved() => {
+            (404, Some("RevisionNotFound")) if self.may_save() => {
                 grants.withdraw(&self.repository, self.revision());
                 false
             }
@@ -134,7 +138,8 @@ impl HubFacts {
             }
             // A hub without `X-Error-Code` sends the same 404 for a hidden repository as for a
             // missing file or branch. The 404 counts as a refusal only for something that the
-            // client has had.
+            // client has had. A 404 that names a commit is no refusal, because it shows the
+            // repository to the client.
             (404, None) | (410, _) if commit.is_none() || status == StatusCode::GONE => {
                 let was_served = was_served.await;
                 if was_served && !file_url::is_commit(&self.resource.revision) {
@@ -160,6 +165,7 @@ impl HubFacts {
         };
         let mut saved =
             documents::to_saved_response(StatusCode::OK, &file.headers, file.length, file.digest);
+        // `stale` recognises a file's description by this header, and takes the file's URL from it.
         saved
             .headers
             .push((LOCATION.to_string(), file.url.path().to_owned()));
@@ -185,6 +191,7 @@ impl HubFacts {
             if let Some((mut saved, _)) =
                 saved.ok().filter(|(saved, _)| saved.length == file.length)
             {
+                // A stale response takes its headers from the file's description.
                 saved.headers.clear();
                 self.record_response(self.body_subject(&file), saved);
                 self.record_read(&file);
@@ -201,9 +208,9 @@ impl HubFacts {
         response: Response<ResponseBody>,
     ) -> Response<ResponseBody> {
         let file = file.clone();
-        let passed = AtomicU64::new(0);
-        let count = move |count| {
-            if passed.fetch_add(count, Ordering::Relaxed) + count == file.length {
+        let streamed = AtomicU64::new(0);
+        let count = move |bytes| {
+            if streamed.fetch_add(bytes, Ordering::Relaxed) + bytes == file.length {
                 self.record_task(&file, task);
             }
         };
@@ -226,6 +233,8 @@ impl HubFacts {
     ) -> Response<ResponseBody> {
         let repository = self.repository.clone();
         documents::save_while_streaming(services, &repository, response, move |saved| {
+            // If the body could not be saved, the error has its first bytes. Those may still name
+            // the commit.
             let (Ok((_, body)) | Err(body)) = saved;
             if let Some(revision) = self.learn_from_api_response(body)
                 && let Ok((saved, _)) = saved
@@ -266,14 +275,15 @@ impl HubFacts {
         }
     }
 
-    /// Records the response to this request at a revision, and the client's grant.
+    /// Records the response to this request at a revision, and the client's grant as in `grant`.
     fn record_served(&self, revision: &str, saved: SavedResponse, class: Option<String>) {
         self.record_response(self.subject(revision), saved);
         self.grant(class);
     }
 
     /// Returns the class of files (see [`HubResource::classes`]) to which a successful read of this
-    /// kind proves access.
+    /// kind proves access. Returns `None` if it proves access only to the repository's descriptions
+    /// and listings.
     fn class(&self) -> Option<String> {
         self.resource.classes().into_iter().next()
     }
@@ -286,8 +296,9 @@ impl HubFacts {
         }
     }
 
+    /// Records the client's grant for the repository, and for any `class` of its files in addition.
     fn grant(&self, class: Option<String>) {
-        if self.is_saved() {
+        if self.may_save() {
             let grants = &self.authorizer.outage_grants;
             grants.grant(&self.repository, self.identity, class, None, self.at);
         }
@@ -298,7 +309,7 @@ impl HubFacts {
     }
 
     fn record_fact(&self, subject: Subject, value: FactValue) {
-        if self.is_saved() {
+        if self.may_save() {
             let grants = &self.authorizer.outage_grants;
             grants.record(&self.repository, subject, value, self.at);
         }

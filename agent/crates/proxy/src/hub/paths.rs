@@ -28,13 +28,13 @@ const PUBLIC_HOST: &str = "huggingface.co";
 /// Every token of the public hub begins with this.
 const TOKEN_PREFIX: &str = "hf_";
 
-/// The kinds of repository whose files can be read over plain HTTP. The files of a bucket need Xet,
-/// the hub's chunk-based protocol.
+/// The kinds of repository whose files can be read with an ordinary GET. The files of the hub's
+/// buckets need Xet, the hub's chunk-based protocol.
 const KINDS: [&str; 4] = ["models", "datasets", "spaces", "kernels"];
 
 /// Parses a request to the hub. The hub's adapter handles every path.
 fn parse(hub: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, Refusal> {
-    if has_foreign_credentials(hub, request.headers) {
+    if has_package_index_credentials(hub, request.headers) {
         request.headers.remove(AUTHORIZATION);
     }
     Ok(Target {
@@ -43,20 +43,20 @@ fn parse(hub: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, Re
     })
 }
 
-pub(super) fn is_public(hub: &Endpoint) -> bool {
+pub(super) fn is_public_hub(hub: &Endpoint) -> bool {
     hub.server.host() == PUBLIC_HOST
 }
 
-/// Returns whether `url` is a file of a repository on the hub. A path with dot segments (`.` or
-/// `..`) does not count, because its repository would be unknown.
+/// Returns whether `url` is a file of a repository on the hub, as in `/org/model/resolve/main/a`. A
+/// path with dot segments (`.` or `..`) does not count, because its repository would be unknown.
 pub(crate) fn is_file(hub: &Endpoint, url: &Uri) -> bool {
-    let is_other = |path: &str| {
+    let is_api_or_bucket = |path: &str| {
         ["/api/", "/buckets/"]
             .iter()
             .any(|prefix| path.starts_with(prefix))
     };
     hub.relative_path(url).is_some_and(|path| {
-        path.contains("/resolve/") && !is_other(path) && !has_dot_segments(path)
+        path.contains("/resolve/") && !is_api_or_bucket(path) && !has_dot_segments(path)
     })
 }
 
@@ -70,8 +70,8 @@ pub(super) fn is_repository_call(hub: &Endpoint, url: &Uri) -> bool {
 
 /// Returns whether `url` lists the files of a repository.
 pub(super) fn is_listing(hub: &Endpoint, url: &Uri) -> bool {
-    let is_named = |path: &str| path.contains("/tree/") || path.contains("/paths-info/");
-    is_repository_call(hub, url) && hub.relative_path(url).is_some_and(is_named)
+    let is_listing_call = |path: &str| path.contains("/tree/") || path.contains("/paths-info/");
+    is_repository_call(hub, url) && hub.relative_path(url).is_some_and(is_listing_call)
 }
 
 /// Returns the URL of a call of the API about `repository`, which is a path as in a file's URL.
@@ -88,8 +88,8 @@ pub(super) fn api_url(hub: &Endpoint, repository: &str, call: &str, query: &str)
 /// Returns whether the client sends the public hub Basic credentials whose password is not one of
 /// its tokens. Clients take such credentials from `.netrc` by the agent's host name. They are meant
 /// for the Python package index, which the agent serves under the same host name.
-fn has_foreign_credentials(hub: &Endpoint, headers: &HeaderMap) -> bool {
-    is_public(hub)
+fn has_package_index_credentials(hub: &Endpoint, headers: &HeaderMap) -> bool {
+    is_public_hub(hub)
         && user_and_password(headers)
             .is_some_and(|(_, password)| !password.starts_with(TOKEN_PREFIX))
 }

@@ -3,7 +3,9 @@
 //! request neither, but stale responses are derived from both.
 //!
 //! The listing and the description come from the cluster, or else from the hub with the client's
-//! credentials. These requests record no grant, no refusal and no new commit of a branch.
+//! credentials. Each page of the listing, and the description, is a *document*: a response whose
+//! body is stored in the cache. These requests record no grant, no refusal and no new commit of a
+//! branch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +19,8 @@ use tokio::time::timeout;
 
 use super::outage::{HubFacts, is_listing, is_masked};
 use super::refs::described_commit;
-use super::resource::{DESCRIPTIONS, HubItem, HubResource};
-use super::tree::{FIRST_PAGE, NextPage};
+use super::resource::{DESCRIPTION_QUERIES, HubItem, HubResource};
+use super::tree::{FIRST_PAGE_QUERY, NextPage};
 use super::{listing, paths, redirect};
 use crate::adapter::Services;
 use crate::documents::{self, DOCUMENT_BYTES_MAX};
@@ -30,7 +32,8 @@ use crate::rewrite::{self, EntryScanner};
 /// it.
 const PAGES_MAX: usize = 10;
 
-/// The timeout for preparing one commit. After it, a later download continues the work.
+/// The timeout for preparing one commit. The documents that are saved by then stay, and the
+/// commit's next preparation fetches the rest.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The background work that prepares one commit.
@@ -48,9 +51,10 @@ impl Preparation {
         let _ = timeout(TIMEOUT, self.get_all()).await;
     }
 
-    /// Gets the pages of the listing, and then the description. Stops at the first failure.
+    /// Gets the pages of the listing (`HubItem::ROOT`), and then the description
+    /// (`HubItem::Revision`). Stops at the first failure.
     async fn get_all(&self) -> Option<()> {
-        let mut query = FIRST_PAGE.to_owned();
+        let mut query = FIRST_PAGE_QUERY.to_owned();
         for _ in 0..PAGES_MAX {
             let page = self.get(HubItem::ROOT, &[&query]).await?;
             match NextPage::from_headers(&documents::headers(&page)) {
@@ -58,7 +62,7 @@ impl Preparation {
                 NextPage::End | NextPage::Unknown => break,
             }
         }
-        self.get(HubItem::Revision, &DESCRIPTIONS).await.map(drop)
+        self.get(HubItem::Revision, &DESCRIPTION_QUERIES).await.map(drop)
     }
 
     /// Gets a document from the cluster under any of these queries, or else from the hub with the
@@ -84,8 +88,8 @@ impl Preparation {
         let hub_facts = &self.hub_facts;
         let commit = &self.commit;
         let forwarder = &self.services.forwarder;
-        let is_tree = item == HubItem::ROOT;
-        let call = format!("{}/{commit}", if is_tree { "tree" } else { "revision" });
+        let wants_listing = item == HubItem::ROOT;
+        let call = format!("{}/{commit}", if wants_listing { "tree" } else { "revision" });
         let url = paths::api_url(
             hub,
             &hub_facts.resource.repository,
@@ -94,25 +98,28 @@ impl Preparation {
         )?;
         let resource = HubResource::parse(hub, &url)?;
         let mut upstream_request = UpstreamRequest::new(url, self.headers.clone());
+        let follows_redirects = false;
         let first = forwarder
-            .read(&Method::GET, &upstream_request, false)
+            .read(&Method::GET, &upstream_request, follows_redirects)
             .await
             .ok()?;
         let followed =
             redirect::follow(hub, &self.services, &resource, &mut upstream_request, first);
         let mut response = forwarder.require_success(followed.await.ok()?).ok()?;
-        if is_tree {
+        if wants_listing {
             listing::keep_pagination_on_server(hub, &upstream_request.url, response.headers_mut());
             response = rewrite::entries(response, EntryScanner::json(1), listing::without_xet_hint);
         }
         let (head, body) = response.into_parts();
         let body = Limited::new(body, DOCUMENT_BYTES_MAX).boxed_unsync();
         let body = body.collect().await.ok()?.to_bytes();
-        let is_valid = if is_tree {
+        let is_valid = if wants_listing {
             is_listing(&body)
         } else {
             described_commit(&body).as_ref() == Some(commit)
         };
+        // The hub masks the files' hashes for a client that may not read the files. Other clients
+        // need the real hashes, so such a body is not saved.
         if head.status != StatusCode::OK || !is_valid || is_masked(&body) {
             return None;
         }

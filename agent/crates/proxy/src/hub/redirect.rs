@@ -13,8 +13,8 @@ use crate::outcome::Failure;
 /// bytes the hub serves itself, and not from another server.
 pub(super) const REDIRECTS_MAX: usize = 5;
 
-/// Follows the redirects of a GET to a renamed repository's new name. `request` is updated to the
-/// last request that was sent.
+/// Follows the redirects of a GET for `resource` to a renamed repository's new name. `request` is
+/// updated to the last request that was sent.
 pub(super) async fn follow(
     hub: &Endpoint,
     services: &Services,
@@ -44,9 +44,10 @@ pub(super) async fn follow(
             break;
         };
         request.url = url;
+        let follows_redirects = false;
         upstream_response = services
             .forwarder
-            .read(&Method::GET, request, false)
+            .read(&Method::GET, request, follows_redirects)
             .await?;
     }
     Ok(upstream_response)

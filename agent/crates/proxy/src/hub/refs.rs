@@ -1,5 +1,5 @@
-//! The responses of the hub's API that name commits: a repository's branches and tags, and a
-//! revision's description.
+//! The responses of the hub's API that name commits: a repository's branches and tags, and the
+//! description of a *revision*, which is a branch, a tag or a commit.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::resource::MAIN;
 
 /// In an outage, the agent serves a saved list of branches and tags, and updates their commits from
 /// newer facts. This is the number of names in one list that are recorded as facts, and updated
-/// from them. That is the most that one query for facts can ask for. Any further name keeps the
+/// from them. One message between members can ask for that many facts. Any further name keeps the
 /// commit that the saved list has.
 const NAMES_MAX: usize = 32;
 
@@ -26,6 +26,7 @@ const TARGET: &str = "targetCommit";
 pub(super) struct HubRefs(pub(super) Value);
 
 impl HubRefs {
+    /// Returns `None` if the body is not JSON, or has no `targets`.
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let refs = Self(serde_json::from_slice(body).ok()?);
         let has_targets = !refs.targets().is_empty();
@@ -38,7 +39,8 @@ impl HubRefs {
         Self(json!({"branches": [main], "tags": [], "converts": []}))
     }
 
-    /// Returns the names of branches and tags with their commits, `main` first.
+    /// Returns the names of branches and tags with their commits, `main` first. A name that looks
+    /// like a commit is left out, because its fact would replace the fact about that commit.
     pub(super) fn targets(&self) -> Vec<(String, String)> {
         let Self(document) = self;
         let lists = KINDS.iter().filter_map(|kind| document[kind].as_array());
@@ -59,7 +61,7 @@ impl HubRefs {
         unique.take(NAMES_MAX).collect()
     }
 
-    /// Moves a name to a commit, or removes it.
+    /// Moves a listed branch or tag to `commit`, or removes it if `commit` is `None`.
     pub(super) fn set(&mut self, name: &str, commit: Option<&str>) {
         let Self(document) = self;
         for kind in KINDS {

@@ -50,17 +50,18 @@ const GATED_ENDINGS: [&str; 19] = [
 
 /// A grant's *class* says which of a repository's files it covers. This one covers all files. The
 /// class of a grant for a single file is that file's path.
-const ALL_FILES: &str = "files";
+const ALL_FILES_CLASS: &str = "files";
 
 /// The class of a grant for the list of branches and tags. A gated repository may hide that list
-/// from a client that sees its model card.
-const REFS: &str = "/";
+/// from a client that sees its model card. No file has this path, so the class is no file's.
+const REFS_CLASS: &str = "/";
 
 /// The default branch.
 pub(super) const MAIN: &str = "main";
 
-/// The queries that get the whole description of a revision.
-pub(super) const DESCRIPTIONS: [&str; 2] = ["", "blobs=true"];
+/// The queries with which the hub sends all fields of a revision's description. The second adds
+/// each file's size and hash.
+pub(super) const DESCRIPTION_QUERIES: [&str; 2] = ["", "blobs=true"];
 
 /// What a URL asks for: an item of a repository, at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,7 +122,7 @@ impl HubResource {
         })
     }
 
-    /// Returns the repository's name without its kind, such as `org/model`.
+    /// Returns the repository's name, such as `org/model`, without a kind such as `datasets`.
     pub(super) fn name(&self, hub: &Endpoint) -> &str {
         let path = self.repository.strip_prefix(hub.base_path());
         let path = path.unwrap_or(&self.repository);
@@ -155,14 +156,14 @@ impl HubResource {
     }
 
     /// Returns the classes of files whose grants cover this read. A successful read earns a grant
-    /// for the first. There are none if the repository's grant is enough.
+    /// for the first. There are none if a grant for the repository, without a class, is enough.
     pub(super) fn classes(&self) -> Vec<String> {
         match &self.item {
             HubItem::File(path) if GATED_ENDINGS.iter().any(|ending| path.ends_with(ending)) => {
-                vec![ALL_FILES.into()]
+                vec![ALL_FILES_CLASS.into()]
             }
-            HubItem::File(path) => vec![path.clone(), ALL_FILES.into()],
-            HubItem::Refs => vec![REFS.into(), ALL_FILES.into()],
+            HubItem::File(path) => vec![path.clone(), ALL_FILES_CLASS.into()],
+            HubItem::Refs => vec![REFS_CLASS.into(), ALL_FILES_CLASS.into()],
             HubItem::Revision | HubItem::Tree(_) => Vec::new(),
         }
     }
@@ -185,6 +186,8 @@ fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, 
         .into_iter()
         .find(|length| *length <= segments.len() && is_call(*length))?;
     let (name, rest) = segments.split_at(length);
+    // A call without a revision means the default branch. The list of branches and tags has no
+    // revision, and gets the default branch too.
     let (revision, item) = match rest {
         [] => (MAIN, HubItem::Revision),
         ["refs"] => (MAIN, HubItem::Refs),
@@ -207,7 +210,8 @@ fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, 
     ))
 }
 
-/// Orders the parameters and drops those that change nothing. Clients spell booleans in both cases.
+/// Orders the parameters and drops those that change nothing. Clients spell booleans in upper and
+/// lower case. Returns `None` if a parameter is not among `PARAMETERS`.
 pub(super) fn canonical(query: &str) -> Option<String> {
     let mut parameters = Vec::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_is_known_in_any_spelling_or_not_at_all() {
+    fn a_query_has_one_canonical_form_unless_a_parameter_is_unknown() {
         let query = |query| {
             parse(&format!("/api/models/a/b/tree/main?{query}"))
                 .unwrap()

@@ -3,9 +3,9 @@
 //! and the small files. The *listing* is the hub's list of a commit's files, and the *description*
 //! is its metadata about the commit.
 //!
-//! A download keeps these documents with the model's other files. It also reads the listing from the
-//! cluster while the hub is up, because a commit never changes. A cluster of any size thus calls the
-//! hub's API once for each page of the listing.
+//! A download stores these documents with the model's other files. It also reads the listing from
+//! the cluster while the hub is up, because a commit never changes. A cluster of any size thus
+//! calls the hub's API once for each page of the listing.
 
 use darter_config::WhenRegistryDown;
 use darter_tracker::{Digest, TaskId};
@@ -30,7 +30,7 @@ impl HubDocuments {
         length < FILE_BYTES_MIN
     }
 
-    /// Returns the task of a document, or `None` if one of this length has none.
+    /// Returns the task of a document, or `None` if the document is empty or too long to be saved.
     #[must_use]
     pub fn task(&self, sha256: Digest, length: u64) -> Option<TaskId> {
         documents::task(&self.0, sha256, length)
@@ -42,11 +42,11 @@ impl HubRequest<'_> {
     pub(crate) fn documents(&self) -> Option<HubDocuments> {
         let hub_facts = self.hub_facts.as_ref()?;
         let repository = hub_facts.repository.clone();
-        hub_facts.is_saved().then_some(HubDocuments(repository))
+        hub_facts.may_save().then_some(HubDocuments(repository))
     }
 
     /// Returns the cluster's copy of the requested listing or description of a commit. The client's
-    /// credentials need the same grant as in an outage.
+    /// credentials need the same grant as in an outage with `when_registry_down: seen`.
     pub(crate) async fn saved_api_response(&self) -> Option<Reply> {
         let resource = &self.hub_facts.as_ref()?.resource;
         let is_api_call = matches!(resource.item, HubItem::Revision | HubItem::Tree(_));

@@ -26,16 +26,16 @@ use super::file_url::{self, COMMIT};
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, parse_file};
 use super::outage::HubFacts;
 use super::refs::HubRefs;
-use super::resource::{DESCRIPTIONS, HubItem, MAIN};
-use super::tree::{FIRST_PAGE, NextPage, SearchKind, SearchResult, TreeSearch};
+use super::resource::{DESCRIPTION_QUERIES, HubItem, MAIN};
+use super::tree::{FIRST_PAGE_QUERY, NextPage, SearchKind, SearchResult, TreeSearch};
 use crate::adapter::Services;
 use crate::client_request::ClientRequest;
 use crate::documents;
 use crate::endpoint::Endpoint;
 use crate::open::FILE_BYTES_MIN;
 
-/// The most pages of a listing that are searched, which is as many as the agent saves when it
-/// downloads a model ahead of its clients (a preheat). A longer listing is not used.
+/// The most pages of a listing that are searched. A preheat of one folder of a model saves as many
+/// pages of the whole model's listing. A longer listing is not used.
 const PAGES_MAX: usize = 100;
 
 /// A stale response that the client is allowed to have.
@@ -49,8 +49,9 @@ pub(crate) struct StaleHubResponse {
 pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
-    /// A file's description, and where its bytes are. The second field is `None` if the request
-    /// needs no bytes, or if the file is large and has a digest, from which its task follows.
+    /// A file's description, and where its bytes are. The second field may be `None` if the request
+    /// needs no bytes, if the file is large and has a digest, from which its task follows, or if no
+    /// fact says where the bytes are.
     File(Box<HubFile>, Option<FileBody>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
@@ -82,7 +83,7 @@ impl StaleSearch<'_> {
     pub(super) async fn run(&self) -> Option<StaleHubResponse> {
         let hub_facts = self.hub_facts;
         let resource = &hub_facts.resource;
-        if !hub_facts.is_saved() || self.policy == WhenRegistryDown::Deny {
+        if !hub_facts.may_save() || self.policy == WhenRegistryDown::Deny {
             return None;
         }
         if resource.item == HubItem::Refs {
@@ -91,14 +92,16 @@ impl StaleSearch<'_> {
         let revision = hub_facts.fetch(hub_facts.revision()).await;
         let commit = match revision.value() {
             Some(FactValue::Text(commit)) => commit,
-            // No member has seen this revision resolved, but there may be responses under its name.
+            // No member has seen this revision resolved or withdrawn. There may be responses under
+            // its name, so that name takes the commit's place.
             None if revision.changed_at() == WallTime::default() => &resource.revision,
+            // The hub has withdrawn the revision.
             _ => return None,
         };
         let subjects = [
             hub_facts.subject(commit),
             hub_facts.subject(&resource.revision),
-            HubItem::ROOT.subject(FIRST_PAGE, commit),
+            HubItem::ROOT.subject(FIRST_PAGE_QUERY, commit),
             Subject::Revision(commit.clone()),
         ];
         let allows = self
@@ -120,7 +123,7 @@ impl StaleSearch<'_> {
         };
         // A folder's listing under a branch's name may be of a later commit, so it is the last
         // choice.
-        let (stale_content, content) =
+        let (stale_content, source_fact) =
             if is_newer_by_name && !matches!(resource.item, HubItem::Tree(_)) {
                 (self.saved_response(&saved_by_name).await?, &saved_by_name)
             } else if let Some(stale_content) = self.saved_response(&at_commit).await {
@@ -138,12 +141,12 @@ impl StaleSearch<'_> {
             };
         let is_allowed = match stale_content {
             // Whoever may see the listing can also see which files are missing.
-            StaleContent::Absent(_) => self.may_list(content).await,
-            _ => allows(content),
+            StaleContent::Absent(_) => self.may_list(source_fact).await,
+            _ => allows(source_fact),
         };
         let confirmed_at = match revision.value() {
             Some(_) => revision.confirmed_at,
-            None => content.confirmed_at,
+            None => source_fact.confirmed_at,
         };
         is_allowed.then_some(StaleHubResponse {
             confirmed_at,
@@ -186,6 +189,7 @@ impl StaleSearch<'_> {
     async fn saved_response(&self, fact: &Fact) -> Option<StaleContent> {
         let saved = fact.response()?;
         let headers = documents::headers(saved);
+        // The only error that is saved is the 404 for a missing file or folder.
         if saved.status != StatusCode::OK {
             return Some(StaleContent::Absent(headers));
         }
@@ -201,6 +205,7 @@ impl StaleSearch<'_> {
         let url = url.filter(|url| self.hub.relative_path(url).is_some())?;
         let file = HubFile {
             is_in_storage: false,
+            // `run` checks the client's access before it returns the response.
             is_granted: true,
             is_at_commit: file_url::is_at_commit(&url),
             url,
@@ -221,16 +226,20 @@ impl StaleSearch<'_> {
     async fn derived_response(&self, commit: &str) -> Option<StaleContent> {
         let resource = &self.hub_facts.resource;
         let parameters = resource.query.as_ref()?.split_terminator('&');
+        // `limit` only sets the size of a page, and a derived response is not split into pages.
         let parameters: Vec<_> = parameters
             .filter(|parameter| !parameter.starts_with("limit="))
             .collect();
-        let is_basic =
+        // These parameters ask only for fields that `description` can supply.
+        let is_supported =
             |parameter: &&str| ["blobs=true", "expand=sha", "expand=siblings"].contains(parameter);
         let (path, search_kind) = match (&resource.item, &parameters[..]) {
             (HubItem::File(path), _) => (path, SearchKind::File),
             (HubItem::Tree(path), [] | ["recursive=0"]) => (path, SearchKind::Children),
-            (HubItem::Tree(path), [FIRST_PAGE | "recursive=1"]) => (path, SearchKind::Descendants),
-            (HubItem::Revision, _) if parameters.iter().all(is_basic) => {
+            (HubItem::Tree(path), [FIRST_PAGE_QUERY | "recursive=1"]) => {
+                (path, SearchKind::Descendants)
+            }
+            (HubItem::Revision, _) if parameters.iter().all(is_supported) => {
                 return self.description(commit).await;
             }
             _ => return None,
@@ -276,9 +285,11 @@ impl StaleSearch<'_> {
     async fn description(&self, commit: &str) -> Option<StaleContent> {
         let resource = &self.hub_facts.resource;
         let requested = resource.query.as_deref()?;
-        let has_enough = |query: &&str| query.contains("blobs") || !requested.contains("blobs");
-        let others = DESCRIPTIONS.into_iter().filter(|query| *query != requested);
-        for query in others.filter(has_enough) {
+        // A description has its files' sizes and hashes only if its query has `blobs`.
+        let has_requested_fields =
+            |query: &&str| query.contains("blobs") || !requested.contains("blobs");
+        let others = DESCRIPTION_QUERIES.into_iter().filter(|query| *query != requested);
+        for query in others.filter(has_requested_fields) {
             let subject = HubItem::Revision.subject(query, commit);
             if let Some(saved) = self.hub_facts.document(subject).await
                 && let Some(stale_content) = self.api_response(saved).await
@@ -304,7 +315,7 @@ impl StaleSearch<'_> {
         commit: &str,
         mut search: TreeSearch<'_>,
     ) -> Option<SearchResult> {
-        let mut query = FIRST_PAGE.to_owned();
+        let mut query = FIRST_PAGE_QUERY.to_owned();
         let mut pages = Vec::new();
         loop {
             let page = self
@@ -375,6 +386,7 @@ impl StaleSearch<'_> {
         for (name, listed) in targets {
             let fact = hub_facts.get(&Subject::Revision(name.clone()));
             match fact.value() {
+                // The list is at least as new as the fact.
                 _ if fact.changed_at() <= confirmed_at => {}
                 Some(FactValue::Text(commit)) if *commit == listed || allows(&fact) => {
                     refs.set(&name, Some(commit));
@@ -383,6 +395,8 @@ impl StaleSearch<'_> {
                 // `main`, there is no stale response, because llama.cpp would load another branch
                 // from such a list.
                 None if name != MAIN => refs.set(&name, None),
+                // `main` is withdrawn, or the name has moved to a commit that the client may not
+                // see.
                 _ => return None,
             }
         }

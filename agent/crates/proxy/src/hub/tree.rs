@@ -12,7 +12,7 @@ use super::resource::canonical;
 use crate::documents::DOCUMENT_BYTES_MAX;
 
 /// The query of the listing's first page.
-pub(super) const FIRST_PAGE: &str = "recursive=true";
+pub(super) const FIRST_PAGE_QUERY: &str = "recursive=true";
 
 /// What follows a page.
 pub(super) enum NextPage {
@@ -20,12 +20,13 @@ pub(super) enum NextPage {
     End,
     /// The next page has this query.
     Query(String),
-    /// A page that is not saved, because its link may have a credential.
+    /// There is a next page, but it is not saved. Its link has no query, or one with an unknown
+    /// parameter, which may be a credential.
     Unknown,
 }
 
 impl NextPage {
-    /// Reads the next page from a response's `Link` headers.
+    /// Finds out from the `Link` headers of a page what follows it.
     pub(super) fn from_headers(headers: &HeaderMap) -> Self {
         let values = headers.get_all(LINK).iter();
         let links = values.flat_map(|value| value.to_str().unwrap_or_default().split('<'));
@@ -89,7 +90,8 @@ struct FolderEvidence {
 }
 
 impl<'a> TreeSearch<'a> {
-    /// Returns `None` for a spelling of a path that only the hub can interpret.
+    /// `path` begins with a slash, or is empty for the root. Returns `None` if it has an empty
+    /// segment, `.` or `..`, which only the hub can interpret.
     pub(super) fn new(path: &'a str, search_kind: SearchKind) -> Option<Self> {
         let path = match search_kind {
             SearchKind::File => path,
@@ -147,11 +149,13 @@ impl<'a> TreeSearch<'a> {
             return Some(SearchResult::File(file));
         }
         for (path, folder) in &self.folders {
-            // Git has no empty folders, so a listing with one is not recursive.
+            // Git has no empty folders. So if nothing is listed below a folder, the listing is not
+            // recursive, and may lack the path.
             if !folder.has_entries {
                 return None;
             }
-            // A mirror may list only files, so the entries for its folders are made up here.
+            // A third-party copy of the hub may list only files, so the entries for its folders are
+            // made up here.
             if self.search_kind == SearchKind::Children
                 && !folder.is_listed
                 && is_child(self.path, path)

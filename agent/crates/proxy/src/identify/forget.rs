@@ -15,6 +15,7 @@ use super::mirror::Mirror;
 use crate::authorize::Repository;
 
 /// Returns the repositories and the tag of an image such as `registry.example.org/team/app:1.2`.
+/// Returns `None` unless `image` has a registry and a tag, and no digest.
 ///
 /// This covers HTTP and HTTPS, the registry's other names, and any pull-through cache (`via`) in
 /// front of it.
@@ -26,6 +27,7 @@ pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Reposito
     let url: Uri = name.manifest_url().parse().ok()?;
     let host = name.registry();
     let path = url.path();
+    // This is the request that containerd would send to the agent as its mirror.
     let mirrored = format!("{path}?ns={host}").parse().ok();
     let mirrored = mirrored.and_then(|uri| mirror.resolve(&uri, Quirks::default(), None).ok());
     let direct = host_aliases(host)
@@ -45,7 +47,8 @@ pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Reposito
 }
 
 fn repository_and_tag(request: UpstreamRequest) -> Option<(Repository, String)> {
-    // `when_registry_down` plays no part in the name.
+    // A `Repository` needs an outage policy. Any will do, because facts are stored under the
+    // repository's server and name alone.
     let (repository, path) = Repository::from_request(&request, WhenRegistryDown::Seen)?;
     match path.resource {
         Resource::Tag(tag) => Some((repository, tag)),

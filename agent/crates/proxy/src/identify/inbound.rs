@@ -35,8 +35,8 @@ pub(super) fn has_gateway(version: Version, headers: &HeaderMap) -> bool {
             .any(|name| headers.contains_key(*name))
 }
 
-/// Returns whether a client gets heartbeats (`listener::heartbeat`) while it waits. Other clients,
-/// and some gateways, mistake an interim response for the final one.
+/// Returns whether a client gets heartbeats, which are interim responses (`listener::heartbeat`),
+/// while it waits. Other clients, and some gateways, mistake an interim response for the final one.
 pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
     version == Version::HTTP_11
         && !has_gateway(version, headers)
@@ -49,7 +49,7 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 pub(crate) struct Inbound {
     /// Whether the client is known to be on this machine, so that it may reach any host. That is so
     /// if client and listener are both on loopback, for any loopback client if `passes_through` is
-    /// set, and for the agent's own preheat.
+    /// set, and for the requests that the agent builds for a preheat or a forecast.
     pub(crate) is_trusted_client: bool,
     /// Whether the client connected over loopback. A hostile web page can do that too.
     pub(crate) is_local: bool,
@@ -72,7 +72,8 @@ pub(crate) struct Inbound {
     /// Whether the agent is asking the registry about an image that containerd already has
     /// (`confirm`). `darter status` leaves such requests out.
     pub(crate) is_confirmation: bool,
-    /// The registry that this listener mirrors, unless that is the default one.
+    /// The registry that this listener mirrors, if it is a port for that one registry. On any other
+    /// port, the mirror's settings apply.
     pub(crate) remote: Option<Server>,
     /// Whether the listener is `endpoints.listen`, which serves only the endpoints and S3.
     pub(crate) endpoints_only: bool,
@@ -89,13 +90,15 @@ impl Inbound {
         self.is_trusted_client || self.endpoints_only
     }
 
-    /// Returns whether a request is for the agent itself, which is then not the client's proxy.
+    /// Returns whether a request addresses the agent as a server, such as a mirror or an endpoint,
+    /// and not as an HTTP proxy.
     pub(crate) fn is_own_origin(&self, request: &Parts) -> bool {
         self.intercepted_host.is_none() && request.uri.authority().is_none()
     }
 
     /// Returns the origin at which a client can fetch its tokens from the agent. `url` is the
-    /// absolute URL that a client of the proxy has asked for.
+    /// absolute URL that a client of the HTTP proxy has asked for, and `None` for a mirror's
+    /// client.
     ///
     /// Returns `None` if the client's password would cross a network in the clear, if a gateway
     /// hides the agent's address, or if the client's quirks tie it to the registry's own token
@@ -107,15 +110,16 @@ impl Inbound {
         url: Option<&Uri>,
     ) -> Option<String> {
         let headers = &request.headers;
-        let is_private = self.is_local || self.is_tls || self.intercepted_host.is_some();
+        let is_confidential = self.is_local || self.is_tls || self.intercepted_host.is_some();
         let has_gateway = has_gateway(request.version, headers);
-        if !is_private || has_gateway || quirks.has(Quirk::NeedsRegistryRealm) {
+        if !is_confidential || has_gateway || quirks.has(Quirk::NeedsRegistryRealm) {
             return None;
         }
-        // Such a client fetches tokens without the CAs in its `certs.d` directory, so it would
-        // reject the agent's certificate.
-        let is_agents_tls = self.intercepted_host.is_some() || self.is_tls && url.is_none();
-        if is_agents_tls && quirks.has(Quirk::IgnoresCertsD) {
+        // A client with `IgnoresCertsD` fetches tokens without the CAs in its `certs.d` directory,
+        // so it would reject the agent's certificate.
+        let has_agents_certificate =
+            self.intercepted_host.is_some() || self.is_tls && url.is_none();
+        if has_agents_certificate && quirks.has(Quirk::IgnoresCertsD) {
             return None;
         }
         let Some(url) = url else {

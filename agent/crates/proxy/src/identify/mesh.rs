@@ -41,20 +41,21 @@ const HOP_HEADERS: [&str; 3] = [
 
 /// Removes a mesh's headers, except those that the client has signed.
 ///
-/// A gateway's headers are removed too if the request has a mesh's header. They are also removed on
-/// the port for pods (`endpoints.listen`), where a mesh may add nothing but these. Elsewhere they
-/// stay, because an upstream may rely on the operator's gateway.
+/// The headers of a gateway (a reverse proxy in front of the agent) are removed too if the request
+/// has a mesh's header. On the port for pods (`endpoints.listen`) they are always removed, because
+/// they might be the only headers that a mesh has added. Elsewhere they stay, because an upstream
+/// may rely on the operator's gateway.
 pub(super) fn strip(request: &mut Parts, inbound: &Inbound) {
     let has_mesh = inbound.endpoints_only || request.headers.keys().any(is_mesh_header);
-    let is_added = |name: &HeaderName| {
+    let is_added_by_mesh = |name: &HeaderName| {
         is_mesh_header(name) || identifies_workload(name) || has_mesh && describes_hop(name)
     };
-    if !request.headers.keys().any(is_added) {
+    if !request.headers.keys().any(is_added_by_mesh) {
         return;
     }
     let signed = signed_headers(&request.uri, &request.headers);
     retain_headers(&mut request.headers, |name| {
-        !is_added(name) || signed.contains(name)
+        !is_added_by_mesh(name) || signed.contains(name)
     });
 }
 

@@ -20,9 +20,9 @@ pub struct MirrorSettings {
     /// The registry for requests that name none, such as `https://index.docker.io`. `None` refuses
     /// these requests.
     pub remote: Option<String>,
-    /// Whether the operator set `remote`. The default applies only to Docker, which uses mirrors
-    /// only for Docker Hub. Other clients may mean any registry, and would leak its credentials to
-    /// Docker Hub.
+    /// Whether the operator has set `remote`. Its default, Docker Hub, applies only to Docker,
+    /// which uses mirrors only for Docker Hub. Other clients may mean any registry, and would leak
+    /// its credentials to Docker Hub.
     pub is_explicit: bool,
     /// Keeps mirrored blobs out of the swarm.
     pub direct: bool,
@@ -33,8 +33,8 @@ pub struct MirrorSettings {
     pub names: HostNames,
 }
 
-/// Returns the server of a registry's API. Users write Docker Hub as in image references, which is
-/// not its API host.
+/// Returns the server of a registry's API. Users write Docker Hub as in image references
+/// (`docker.io`), but its API is at `registry-1.docker.io`.
 pub(crate) fn api_server(registry: Server) -> Result<Server, ServerError> {
     if registry.host() == DOCKER_HUB[0] {
         return Server::https(&format!("{}:{}", DOCKER_HUB[1], registry.port()));
@@ -48,7 +48,7 @@ struct ViaRegistry {
     /// The registry behind it.
     behind: HostPattern,
     server: Server,
-    /// The path that replaces [`API`].
+    /// The path that replaces [`API`] (`/v2`).
     base_path: String,
 }
 
@@ -56,6 +56,7 @@ struct ViaRegistry {
 #[derive(Debug)]
 pub(crate) struct Mirror {
     remote: Option<Server>,
+    /// Whether the operator has set `remote`.
     is_explicit: bool,
     via: Vec<ViaRegistry>,
 }
@@ -67,7 +68,8 @@ pub(super) struct MirroredRequest {
     pub(super) named: Server,
     /// The URL there, without the `ns` parameter.
     pub(super) named_url: Uri,
-    /// The URL to contact, which differs if another registry is in front.
+    /// The URL to contact, which differs from `named_url` if a pull-through cache is asked in the
+    /// registry's place.
     pub(super) url: Uri,
     pub(super) links: LinkMap,
 }
@@ -93,7 +95,8 @@ impl Mirror {
         })
     }
 
-    /// Returns patterns for the configured registries, which count as trusted registries.
+    /// Returns patterns for `remote` and the pull-through caches, which count as trusted
+    /// registries.
     pub(super) fn patterns(&self) -> impl Iterator<Item = HostPattern> {
         let caches = self.via.iter().map(|via| &via.server);
         let servers = self.remote.iter().chain(caches);
@@ -108,7 +111,8 @@ impl Mirror {
         })
     }
 
-    /// Returns `url` with the scheme of `remote`, if it has the same address.
+    /// Returns `url` with the scheme of `remote`, or `None` unless the two have the same host and
+    /// port.
     pub(crate) fn with_remote_scheme(&self, url: &Uri) -> Option<Uri> {
         let address = Server::from_url(url).ok()?.address();
         let remote = self
@@ -123,28 +127,31 @@ impl Mirror {
         self.is_explicit && self.remote.is_some() || has_namespace(uri)
     }
 
-    /// Maps a path to its registry. `listener` is the registry of the request's port, if that has
-    /// its own.
+    /// Maps a path to its registry. `port_registry` is the registry of the request's port, if that
+    /// port mirrors only one.
     pub(super) fn resolve(
         &self,
         uri: &Uri,
         quirks: Quirks,
-        listener: Option<&Server>,
+        port_registry: Option<&Server>,
     ) -> Result<MirroredRequest, Refusal> {
         let (namespace, query) = split_namespace(uri.query().unwrap_or_default())?;
-        let is_implied = self.is_explicit || quirks.has(Quirk::ImpliesDockerHub);
-        let remote = self.remote.as_ref().filter(|_| is_implied);
+        let remote_applies = self.is_explicit || quirks.has(Quirk::ImpliesDockerHub);
+        let remote = self.remote.as_ref().filter(|_| remote_applies);
         let named = match &namespace {
             Some(namespace) => self
                 .registry_for_namespace(namespace, quirks.has(Quirk::ReplacesDockerHub))
                 .ok_or(Refusal::Malformed("ns is not the name of a registry"))?,
-            None => listener.or(remote).cloned().ok_or(Refusal::NoRegistry)?,
+            None => port_registry
+                .or(remote)
+                .cloned()
+                .ok_or(Refusal::NoRegistry)?,
         };
         let separator = if query.is_empty() { "" } else { "?" };
         let named_url = named.url(&format!("{}{separator}{query}", uri.path()));
         let named_url = named_url.ok_or(Refusal::Malformed("the path is invalid"))?;
-        let own = || (named_url.clone(), links(API));
-        let (url, links) = self.via(&named, &named_url).unwrap_or_else(own);
+        let without_cache = || (named_url.clone(), links(API));
+        let (url, links) = self.via(&named, &named_url).unwrap_or_else(without_cache);
         Ok(MirroredRequest {
             named,
             named_url,
@@ -153,7 +160,7 @@ impl Mirror {
         })
     }
 
-    /// Returns the URL that corresponds to `url` in the registry that is in front of `named`, if
+    /// Returns the URL that corresponds to `url` in the pull-through cache in front of `named`, if
     /// there is one.
     pub(super) fn via(&self, named: &Server, url: &Uri) -> Option<(Uri, LinkMap)> {
         let via = self.via.iter().find(|via| named.matches(&via.behind))?;
@@ -164,35 +171,36 @@ impl Mirror {
     /// Returns the name by which the pull-through cache in front of `named` knows that registry, if
     /// there is such a cache.
     pub(super) fn namespace(&self, named: &Server) -> Option<Namespace> {
-        let own = self.via.iter().find(|via| named.matches(&via.behind))?;
+        let cache = self.via.iter().find(|via| named.matches(&via.behind))?;
         let name = named
             .authority()
             .parse::<HostPort>()
             .ok()?
             .image_name_host();
-        let is_other = |via: &ViaRegistry| via.behind.host.image_name_host() != name;
+        let is_other_registry = |via: &ViaRegistry| via.behind.host.image_name_host() != name;
         let mut with_same_url = self
             .via
             .iter()
-            .filter(|via| via.server == own.server && via.base_path == own.base_path);
+            .filter(|via| via.server == cache.server && via.base_path == cache.base_path);
         Some(Namespace {
-            is_ambiguous: with_same_url.any(is_other),
+            is_ambiguous: with_same_url.any(is_other_registry),
             name: name.to_string(),
         })
     }
 
     /// Returns the server for the value of an `ns` parameter. That is `remote` if it names the same
-    /// registry, so that the configured scheme applies.
+    /// registry, so that the configured scheme applies. `is_docker` says whether the client is
+    /// Docker or BuildKit, for which an explicit `remote` also replaces Docker Hub (`docker.io`).
     fn registry_for_namespace(&self, namespace: &str, is_docker: bool) -> Option<Server> {
         let named = Server::https(&unescape(namespace)?).ok()?;
-        // Docker treats its mirror as a replacement for Docker Hub, whether or not it sends `ns`
-        // (since version 29).
-        let replaces_hub =
+        // Docker treats its mirror as a replacement for Docker Hub, even if it names Docker Hub in
+        // `ns`, as version 29 does. A pull-through cache for Docker Hub takes precedence.
+        let replaces_docker_hub =
             is_docker && self.is_explicit && !self.via.iter().any(|via| named.matches(&via.behind));
         let is_meant = |remote: &&Server| {
             remote.address() == named.address()
                 || named.host() == DOCKER_HUB[0]
-                    && (replaces_hub || DOCKER_HUB.contains(&remote.host()))
+                    && (replaces_docker_hub || DOCKER_HUB.contains(&remote.host()))
         };
         let remote = self.remote.as_ref().filter(is_meant).cloned();
         remote.or_else(|| api_server(named).ok())
@@ -208,8 +216,8 @@ fn links(base_path: &str) -> LinkMap {
     }
 }
 
-/// Moves a path from [`API`] to `base_path`. The API root maps to the registry's own root, ignoring
-/// the rest of `base_path`.
+/// Moves a path from [`API`] to `base_path`. A request for `/v2/` itself goes to the pull-through
+/// cache's own API root, which is `/v2/` for a `base_path` of `/v2/hub`.
 fn rebase_path(path: &str, base_path: &str) -> String {
     match path.strip_prefix(API) {
         Some("" | "/") if base_path != API => {

@@ -119,7 +119,7 @@ pub(super) fn identity(
     };
     // The password goes only to the registry in the image's name, and never to a pull-through
     // cache. A client cannot have it sent without TLS; only the operator's setting `insecure_http`
-    // can.
+    // can. `is_same_server` applies that setting to both URLs.
     let registry = &client_request.contacted;
     let with_tls = Server::https(&registry.authority()).ok()?.url("/")?;
     let is_safe = *registry == client_request.named
@@ -133,9 +133,9 @@ pub(super) fn identity(
 }
 
 /// Returns whether a request may use the node's client certificate and its identity. Only a client
-/// on the node may. A request to an endpoint, such as `/hf`, never may, because pods share the
-/// endpoints. Nor may a request that has passed a gateway, which is a reverse proxy in front of the
-/// agent.
+/// on the node may, or the agent itself. A request to an endpoint, such as `/hf`, never may,
+/// because pods share the endpoints. Nor may a request that has passed a gateway, which is a
+/// reverse proxy in front of the agent.
 pub(super) fn may_act_as_node(
     inbound: &Inbound,
     has_gateway: bool,
