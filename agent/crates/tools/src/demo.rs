@@ -64,7 +64,7 @@ const OPEN_PAGE_DELAY: Duration = Duration::from_secs(5);
 /// watch.
 const WATCHED_IMAGE_SECONDS: u64 = 32;
 
-/// The error for a panicked task, which is a bug.
+/// The error for a panicked Tokio task, which is a bug.
 const TASK_PANICKED: &str = "a task of the demo panicked";
 
 /// The demo's options.
@@ -91,7 +91,7 @@ impl Default for DemoOptions {
     }
 }
 
-/// The demo could not produce a report. Everything that it started has been stopped and removed.
+/// The demo could not produce or print its report, or could not remove its files.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct DemoError(#[from] anyhow::Error);
@@ -99,7 +99,8 @@ pub struct DemoError(#[from] anyhow::Error);
 /// Runs the demo and prints the table or JSON object to stdout. Returns whether all checks passed.
 ///
 /// # Errors
-/// Fails if no report could be produced. Processes and files are cleaned up either way.
+/// Fails if no report could be produced or printed, or the agents' files cannot be removed. The
+/// agents are stopped in every case.
 pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoError>> {
     Box::pin(async move {
         let display_mode = DisplayMode::choose(options.json);
@@ -109,8 +110,8 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
             report = start_and_measure(options, display_mode, &mut cluster) => report,
             () = &mut interrupted => Err(anyhow!("interrupted")),
         };
-        // An error already includes the failing agent's log. A failed check could be any agent's
-        // fault, so all logs are shown.
+        // A failed check could be any agent's fault, so all logs are shown. If an agent exits or is
+        // not ready in time, the error itself includes that agent's log.
         if report.as_ref().is_ok_and(|report| !report.ok()) {
             for agent in cluster.iter().flat_map(LocalCluster::agents) {
                 let _ = writeln!(
@@ -121,9 +122,10 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
                 );
             }
         }
-        let is_ok = report.and_then(|report| print_report(&report, options.json));
+        let outcome = report.and_then(|report| print_report(&report, options.json));
         if let Some(cluster) = cluster {
-            if options.stay && is_ok.is_ok() {
+            // The agents stay after any report, even one with failed checks.
+            if options.stay && outcome.is_ok() {
                 print_page_address(&cluster, display_mode);
                 print_status(display_mode, "The agents keep running until Ctrl-C.");
                 interrupted.await;
@@ -133,7 +135,7 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
                 .await
                 .context("cannot remove the agents' files")?;
         }
-        Ok(is_ok?)
+        Ok(outcome?)
     })
 }
 
@@ -266,8 +268,8 @@ async fn measure_pulls(
     })
 }
 
-/// Pulls `image` through all `agents` at once, each in its own task. Returns the outcomes in agent
-/// order.
+/// Pulls `image` through all `agents` at once, each in its own Tokio task. Returns the outcomes in
+/// agent order.
 async fn pull_through_all(
     agents: &[AgentProcess],
     registry: SocketAddr,

@@ -99,15 +99,18 @@ impl<'a> GetContext<'a> {
         caller: &str,
     ) -> anyhow::Result<Self> {
         let upstream = DirectClient::new(trust::upstream(options, source)?);
+        // For both `--totallimit` and `--locallimit`, 0 means no limit.
         let total = options.totallimit.filter(|total| *total > 0);
         let share = total.map(|total| {
-            let home = home(options)?;
+            let home = state_directory(options)?;
             RateShare::join(&home, total)
                 .with_context(|| format!("cannot share --totallimit in {}", home.display()))
         });
         let agent = match &options.agent {
+            // The URL already leads to an agent's `/hf`, so that agent is asked as the upstream.
             _ if source.is_endpoint(&options.agent) => Err(BypassReason::Endpoint),
             _ if needs_direct_connection(options) => Err(BypassReason::Asked),
+            // An agent on another machine cannot reach a model hub on this machine's loopback.
             AgentChoice::At(address) if source.is_loopback_hub_of_remote(address) => {
                 Err(BypassReason::Asked)
             }
@@ -172,7 +175,7 @@ fn needs_direct_connection(options: &GetOptions) -> bool {
 }
 
 /// Returns the state directory, which concurrent invocations share.
-fn home(options: &GetOptions) -> anyhow::Result<PathBuf> {
+fn state_directory(options: &GetOptions) -> anyhow::Result<PathBuf> {
     let default = || {
         std::env::home_dir()
             .filter(|home| !home.as_os_str().is_empty())
@@ -185,7 +188,7 @@ fn home(options: &GetOptions) -> anyhow::Result<PathBuf> {
         .context("there is no home directory: set one with --home")
 }
 
-/// Runs `work` until it completes, times out or is interrupted.
+/// Runs `work` until it completes, times out or is interrupted. A zero `timeout` means none.
 async fn run_interruptibly<T>(
     work: impl Future<Output = T>,
     timeout: Option<Duration>,
@@ -255,6 +258,8 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         };
         let display_mode = DisplayMode::choose(*quiet);
         match &source.model {
+            // A model's name that may be the path of one file goes to `run_single` instead, unless
+            // the options ask for several files.
             Some((hub, model)) if model.file().is_none() || *recursive || !patterns.is_empty() => {
                 model::run(context, hub, model, &patterns, display_mode).await
             }
@@ -289,7 +294,8 @@ async fn run_single(
     match outcome {
         Ok(Ok(line)) if display_mode != DisplayMode::Silent => terminal::print(&line),
         Ok(Ok(_)) => ExitCode::SUCCESS,
-        // No partial file remains after a mismatch or a write error.
+        // This error gets no hint on resuming, because a wrong hash or a failed write deletes the
+        // partial file.
         Ok(Err(error @ TransferError::Output(_))) => terminal::fail(&error_chain(&error)),
         Ok(Err(error)) if is_model && model::is_refusal(&error) => terminal::fail(&format!(
             "{}\n{}",
@@ -380,12 +386,14 @@ fn result_line(
             .last_report()
             .and_then(progress::ReceivedBytes::peer_percent),
     ) {
+        // The agent had begun to deliver the file, but it broke off or the hash was wrong.
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {
             "the last of it from the source".to_owned()
         }
         (None, _) if meter.was_cached_at(started) => "from the agent's cache".to_owned(),
         (None, Some(0)) => "from the source through the agent, 0 % from peers".to_owned(),
         (None, Some(percent)) => format!("{percent} % from peers"),
+        // With `Endpoint`, the server that was asked as the upstream is itself an agent.
         (None | Some(BypassReason::Endpoint), _) => "through the agent".to_owned(),
         (Some(_), _) => "from the source".to_owned(),
     };

@@ -48,8 +48,8 @@ pub(super) async fn open(client: &RegistryClient, authority: &str) -> anyhow::Re
         .unwrap_or_else(|_| bail!("no connection to {authority} within {CONNECT_TIMEOUT:?}"))
 }
 
-/// Sends a request to a proxy that accepts absolute URLs even for https, as an agent does. The
-/// caller sets the timeout.
+/// Sends a request to a proxy, without a tunnel. The proxy must accept an absolute URL even for
+/// https, which an agent's proxy port does. The caller sets the timeout.
 pub(crate) async fn send_to_proxy(
     proxy: &str,
     mut request: Request<Empty<Bytes>>,

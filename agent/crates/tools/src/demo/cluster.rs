@@ -118,21 +118,21 @@ impl LocalCluster {
             let agent_dir = cluster.directory.path().join(&name);
             std::fs::create_dir(&agent_dir)
                 .with_context(|| format!("cannot write {}", agent_dir.display()))?;
-            let hijack = CertificateAuthority::new(
+            let interception_ca = CertificateAuthority::new(
                 &format!("{name} hijack"),
                 &[&options.registry.address.ip().to_string()],
             )?;
             write(
                 &agent_dir.join("hijack.crt"),
-                hijack.certificate_pem(),
+                interception_ca.certificate_pem(),
                 PUBLIC_MODE,
             )?;
             write(
                 &agent_dir.join("hijack.key"),
-                hijack.key_pem(),
+                interception_ca.key_pem(),
                 PRIVATE_MODE,
             )?;
-            let rendered = AgentConfig {
+            let config = AgentConfig {
                 name: &name,
                 directory: &agent_dir,
                 secret_file: &secret_file,
@@ -142,14 +142,14 @@ impl LocalCluster {
                 ca_file: ca_file.as_deref(),
                 overrides: &options.overrides,
             };
-            let yaml = rendered.yaml().context("cannot render a configuration")?;
+            let yaml = config.yaml().context("cannot render a configuration")?;
             write(&agent_dir.join("darter.yaml"), &yaml, PUBLIC_MODE)?;
             let agent = AgentProcess::new(
                 name,
                 *own,
                 agent_dir,
                 options.program.clone(),
-                hijack.client_config()?,
+                interception_ca.client_config()?,
             );
             cluster.agents.push(agent);
         }
@@ -189,7 +189,7 @@ impl LocalCluster {
         &self.agents
     }
 
-    /// Returns an agent to kill or restart.
+    /// Returns an agent to kill or restart. Index 0 is `agent-1`.
     pub fn agent_mut(&mut self, index: usize) -> Option<&mut AgentProcess> {
         self.agents.get_mut(index)
     }

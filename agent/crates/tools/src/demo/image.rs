@@ -61,7 +61,7 @@ impl DemoBlob {
         }
     }
 
-    /// Creates a layer of `length` bytes, determined by `seed`.
+    /// Creates a layer of `length` bytes, determined by the random generator's `seed`.
     #[must_use]
     pub fn layer(seed: u64, length: u64) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(STREAM_CONTEXT);
@@ -139,7 +139,7 @@ pub struct DemoImage {
 
 impl DemoImage {
     /// Creates the image `repository:tag` with a layer for each of `layer_bytes`. The result is
-    /// deterministic, and each `seed` gives different layers.
+    /// deterministic, and each `seed` of the random generator gives different layers.
     ///
     /// This hashes the whole image, so only call it where blocking is allowed.
     #[must_use]
@@ -238,7 +238,7 @@ fn scaled(size_bytes: u64) -> [u64; 5] {
     let whole: u128 = LAYER_BYTES.iter().copied().map(u128::from).sum();
     LAYER_BYTES.map(|layer| {
         let bytes = u128::from(layer) * u128::from(size_bytes) / whole;
-        // No layer is larger than `size_bytes`, which fits.
+        // No layer is larger than `size_bytes`, so the conversion cannot fail.
         u64::try_from(bytes).unwrap_or(size_bytes).max(1)
     })
 }
@@ -258,11 +258,11 @@ mod tests {
         assert_ne!(image.layers()[0].digest(), other.layers()[0].digest());
         // Changing the generator would silently change the images with which earlier measurements
         // were made.
-        let first = DemoBlob::layer(0, 1 << 20).digest().to_string();
-        assert_eq!(first, FIRST_LAYER);
+        let digest = DemoBlob::layer(0, 1 << 20).digest().to_string();
+        assert_eq!(digest, KNOWN_LAYER_DIGEST);
     }
 
-    const FIRST_LAYER: &str =
+    const KNOWN_LAYER_DIGEST: &str =
         "sha256:0cd5ea87200534d20b66d6f8ba2f6e759ff104f597125c1d91c6571931f47d2e";
 
     #[test]
@@ -296,13 +296,14 @@ mod tests {
                 )
             })
             .collect();
-        let held: Vec<_> = image
+        let blobs: Vec<_> = image
             .blobs()
             .map(|blob| (blob.digest().to_string(), blob.length()))
             .collect();
         assert_eq!(
             listed,
-            held.iter()
+            blobs
+                .iter()
                 .map(|(digest, length)| (digest.as_str(), *length))
                 .collect::<Vec<_>>()
         );

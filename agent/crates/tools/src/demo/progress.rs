@@ -76,7 +76,7 @@ struct Row {
 #[derive(Debug)]
 enum DemoDisplay {
     Bars(Vec<ProgressBar>),
-    /// Each pull's percentage at its last line.
+    /// The percentage that was last printed for each pull.
     Lines(RefCell<Vec<u64>>),
     Silent,
 }
@@ -128,7 +128,7 @@ impl DemoProgress {
         }
     }
 
-    /// Returns the lines that are due and updates `last`.
+    /// Returns the lines that are due, and updates `last`, each pull's last printed percentage.
     fn lines(&self, last: &mut [u64]) -> Vec<String> {
         let mut lines = Vec::new();
         for (row, last_percent) in self.rows.iter().zip(last) {

@@ -1,5 +1,5 @@
 //! A small OCI registry that serves the pull side of the distribution API over HTTPS or HTTP, and
-//! counts every blob byte that it sends.
+//! counts the blob bytes that it sends. A GET of only the first byte counts as a HEAD.
 //!
 //! Its [`DemoImage`]s are generated on read, so they need no memory or disk. The demo runs it next
 //! to its agents, and tests use [`RegistryOptions`] to imitate real registries. It does not support
@@ -58,7 +58,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The idle timeout between requests. It exceeds that of clients, so that they close first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The pause after a failed accept, for example when file descriptors run out.
+/// The delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The most requests to record during a rate-limit pause.
@@ -72,7 +72,8 @@ pub struct RegistryOptions {
     pub listen: SocketAddr,
     /// The TLS configuration, or `None` for plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
-    /// The credentials that every request needs, by HTTP basic authentication.
+    /// The credentials that every request needs, by HTTP basic authentication. With
+    /// `token_lifetime`, only `/token` needs them.
     pub credentials: Option<BasicCredentials>,
     /// The rate limit per blob in bytes per second, shared by its readers.
     pub blob_rate: Option<NonZeroU64>,
@@ -167,7 +168,7 @@ impl DemoRegistry {
     }
 
     /// Imitates a rate limit: responds with 429 and `Retry-After` to the next blob GET, and to all
-    /// others within `pause` of it.
+    /// others within `pause` of it. A GET of only the first byte counts as a HEAD, and is exempt.
     pub fn throttle(&self, pause: Duration) {
         *lock(&self.shared.throttle) = Throttle {
             pause: Some(pause),

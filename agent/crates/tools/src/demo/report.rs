@@ -55,7 +55,7 @@ impl PullResult {
 /// The results of the demo, displayed as a table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct DemoReport {
-    /// The agents, in order of their names.
+    /// The agents, in the order of their numbers.
     pub(super) agents: Vec<AgentReport>,
     /// Bytes of the image's blobs.
     pub(super) image_bytes: u64,
@@ -297,7 +297,7 @@ mod tests {
     use super::*;
     use crate::demo::table::LINE_MAX;
 
-    fn whole(milliseconds: u64) -> PullResult {
+    fn succeeded(milliseconds: u64) -> PullResult {
         PullResult {
             elapsed: Duration::from_millis(milliseconds),
             failure: None,
@@ -312,8 +312,8 @@ mod tests {
                 .filter(|peer| *peer != at)
                 .map(|peer| (format!("agent-{peer}"), 50 * peer))
                 .collect(),
-            cold: whole(1234 + at),
-            warm: whole(40),
+            cold: succeeded(1234 + at),
+            warm: succeeded(40),
         };
         let agents = vec![agent(1), agent(2), agent(3)];
         DemoReport {
@@ -433,13 +433,14 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_with_a_sentence_and_fits_a_terminal() {
+    fn the_text_ends_with_the_summary_and_fits_a_terminal() {
         let mut report = report();
         report
             .agents
             .iter_mut()
-            .for_each(|agent| agent.cold = whole(123_450));
+            .for_each(|agent| agent.cold = succeeded(123_450));
         (report.image_bytes, report.registry_bytes) = (160 << 20, 160 << 20);
+        // The other two agents have read 205 bytes together, so the counts agree.
         report.agents[0].registry_bytes = (160 << 20) - 205;
         let text = report.to_string();
         let last = "3 nodes pulled 480.0 MiB. The registry sent the image once, not 3 times.";

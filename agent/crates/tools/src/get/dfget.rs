@@ -27,7 +27,7 @@ use super::options::{GetOptions, SourceUrl};
 use super::output::OutputError;
 use super::progress::{ProgressReporter, TransferMeter};
 use super::transfer::{BypassReason, TransferError, TransferEvent};
-use super::{GetContext, Interruption, home, output_path, run_interruptibly, warnings};
+use super::{GetContext, Interruption, output_path, run_interruptibly, state_directory, warnings};
 use crate::demo::progress::DisplayMode;
 use log::{DfgetLog, Level};
 
@@ -220,7 +220,8 @@ impl DfgetCode {
     }
 }
 
-/// Returns the number that v1 prints as `reason:`, which says why it used the upstream.
+/// Returns the number that v1 prints as `reason:`, which says why it used the upstream. It is 0 if
+/// an agent served the file, whether as a proxy or at its endpoint `/hf`.
 fn reason_code(bypass: Option<BypassReason>) -> u32 {
     match bypass {
         None | Some(BypassReason::Endpoint) => 0,
@@ -237,7 +238,7 @@ fn reason_code(bypass: Option<BypassReason>) -> u32 {
 #[derive(Debug)]
 struct DfgetError {
     code: DfgetCode,
-    /// The number that is printed as `reason:`.
+    /// The number that is printed as `reason:`. It is 0 if none of v1's reasons applies.
     reason: u32,
     message: String,
 }
@@ -245,7 +246,8 @@ struct DfgetError {
 impl From<&TransferError> for DfgetError {
     fn from(failure: &TransferError) -> Self {
         // These numbers are v1's reason codes: 4 for a full disk, 2 for a wrong hash and 6 for a
-        // write error.
+        // write error. A full disk counts as a forbidden fallback, because the upstream is then not
+        // tried.
         let reason = match failure {
             TransferError::Output(OutputError::Room { .. }) => 4 + FALLBACK_FORBIDDEN,
             TransferError::Output(OutputError::Wrong(_)) => 2,
@@ -302,12 +304,12 @@ impl Dfget {
                 }
                 None => {}
             }
-            let (file, notes) = DfgetConfig::load();
+            let (file, config_warnings) = DfgetConfig::load();
             self.apply_defaults(file);
             let Some(source) = self.url.take() else {
                 return terminal::fail("no URL given: use -u URL");
             };
-            let home = match home(&self.options) {
+            let home = match state_directory(&self.options) {
                 Ok(home) => home,
                 Err(error) => {
                     terminal::print_error(&error.to_string());
@@ -318,10 +320,10 @@ impl Dfget {
                 Ok(target) => target,
                 Err(error) => return terminal::fail(&format!("{error:#}")),
             };
-            let sign = call_id();
+            let sign = invocation_id();
             let log = DfgetLog::open(&home, &sign, self.verbose, self.console);
-            for note in &notes {
-                log.line(Level::Warn, note);
+            for warning in &config_warnings {
+                log.line(Level::Warn, warning);
             }
             log.line(
                 Level::Info,
@@ -460,7 +462,7 @@ fn print_line(line: fmt::Arguments<'_>) {
 
 /// Returns v1's identifier for an invocation, which it prints as `sign:`. It consists of the
 /// process ID and the time.
-fn call_id() -> String {
+fn invocation_id() -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
@@ -480,7 +482,7 @@ pub fn is_invoked(program: Option<&OsString>) -> bool {
         .is_some_and(|name| name == NAME)
 }
 
-/// Returns the path of v1's log.
+/// Returns the path of v1's log in the state directory `home`.
 fn log_file(home: &Path) -> PathBuf {
     home.join("logs").join("dfclient.log")
 }

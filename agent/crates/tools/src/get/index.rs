@@ -66,7 +66,8 @@ pub(super) struct FileCounts {
 }
 
 impl FileCounts {
-    /// Prints and counts the outcome of one file's download.
+    /// Prints and counts the outcome of one file's download. `result` has the line that describes
+    /// the success, or the error message.
     pub(super) fn report(
         &mut self,
         url: &Url,
@@ -190,8 +191,8 @@ async fn download_tree(
     Ok(())
 }
 
-/// Downloads one file unless it is present. A failure does not stop the others, except for rejected
-/// credentials: further requests could lock the account.
+/// Downloads one file, unless it is present with the upstream's length and date. A failure does not
+/// stop the other files, except for rejected credentials: further requests could lock the account.
 async fn download_if_changed(
     context: &mut GetContext<'_>,
     url: &Url,
@@ -280,7 +281,7 @@ fn local_version(path: &Path) -> Option<(u64, SystemTime)> {
     Some((metadata.len(), UNIX_EPOCH + Duration::from_secs(seconds)))
 }
 
-/// Sends a request directly to the upstream.
+/// Sends a request directly to the upstream, and follows its redirects.
 async fn request(
     context: &GetContext<'_>,
     method: &Method,
@@ -321,7 +322,7 @@ async fn fetch_index(context: &GetContext<'_>, url: &Url) -> anyhow::Result<Stri
 }
 
 /// Returns the links that lead below `url`. This skips links to the parent and to other sort
-/// orders.
+/// orders. `relative_dir` is the index's local directory, relative to the output directory.
 fn links(url: &Url, relative_dir: &Path, html: &str) -> BTreeSet<IndexLink> {
     let Some(pattern) = &*LINK else {
         return BTreeSet::new();
@@ -345,6 +346,7 @@ fn links(url: &Url, relative_dir: &Path, html: &str) -> BTreeSet<IndexLink> {
 fn link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
     let mut url = base.join(target).ok()?;
     url.set_fragment(None);
+    // A link with a query is taken to be the same index in another sort order.
     if url.query().is_some() {
         return None;
     }
@@ -364,7 +366,8 @@ fn link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
     })
 }
 
-/// Returns the URLs and output paths of an index's links, for the targets in `fuzz/`.
+/// Returns the URLs and output paths of an index's links, for the targets in `fuzz/`. The paths
+/// begin with the arbitrary directory `in`.
 #[cfg(feature = "fuzzing")]
 pub fn leads(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
     links(url, Path::new("in"), html)

@@ -26,7 +26,7 @@ const PORT_TRIES: usize = 100;
 /// An address range reserved for one cluster on this machine.
 #[derive(Debug)]
 pub struct Subnet {
-    /// The third octet, or `None` if only 127.0.0.1 works.
+    /// The third octet, or `None` if no range could be claimed and the cluster uses 127.0.0.1.
     network: Option<u8>,
     /// The listener on [`CLAIM_PORT`] that reserves the range until it is dropped.
     _claim: Option<TcpListener>,

@@ -18,7 +18,8 @@ use tokio::process::{Child, Command};
 use super::Addresses;
 use crate::client::RegistryClient;
 
-/// The time allowed for an agent to exit after SIGTERM. A running pull gets a few seconds.
+/// The time allowed for an agent to exit after SIGTERM. It exceeds the `drain` of 4 s that a
+/// cluster's agents have by default.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much of its log is shown when an agent fails.
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_are_read_with_and_without_peers() {
+    fn traffic_is_read_with_and_without_peers() {
         let traffic: AgentTraffic =
             serde_json::from_str(r#"{"registry_bytes": 5, "peers": {"127.0.0.1:1": 7}}"#).unwrap();
         assert_eq!(
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tail_is_short_and_starts_with_a_line() {
+    fn a_log_tail_is_short_and_starts_with_a_whole_line() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         std::fs::write(&path, "one\ntwo\n").unwrap();

@@ -21,6 +21,7 @@ pub(super) struct AgentConfig<'a> {
     /// The addresses of all agents, including this one.
     pub(super) all: &'a [Addresses],
     pub(super) registry: SocketAddr,
+    /// The certificate of the registry's CA, or `None` if the registry uses plain HTTP.
     pub(super) ca_file: Option<&'a Path>,
     pub(super) overrides: &'a Value,
 }
@@ -38,12 +39,13 @@ impl AgentConfig<'_> {
         } else {
             json!([{"static": {"addresses": others}}])
         };
-        let policy = match self.ca_file {
+        let registry_settings = match self.ca_file {
             Some(ca_file) => json!({"ca_file": ca_file}),
             None => json!({"insecure_http": true}),
         };
         let mut value = json!({
             "node": {"name": self.name, "cluster": CLUSTER, "advertise": self.own.peer.ip()},
+            // This is the shortest drain that an agent accepts.
             "drain": "4s",
             "secret_file": self.secret_file,
             "proxy": {"listen": self.own.proxy},
@@ -58,7 +60,7 @@ impl AgentConfig<'_> {
                 "key": self.directory.join("hijack.key"),
                 "hosts": [self.registry.to_string()],
             },
-            "registries": {self.registry.to_string(): policy},
+            "registries": {self.registry.to_string(): registry_settings},
         });
         merge(&mut value, self.overrides);
         disable_public_defaults(&mut value);
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_agent_has_no_discovery_and_plain_http_is_marked() {
+    fn a_single_agent_has_no_discovery_and_a_registry_without_a_ca_gets_insecure_http() {
         let value = rendered(&[addresses(2)], None, &Value::Null);
         assert_eq!(value["discovery"], json!([]));
         assert_eq!(

@@ -26,6 +26,7 @@ const CHUNKS_PER_SECOND: u64 = 50;
 #[derive(Debug)]
 pub(super) struct Chunk {
     bytes: Bytes,
+    /// The response's counter, or `None` for a body whose bytes are not counted.
     sent_bytes: Option<Arc<AtomicU64>>,
 }
 
@@ -79,9 +80,10 @@ impl Pacer {
 
 /// A response body.
 pub(super) enum ResponseBody {
-    /// A small body, such as a manifest. Its bytes are not counted.
+    /// A small body, such as a manifest, or `None` if nothing is left to send. Its bytes are not
+    /// counted.
     InMemory(Option<Bytes>),
-    /// Part of a blob.
+    /// A range of a blob.
     Blob(Box<RangeStream>),
 }
 

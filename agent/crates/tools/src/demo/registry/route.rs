@@ -175,8 +175,8 @@ fn manifest(
 
 /// Returns the additional delay for a blob GET.
 pub(super) fn blob_delay<B>(shared: &RegistryState, request: &Request<B>) -> Duration {
-    let blob = *request.method() == Method::GET && request.uri().path().contains("/blobs/");
-    if blob {
+    let is_blob_get = *request.method() == Method::GET && request.uri().path().contains("/blobs/");
+    if is_blob_get {
         shared.options.blob_delay
     } else {
         Duration::ZERO
@@ -258,7 +258,7 @@ fn blob(
     };
     let (head, range) = match range {
         RequestedRange::Whole => (head, 0..length),
-        RequestedRange::Part(range) => {
+        RequestedRange::Partial(range) => {
             let content = format!("bytes {}-{}/{length}", range.start, range.end - 1);
             (
                 head.status(StatusCode::PARTIAL_CONTENT)
@@ -305,7 +305,7 @@ enum RequestedRange {
     /// The range is missing, malformed, multipart, or conditional on another version.
     Whole,
     /// A non-empty range.
-    Part(Range<u64>),
+    Partial(Range<u64>),
     /// The range is well formed but unsatisfiable.
     Unsatisfiable,
 }
@@ -313,7 +313,7 @@ enum RequestedRange {
 fn requested_range(headers: &HeaderMap, digest: &Digest, length: u64) -> RequestedRange {
     if headers
         .get(IF_RANGE)
-        .is_some_and(|tag| tag.as_bytes() != etag(digest).as_bytes())
+        .is_some_and(|validator| validator.as_bytes() != etag(digest).as_bytes())
     {
         return RequestedRange::Whole;
     }
@@ -345,7 +345,7 @@ fn byte_range(text: &str, length: u64) -> Option<RequestedRange> {
     Some(if range.is_empty() {
         RequestedRange::Unsatisfiable
     } else {
-        RequestedRange::Part(range)
+        RequestedRange::Partial(range)
     })
 }
 
@@ -410,15 +410,15 @@ mod tests {
     #[test]
     fn ranges_are_read_as_the_rfc_says() {
         for (text, asked) in [
-            ("bytes=0-0", Some(RequestedRange::Part(0..1))),
-            ("bytes=0-99", Some(RequestedRange::Part(0..100))),
-            ("bytes=10-", Some(RequestedRange::Part(10..100))),
-            ("bytes=90-500", Some(RequestedRange::Part(90..100))),
-            ("bytes=-1", Some(RequestedRange::Part(99..100))),
-            ("bytes=-500", Some(RequestedRange::Part(0..100))),
+            ("bytes=0-0", Some(RequestedRange::Partial(0..1))),
+            ("bytes=0-99", Some(RequestedRange::Partial(0..100))),
+            ("bytes=10-", Some(RequestedRange::Partial(10..100))),
+            ("bytes=90-500", Some(RequestedRange::Partial(90..100))),
+            ("bytes=-1", Some(RequestedRange::Partial(99..100))),
+            ("bytes=-500", Some(RequestedRange::Partial(0..100))),
             (
                 "bytes=0-99999999999999999999999",
-                Some(RequestedRange::Part(0..100)),
+                Some(RequestedRange::Partial(0..100)),
             ),
             ("bytes=100-", Some(RequestedRange::Unsatisfiable)),
             ("bytes=100-200", Some(RequestedRange::Unsatisfiable)),

@@ -33,7 +33,7 @@ impl RegistryStats {
         self.blobs.values().map(|blob| blob.body_bytes).sum()
     }
 
-    /// GETs of blobs that were answered 200 or 206.
+    /// Returns the sum of [`BlobStats::gets`] over all blobs.
     #[must_use]
     pub fn blob_gets(&self) -> u64 {
         self.blobs.values().map(|blob| blob.gets).sum()
@@ -58,7 +58,7 @@ impl RegistryStats {
 /// The counters of one blob.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlobStats {
-    /// GETs answered 200 or 206.
+    /// GETs answered 200 or 206, except those that count as `heads`.
     pub gets: u64,
     /// Successful checks of access: HEADs, and GETs of the first byte. The other counters exclude
     /// these.
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_include_what_is_no_longer_listed() {
+    fn sums_include_the_gets_that_are_too_many_to_list() {
         let count = BlobCount::default();
         for _ in 0..REQUESTS_MAX + 3 {
             count.record_get(0..2).fetch_add(2, Ordering::Relaxed);
