@@ -107,8 +107,9 @@ impl UserHub {
         self.endpoint.as_ref().map_or(model::MODEL_HUB, Url::as_str)
     }
 
-    /// Switches to the hub of the agent whose proxy is at `agent`, unless the user named a hub or
-    /// the agent has the public one. Returns a warning if that leaves the token unused.
+    /// Switches to the hub of the agent whose proxy is at `agent`, unless the user named a hub, or
+    /// the agent has the public one or does not say which. A switch drops the token, and returns a
+    /// warning if there was a token.
     pub(crate) async fn follow_agent(&mut self, agent: &str) -> Option<String> {
         if self.endpoint.is_some() {
             return None;
@@ -129,7 +130,7 @@ impl UserHub {
     /// returns a warning.
     ///
     /// # Errors
-    /// Fails if the user named another hub.
+    /// Fails if `HF_ENDPOINT` is set, and is not known to lead to the agent's hub.
     pub async fn prepare_for_agent(&mut self, hub: Option<&str>) -> Result<Option<String>, String> {
         let Some(endpoint) = &self.endpoint else {
             let is_public = hub.is_some_and(|hub| is_same_hub(hub, model::MODEL_HUB));
@@ -143,6 +144,7 @@ impl UserHub {
                 .await
                 .is_some_and(|behind| is_same_hub(hub, &behind)),
             Some(_) => false,
+            // The agent's hub is unknown, so only `/hf` on loopback is taken to lead to it.
             None => is_agent(endpoint, None),
         };
         if leads_to_hub {
@@ -229,8 +231,8 @@ pub(crate) fn is_loopback(address: &str) -> bool {
     host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Asks the agent at `address` for its hub. An older agent refuses this request without forwarding
-/// it.
+/// Asks the agent at `address` for its hub. The value of the request's header does not matter. An
+/// agent of an older release refuses this request without forwarding it.
 async fn hub_of_agent(address: &str) -> Option<String> {
     let asking = async {
         let request = Request::options("*")

@@ -4,9 +4,10 @@
 //! constraints restrict it to those hosts. A stolen CA therefore only exposes that node's pulls
 //! from those hosts.
 //!
-//! Clients know a CA by its name and key. `--overwrite` replaces the certificate but keeps both. A
-//! client with the earlier certificate therefore still accepts leaf certificates for the hosts that
-//! the earlier certificate permits.
+//! Clients know a CA by its name and key. For a usable CA that this command has made,
+//! `--overwrite` replaces the certificate but keeps the name and the key. A client with the earlier
+//! certificate therefore still accepts leaf certificates for the hosts that the earlier certificate
+//! permits.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -83,8 +84,9 @@ fn parse_host(text: &str) -> Result<HostPattern, &'static str> {
 /// Creates `ca.crt` and `ca.key` in a directory. Only the owner can read the key.
 ///
 /// # Errors
-/// Fails if a CA exists and `--overwrite` is not set, or if a file cannot be written. An existing
-/// key is then left intact.
+/// Fails if a CA exists and `--overwrite` is not set, if the key or the certificate cannot be
+/// generated, or if a file cannot be written. An existing key is then left intact, unless only the
+/// last step has failed, which syncs the directory.
 pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
     let cert = args.out.join(CERT_FILE);
     let key = args.out.join(KEY_FILE);
@@ -142,7 +144,7 @@ fn read_existing_ca(cert: &Path, key: &Path) -> Option<(String, KeyPair)> {
     Some((generated_name(identity.chain.first()?)?, pair))
 }
 
-/// Returns the name of a CA, if this command has made it.
+/// Returns the common name in a DER certificate, if it is that of a CA which this command has made.
 pub fn generated_name(certificate: &[u8]) -> Option<String> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?;

@@ -17,8 +17,8 @@ pub fn users(address: SocketAddr) -> Vec<u32> {
     tables.flat_map(|table| owners(&table, address)).collect()
 }
 
-/// Returns the owners of the matching listeners in one table. The columns 1, 3 and 7 hold the local
-/// address, the state and the user ID.
+/// Returns the owners of the matching listeners in one table. The columns 1, 3 and 7, counted from
+/// 0, hold the local address, the state and the user ID.
 fn owners(table: &str, address: SocketAddr) -> Vec<u32> {
     let wanted = address.ip().to_canonical();
     let owner = |line: &str| {

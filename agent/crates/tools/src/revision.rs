@@ -42,6 +42,7 @@ pub struct Revision {
     pub commit: Option<String>,
     /// The files, in the order of their paths. There is at least one.
     files: Vec<RevisionFile>,
+    /// What the user's `include` and `exclude` patterns have left out of `files`.
     skipped: Skipped,
 }
 
@@ -150,14 +151,14 @@ impl Revision {
         files.dedup();
         let mut paths = BTreeSet::new();
         for RevisionFile { path, .. } in &files {
-            let is_plain =
-                path.split('/').all(name::is_name) && path.split('/').count() <= DEPTH_MAX;
+            let is_valid =
+                path.split('/').all(name::is_file_name) && path.split('/').count() <= DEPTH_MAX;
             // A file sorts before all paths that it is a prefix of.
             let is_below_file = || {
                 path.match_indices('/')
                     .any(|(end, _)| paths.contains(&path[..end]))
             };
-            if !is_plain || is_below_file() || !paths.insert(path.as_str()) {
+            if !is_valid || is_below_file() || !paths.insert(path.as_str()) {
                 return Err(RevisionError::InvalidFile {
                     path: path.clone(),
                     reason: "cannot be a file of a folder",

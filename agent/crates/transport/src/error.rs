@@ -19,12 +19,12 @@ pub(super) mod close {
     pub(crate) const UNUSED: VarInt = VarInt::from_u32(2);
     /// There are too many connections.
     pub(crate) const FULL: VarInt = VarInt::from_u32(3);
-    /// The certificate failed the check after the handshake.
+    /// The peer's certificate failed the check after the handshake.
     pub(crate) const NOT_A_MEMBER: VarInt = VarInt::from_u32(4);
 }
 
 /// The limit on an encoded frame: sixteen times the largest bitmap of pieces, which has 8 KiB. It
-/// is far above any real message, and still harmless.
+/// is far above any real message, and still small enough to allocate for any peer.
 pub const FRAME_BYTES_MAX: usize = 128 * 1024;
 
 /// Range of the QUIC error codes that carry a TLS alert (RFC 9001, section 4.8).
@@ -59,8 +59,9 @@ pub enum NetError {
     /// secret yet. A retry cannot help.
     #[error("the peer refused this agent")]
     RefusedByPeer,
-    /// All connections are in use, or the peer's limit on open streams or waiting callers is
-    /// reached. Nothing was sent. A later retry may succeed.
+    /// This agent or the peer has reached a limit: on connections, on open streams, or on the
+    /// callers that wait for a connection to that peer. Nothing was sent. A later retry may
+    /// succeed.
     #[error("too many connections or streams")]
     Full,
     /// The idle timeout expired: the peer is dead, frozen or unreachable. It may or may not have

@@ -26,7 +26,7 @@ const FOLDER: &str = "limits";
 
 /// The rate limits of an invocation.
 pub(super) struct GetLimits {
-    /// The current rate, which `limit` follows.
+    /// The bytes per second that `limit` currently allows, or 0 for no limit.
     rate: Arc<AtomicU64>,
     limit: RateLimit,
     /// The limit of this invocation alone, in bytes per second, or 0 for none.

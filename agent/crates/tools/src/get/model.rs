@@ -26,7 +26,7 @@ use url::Url;
 use super::check::ExpectedChecksum;
 use super::index::{self, FileCounts};
 use super::output::OutputPath;
-use super::progress::{BatchProgress, ProgressReporter, TransferMeter};
+use super::progress::{MultiFileProgress, ProgressReporter, TransferMeter};
 use super::request::{AttemptError, explain};
 use super::transfer::TransferError;
 use super::{GetContext, fetch_and_describe, run_interruptibly};
@@ -55,7 +55,7 @@ struct ApiClient<'a> {
 #[error("{message}")]
 struct ApiError {
     message: String,
-    /// Whether the hub was down or rate-limited.
+    /// Whether the hub was down or rate-limited, or its response could not be read to the end.
     is_outage: bool,
     /// The time until a rate limit ends.
     reset: Option<Duration>,
@@ -126,18 +126,20 @@ impl FolderDownload<'_> {
         context: &mut GetContext<'_>,
         revision: &Revision,
     ) -> anyhow::Result<()> {
-        let mut batch = BatchProgress {
+        let mut overall = MultiFileProgress {
             done: 0,
             total: revision.bytes(),
         };
         for file in revision.files() {
-            self.progress.meter().next_file(batch);
+            self.progress.meter().next_file(overall);
             self.file(context, file).await?;
-            batch.done = batch.done.saturating_add(file.size.unwrap_or(0));
+            overall.done = overall.done.saturating_add(file.size.unwrap_or(0));
         }
         Ok(())
     }
 
+    /// Downloads one file unless it is already there, and counts the outcome. Returns an error only
+    /// if the remaining files should not be tried.
     async fn file(
         &mut self,
         context: &mut GetContext<'_>,
@@ -161,7 +163,7 @@ impl FolderDownload<'_> {
             .is_err_and(|error| status(error) == Some(StatusCode::TOO_MANY_REQUESTS));
         let result = result.map_err(|error| error_chain(&error));
         if let (Ok(_), Some(size)) = (&result, file.size) {
-            let (bytes, _) = self.counts.transferred.unwrap_or_default();
+            let (bytes, _elapsed) = self.counts.transferred.unwrap_or_default();
             self.counts.transferred = Some((bytes.saturating_add(size), self.began.elapsed()));
         }
         // On a terminal, the bar takes the place of a line for each file.

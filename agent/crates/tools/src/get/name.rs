@@ -9,30 +9,30 @@ use url::Url;
 /// root.
 pub fn from_url(url: &Url) -> Option<String> {
     url.path_segments()?
-        .rfind(|part| !part.is_empty())
+        .rfind(|segment| !segment.is_empty())
         .and_then(from_segment)
 }
 
 /// Converts a path segment to a file name. It is percent-decoded only if the result is a valid
 /// name, so an encoded `/` never splits it.
-pub(super) fn from_segment(part: &str) -> Option<String> {
-    let decoded = percent_decode_str(part)
+pub(super) fn from_segment(segment: &str) -> Option<String> {
+    let decoded = percent_decode_str(segment)
         .decode_utf8()
         .ok()
-        .filter(|name| is_name(name));
+        .filter(|name| is_file_name(name));
     decoded
         .map(std::borrow::Cow::into_owned)
-        .or_else(|| is_name(part).then(|| part.to_owned()))
+        .or_else(|| is_file_name(segment).then(|| segment.to_owned()))
 }
 
 /// Returns whether a text is a single path component without control characters.
-pub fn is_name(text: &str) -> bool {
-    let mut parts = Path::new(text).components();
-    let is_one = matches!(
-        (parts.next(), parts.next()),
+pub fn is_file_name(text: &str) -> bool {
+    let mut components = Path::new(text).components();
+    let is_one_component = matches!(
+        (components.next(), components.next()),
         (Some(Component::Normal(name)), None) if name == text
     );
-    is_one && !text.contains(char::is_control)
+    is_one_component && !text.contains(char::is_control)
 }
 
 #[cfg(test)]
@@ -79,8 +79,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_part_of_a_url_leaves_its_folder(part in "([a-z./%]|%2[eEfF]|%00|%C3|é){0,12}") {
-            if let Some(name) = from_segment(&part) {
+        fn no_file_name_leaves_its_folder(segment in "([a-z./%]|%2[eEfF]|%00|%C3|é){0,12}") {
+            if let Some(name) = from_segment(&segment) {
                 let path = Path::new("/folder").join(&name);
                 prop_assert_eq!(path.parent(), Some(Path::new("/folder")));
                 prop_assert_eq!(path.file_name().unwrap(), name.as_str());

@@ -218,6 +218,7 @@ pub struct SourceUrl {
     pub(super) model: Option<(Url, Model)>,
     /// The user name from the URL, whose password may be in a netrc file.
     user: Option<String>,
+    /// The `Authorization` header for the URL's credentials, or else for a model hub's token.
     authorization: Option<HeaderValue>,
 }
 
@@ -262,8 +263,8 @@ impl FromStr for SourceUrl {
 
 impl SourceUrl {
     /// Creates the URL of a model or one of its files.
-    fn from_model(model: Model, user: &UserHub) -> Result<Self, String> {
-        let hub: Self = user.url().parse()?;
+    fn from_model(model: Model, user_hub: &UserHub) -> Result<Self, String> {
+        let hub: Self = user_hub.url().parse()?;
         let base = hub.url.as_str();
         let url = match model.file() {
             Some(file) => model.file_url(base, None, file),
@@ -272,7 +273,7 @@ impl SourceUrl {
         let url = url
             .and_then(|url| url.to_string().parse().ok())
             .ok_or("invalid hub URL")?;
-        let token = user.authorization.as_ref();
+        let token = user_hub.authorization.as_ref();
         let mut token = token.and_then(|token| HeaderValue::try_from(token).ok());
         if let Some(token) = &mut token {
             token.set_sensitive(true);
@@ -291,15 +292,15 @@ impl SourceUrl {
         let (Some((_, model)), AgentChoice::At(agent)) = (&self.model, agent) else {
             return Ok(self.clone());
         };
-        let mut user = UserHub::from_environment().map_err(anyhow::Error::msg)?;
-        if let Some(warning) = user.follow_agent(agent).await {
+        let mut user_hub = UserHub::from_environment().map_err(anyhow::Error::msg)?;
+        if let Some(warning) = user_hub.follow_agent(agent).await {
             terminal::print_error(&warning);
         }
-        Self::from_model(model.clone(), &user).map_err(anyhow::Error::msg)
+        Self::from_model(model.clone(), &user_hub).map_err(anyhow::Error::msg)
     }
 
-    /// Returns whether this is a model whose hub URL is `/hf` on an agent, the path under which an
-    /// agent mirrors its hub.
+    /// Returns whether this is a model whose hub URL is `/hf` on `agent` or on loopback. Under that
+    /// path, an agent mirrors its hub.
     pub(super) fn is_endpoint(&self, agent: &AgentChoice) -> bool {
         let agent = match agent {
             AgentChoice::At(address) => Some(address.as_str()),
@@ -338,12 +339,14 @@ impl GetOptions {
         self.digest.into_iter().chain(self.md5).collect()
     }
 
-    /// Returns the headers for the upstream. `caller` is appended to `User-Agent`. A user-supplied
-    /// `Host` is ignored. Dragonfly v1's dfget ignores it too, although v1's documentation gives
-    /// that header as an example.
+    /// Returns the headers for the upstream. `caller` is appended to `User-Agent`, and is empty
+    /// unless `dfget --callsystem` names the program that has started the download.
+    ///
+    /// A user-supplied `Host` is ignored. Dragonfly v1's dfget ignores it too, although v1's
+    /// documentation gives that header as an example.
     ///
     /// # Errors
-    /// Fails if the netrc file cannot be read.
+    /// Fails if the user has asked for a netrc file that cannot be found, read or parsed.
     pub(super) fn headers_for(
         &self,
         source: &SourceUrl,

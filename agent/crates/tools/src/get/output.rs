@@ -1,5 +1,5 @@
-//! The output file. It is written under a temporary name until it is complete and verified, and
-//! kept for resuming if the command ends early.
+//! The output file. It is written under a temporary name until it is complete and verified. That
+//! *partial file* is kept for resuming if the command ends early and the file's version is known.
 //!
 //! `NAME.darter-part` holds the bytes so far, and `NAME.darter-state` their *version*: the
 //! upstream's entity tag or modification date. A separate thread writes and hashes, because disk
@@ -49,7 +49,7 @@ pub(crate) enum OutputError {
         /// The bytes available.
         free: u64,
     },
-    /// The complete file has the wrong hash. It is deleted.
+    /// The complete file does not have the expected hash or length. It is deleted.
     #[error(transparent)]
     Wrong(#[from] ChecksumMismatch),
 }
@@ -128,17 +128,18 @@ pub(super) struct FileSink {
 }
 
 impl FileSink {
-    /// Opens the partial file of `target`, which an earlier invocation for the same `url` may have
-    /// left.
+    /// Opens the partial file of `target`, which an earlier invocation with the same `identity`
+    /// may have left. That is the URL without the query parameters of `--filter`, followed by
+    /// `--identifier`.
     pub(super) fn open(
         target: &OutputPath,
-        url: &str,
+        identity: &str,
         expected: &[ExpectedChecksum],
     ) -> Result<Self, OutputError> {
-        let (part, resume_point) = PartialFile::open(target, url)?;
+        let (partial, resume_point) = PartialFile::open(target, identity)?;
         let (commands, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let verifier = ChecksumVerifier::new(expected.iter().copied());
-        let writer = tokio::task::spawn_blocking(move || write(part, verifier, receiver));
+        let writer = tokio::task::spawn_blocking(move || write(partial, verifier, receiver));
         Ok(Self {
             commands,
             writer,
@@ -200,7 +201,7 @@ impl FileSink {
         self.send(WriteCommand::Write(bytes)).await
     }
 
-    /// Verifies and syncs the file, then renames it to its final name.
+    /// Verifies and syncs the file, then renames it to its final name. Returns its length.
     pub(super) async fn publish(mut self) -> Result<u64, OutputError> {
         self.send(WriteCommand::Publish).await?;
         drop(self.commands);
@@ -231,7 +232,7 @@ fn writer_result(
 
 /// Executes commands until the channel closes.
 fn write(
-    mut part: PartialFile,
+    mut partial: PartialFile,
     mut verifier: ChecksumVerifier,
     mut commands: mpsc::Receiver<WriteCommand>,
 ) -> Result<(), OutputError> {
@@ -239,21 +240,21 @@ fn write(
         match command {
             WriteCommand::Begin(version, length) => {
                 verifier.restart();
-                part.begin(version.as_ref(), length)?;
+                partial.begin(version.as_ref(), length)?;
             }
             WriteCommand::Resume(position) => {
-                part.resume(position)?;
+                partial.resume(position)?;
                 // The bytes of an earlier invocation have not been hashed yet.
                 if !verifier.is_at(position) {
                     verifier.restart();
-                    part.read(position, |bytes| verifier.update(bytes))?;
+                    partial.read(position, |bytes| verifier.update(bytes))?;
                 }
             }
             WriteCommand::Write(bytes) => {
                 verifier.update(&bytes);
-                part.write(&bytes)?;
+                partial.write(&bytes)?;
             }
-            WriteCommand::Publish => return part.publish(&verifier),
+            WriteCommand::Publish => return partial.publish(&verifier),
         }
     }
     Ok(())

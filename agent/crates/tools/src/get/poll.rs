@@ -19,18 +19,19 @@ const PATH: &str = "/api/v1/tasks/";
 /// The polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The timeout, which is short because the agent is local.
+/// The timeout, which is short because the agent is usually on this machine.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Polls the agent's progress URL for one file.
 pub(super) struct ProgressPoller {
+    /// Serves as a plain HTTP client for the agent's admin port. No registry is involved.
     client: RegistryClient,
     path: String,
 }
 
 impl ProgressPoller {
-    /// Reads the URL from a response of the agent at `agent`. Returns `None` if it is missing or
-    /// points to another machine.
+    /// Reads the URL from a response of the agent at `agent`. Returns `None` if it is missing,
+    /// lacks the prefix [`PATH`], or has an address that is neither loopback nor the agent's.
     pub(super) fn from_headers(agent: &str, headers: &HeaderMap) -> Option<Self> {
         let url: Uri = headers.get(FILE_PROGRESS)?.to_str().ok()?.parse().ok()?;
         let address: SocketAddr = url.authority()?.as_str().parse().ok()?;
@@ -82,21 +83,21 @@ mod tests {
 
     #[test]
     fn only_an_agent_on_this_machine_or_at_its_address_is_asked() {
-        let known = |agent: &str, url: &str| {
+        let is_polled = |agent: &str, url: &str| {
             let response = [(FILE_PROGRESS, url.parse().unwrap())]
                 .into_iter()
                 .collect();
             ProgressPoller::from_headers(agent, &response).is_some()
         };
-        assert!(known(
+        assert!(is_polled(
             "127.0.0.1:65001",
             "http://127.0.0.1:15003/api/v1/tasks/sha256:ab"
         ));
-        assert!(known(
+        assert!(is_polled(
             "localhost:65001",
             "http://[::1]:15003/api/v1/tasks/x"
         ));
-        assert!(known(
+        assert!(is_polled(
             "10.0.0.1:65001",
             "http://10.0.0.1:15003/api/v1/tasks/x"
         ));
@@ -106,7 +107,7 @@ mod tests {
             "http://h/api/v1/tasks/x",
             "?",
         ] {
-            assert!(!known("10.0.0.1:65001", url), "{url}");
+            assert!(!is_polled("10.0.0.1:65001", url), "{url}");
         }
         assert!(ProgressPoller::from_headers("127.0.0.1:65001", &HeaderMap::new()).is_none());
     }

@@ -39,19 +39,20 @@ pub(super) struct TransferMeter {
     /// The agent's last answer to a poll (see `poll`), and the time at which it arrived.
     received: Mutex<Option<(ReceivedBytes, Instant)>>,
     /// Set if the file is one of several, whose progress is shown together.
-    batch: Mutex<Option<BatchProgress>>,
+    overall: Mutex<Option<MultiFileProgress>>,
 }
 
 /// The progress of a download of several files, before the current one.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct BatchProgress {
+pub(super) struct MultiFileProgress {
     /// The bytes of the earlier files.
     pub(super) done: u64,
     /// The bytes of all files, or 0 if they are unknown.
     pub(super) total: u64,
 }
 
-/// The agent's report of where a file's bytes came from.
+/// The agent's report of where a file's bytes came from in its latest pull. For a cached file, that
+/// pull may have ended before this command began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 pub(super) struct ReceivedBytes {
     pub(super) from_peers: u64,
@@ -62,7 +63,7 @@ pub(super) struct ReceivedBytes {
 }
 
 impl ReceivedBytes {
-    /// Returns the percentage from peers, or `None` if the file was already cached.
+    /// Returns the percentage from peers, or `None` if the agent reports no received bytes.
     pub(super) fn peer_percent(self) -> Option<u64> {
         let all = self
             .from_peers
@@ -82,10 +83,10 @@ impl TransferMeter {
     }
 
     /// Turns to the next of several files whose progress is shown together.
-    pub(super) fn next_file(&self, batch: BatchProgress) {
+    pub(super) fn next_file(&self, overall: MultiFileProgress) {
         self.done.store(0, Relaxed);
         *lock(&self.received) = None;
-        *lock(&self.batch) = Some(batch);
+        *lock(&self.overall) = Some(overall);
     }
 
     /// Returns the bytes done and the total that the display shows, and a number that changes
@@ -93,8 +94,13 @@ impl TransferMeter {
     fn shown(&self) -> (u64, u64, u32) {
         let done = self.done.load(Relaxed);
         let resets = self.resets.load(Relaxed);
-        match *lock(&self.batch) {
-            Some(batch) => (batch.done.saturating_add(done), batch.total, resets.min(1)),
+        match *lock(&self.overall) {
+            // One bar runs through all files, so only the first reset starts the display anew.
+            Some(overall) => (
+                overall.done.saturating_add(done),
+                overall.total,
+                resets.min(1),
+            ),
             None => (done, self.total.load(Relaxed), resets),
         }
     }
@@ -146,7 +152,11 @@ pub(super) struct ProgressReporter<'a> {
 }
 
 enum MeterDisplay {
-    Bar { bar: ProgressBar, resets: u32 },
+    /// `resets` is the number from [`TransferMeter::shown`] for which the bar was last set up.
+    Bar {
+        bar: ProgressBar,
+        resets: u32,
+    },
     Lines(ProgressLines),
     Silent,
 }
@@ -266,7 +276,7 @@ impl ProgressLines {
         }
     }
 
-    /// Returns a line if one is due.
+    /// Returns a line if one is due. `total` is 0 if the length is unknown.
     fn due(
         &mut self,
         now: Instant,
@@ -333,10 +343,10 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_a_batch_share_one_bar() {
+    fn the_files_of_one_download_share_one_bar() {
         let meter = TransferMeter::default();
         for (before, shown) in [(0, 30), (100, 130)] {
-            meter.next_file(BatchProgress {
+            meter.next_file(MultiFileProgress {
                 done: before,
                 total: 200,
             });

@@ -43,10 +43,10 @@ pub(super) enum FetchRoute<'a> {
     Upstream(&'a DirectClient),
 }
 
-/// The reason that a response did not complete the file. The bytes received so far are kept.
+/// The reason that a response did not complete the file.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AttemptError {
-    /// The response is missing, stalled or too slow. The text is a full message.
+    /// The response is missing, broke off, stalled or was too slow. The text is a full message.
     #[error("{0}")]
     Broken(String),
     /// The response has an error status.
@@ -55,8 +55,8 @@ pub(super) enum AttemptError {
         /// The server's name for messages.
         who: String,
         status: StatusCode,
-        /// Whether the status came from the upstream, directly or through the agent. `dfget
-        /// --verbose` logs the name of this field.
+        /// Whether the upstream was asked directly, or the agent has relayed a refusal that a
+        /// direct request would only repeat. `dfget --verbose` logs the name of this field.
         by_source: bool,
         /// What a model hub says about the error.
         explanation: Option<String>,
@@ -183,8 +183,8 @@ async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     }
 }
 
-/// Returns whether a body is that of a 403 from an older release of the agent, which sends no
-/// `Proxy-Status`.
+/// Returns whether a body is that of a 403 which the agent has generated itself. Older releases of
+/// the agent do not say so in `Proxy-Status`.
 fn is_older_agents_refusal(text: &[u8]) -> bool {
     text.starts_with(b"this proxy does not connect to ")
         || text.starts_with(b"this port serves only models ")

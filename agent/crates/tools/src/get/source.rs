@@ -21,7 +21,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The client for all direct requests of one invocation.
 pub(super) struct DirectClient {
     upstream: Upstream,
-    /// The start of the first of the current series of failed requests.
+    /// Since when all requests have failed in a way that looks like a restart. It is `None` if the
+    /// latest result did not look like one.
     failing_since: Mutex<Option<Instant>>,
 }
 

@@ -19,7 +19,8 @@ use super::progress::TransferMeter;
 use super::request::{AttemptError, FetchRoute};
 use super::source::DirectClient;
 
-/// The most consecutive retries without progress. A busy or restarting upstream gets half a minute.
+/// The most consecutive retries without progress. An upstream that becomes busy or restarts after
+/// the file has begun to arrive gets half a minute.
 const RETRIES_MAX: u32 = 5;
 
 /// The backoff after the first failure. It doubles each time.
@@ -28,8 +29,11 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The window for measuring `--minrate`. Time spent on the disk or rate limits does not count.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 
-/// The reason that a file did not come through the agent. The variants' names appear in the debug
-/// log of `dfget`, the form of this command for scripts that were written for Dragonfly v1.
+/// The reason that a file did not come through the agent. Here it is this command that bypasses the
+/// agent, and not the agent that bypasses its cache.
+///
+/// The variants' names appear in the debug log of `dfget`, the form of this command for scripts
+/// that were written for Dragonfly v1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BypassReason {
     /// The user has chosen to bypass the agent, or has set options that require a direct
@@ -101,8 +105,8 @@ pub(super) enum TransferError {
         bypass: BypassReason,
         cause: AttemptError,
     },
-    /// The agent failed, and `--notbs` (Dragonfly v1's "not back to source") forbids the fallback
-    /// to the upstream.
+    /// The agent failed or is not used, and `--notbs` (Dragonfly v1's "not back to source") forbids
+    /// the fallback to the upstream.
     #[error("{why}, and --notbs forbids falling back to the source")]
     Forbidden { bypass: BypassReason, why: String },
 }
@@ -148,6 +152,7 @@ impl Transfer<'_> {
                             &cause,
                         ));
                         sink = FileSink::open(self.target, &self.identity, expected)?;
+                        // `why` is shown only with `--notbs`, which is not set here.
                         (BypassReason::Wrong, String::new())
                     }
                     Err(error) => return Err(error.into()),
@@ -159,7 +164,7 @@ impl Transfer<'_> {
                     cause @ AttemptError::Status {
                         by_source: true, ..
                     },
-                )) if !self.options.notbs && !is_signed(&self.headers) => {
+                )) if !self.options.notbs && !has_signed_range(&self.headers) => {
                     return Err(TransferError::Upstream { bypass, cause });
                 }
                 Err((bypass, cause)) => {
@@ -168,6 +173,7 @@ impl Transfer<'_> {
                 }
             },
         };
+        // A direct request to an agent's endpoint is no fallback, so `--notbs` allows it.
         if self.options.notbs && bypass != BypassReason::Endpoint {
             return Err(TransferError::Forbidden { bypass, why });
         }
@@ -220,12 +226,12 @@ impl Transfer<'_> {
         let route = FetchRoute::Upstream(self.upstream);
         let mut tries = 0;
         let mut furthest = sink.position();
-        // If the agent began to deliver the file, that counts as a response of the upstream.
-        let mut has_responded = matches!(bypass, BypassReason::Broken | BypassReason::Wrong);
+        // The file has begun to arrive once a response with it has come, even through the agent.
+        let mut has_begun = matches!(bypass, BypassReason::Broken | BypassReason::Wrong);
         loop {
             let cause = match self.request_remainder(route, sink).await {
                 Ok(response) => {
-                    has_responded = true;
+                    has_begun = true;
                     match self.read(route, response, sink).await {
                         Ok(()) => return Ok(()),
                         Err(cause) => cause,
@@ -239,12 +245,12 @@ impl Transfer<'_> {
                 furthest = sink.position();
             }
             tries += 1;
-            // An upstream that has never responded gets only the retries of `DirectClient`.
+            // Before the file begins to arrive, a failure gets only the retries of `DirectClient`.
             let is_fatal = match &cause {
                 AttemptError::Output(_) => true,
                 AttemptError::Changed => false,
-                AttemptError::Status { status, .. } => !is_transient(*status) || !has_responded,
-                _ => !has_responded,
+                AttemptError::Status { status, .. } => !is_transient(*status) || !has_begun,
+                _ => !has_begun,
             };
             if is_fatal || tries > RETRIES_MAX {
                 return Err(cause);
@@ -356,19 +362,21 @@ fn continues(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &F
         return false;
     };
     // A 206 response need not repeat the date (RFC 9110, 15.3.7).
-    let same = match version {
+    let is_same_version = match version {
         FileVersion::Tag(_) | FileVersion::Fixed(_) => version.matches(headers),
         FileVersion::Modified(_) => {
             version.matches(headers) || !headers.contains_key(http::header::LAST_MODIFIED)
         }
     };
-    same && range == (position..total) && sink.length().is_none_or(|length| length == total)
+    is_same_version
+        && range == (position..total)
+        && sink.length().is_none_or(|length| length == total)
 }
 
 /// Returns whether the request has a signature that covers its range, as Azure Storage's
 /// `SharedKey` does. The agent requests other ranges first, for which the signature is not valid. A
 /// refusal that the agent relays therefore says nothing about a direct request.
-fn is_signed(headers: &HeaderMap) -> bool {
+fn has_signed_range(headers: &HeaderMap) -> bool {
     let scheme = headers
         .get(AUTHORIZATION)
         .and_then(|value| value.as_bytes().get(.."SharedKey".len()));
@@ -377,6 +385,7 @@ fn is_signed(headers: &HeaderMap) -> bool {
 
 /// Returns whether a retry may succeed after this status.
 fn is_transient(status: StatusCode) -> bool {
+    // The duration is the pause that the response asks for, which does not affect `is_outage`.
     let error_class = ErrorClass::from_status(status.as_u16(), Duration::ZERO);
     error_class.is_some_and(ErrorClass::is_outage) || status == StatusCode::REQUEST_TIMEOUT
 }

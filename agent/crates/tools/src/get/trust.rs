@@ -76,7 +76,7 @@ pub(super) fn upstream(options: &GetOptions, source: &SourceUrl) -> anyhow::Resu
         RegistryTls::trusting(extra_cas.map_err(anyhow::Error::msg)?.concat())?
     };
     // Direct requests must bypass the agent, even if the environment names it as the proxy.
-    let agent = match &options.agent {
+    let agent_port = match &options.agent {
         AgentChoice::At(address) => address
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse().ok()),
@@ -87,11 +87,14 @@ pub(super) fn upstream(options: &GetOptions, source: &SourceUrl) -> anyhow::Resu
     let (listeners, proxies) = if source.is_endpoint(&options.agent) {
         (Vec::new(), Proxies::none())
     } else {
-        let listeners = vec![(Ipv6Addr::UNSPECIFIED, agent.unwrap_or(AGENT_PORT)).into()];
+        // The unspecified address stands for all addresses of this machine. With `--agent none`, an
+        // agent may still listen at the default port.
+        let listeners = vec![(Ipv6Addr::UNSPECIFIED, agent_port.unwrap_or(AGENT_PORT)).into()];
         let proxies = Proxies::from_environment(&listeners);
         (listeners, proxies)
     };
-    // The user has named this host, so it may have a local address.
+    // `Upstream` refuses loopback and link-local addresses, except those of `local_hosts`. The
+    // URL's host is allowed there, because the user has named it.
     let local_hosts: BTreeSet<_> = source
         .url
         .host_str()

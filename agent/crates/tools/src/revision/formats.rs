@@ -17,7 +17,7 @@ const SAFETENSORS: &str = "safetensors";
 /// The format of llama.cpp. A repository often has one such file for each quantisation.
 const GGUF: &str = "gguf";
 
-/// The extensions of the other formats.
+/// The extensions of weights in formats other than safetensors.
 const OTHER_FORMATS: [&str; 11] = [
     "bin",
     "ckpt",
@@ -58,11 +58,11 @@ pub(super) enum Skipped {
 /// The advice for a revision with several formats, or with none.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FormatAdvice {
-    /// The patterns leave out all weights, which is usually a typo.
+    /// The user's patterns leave out all weights, which is usually a typo.
     NoWeights,
-    /// The patterns match the copies of weights that are also there as safetensors.
+    /// Some weights are copies of the safetensors, and the user can exclude them.
     Exclude {
-        /// The patterns.
+        /// The suggested patterns.
         patterns: Vec<String>,
         /// The bytes that they match.
         bytes: u64,
@@ -89,7 +89,7 @@ impl Revision {
     }
 }
 
-/// Returns whether a file has weights in any format.
+/// Returns whether a file has weights in any format. A file of unknown size does not count.
 pub(super) fn is_weights(path: &str, size: Option<u64>) -> bool {
     let extension = extension(path);
     size >= Some(WEIGHTS_BYTES_MIN)
@@ -135,12 +135,13 @@ fn copies(files: &[&RevisionFile]) -> Option<FormatAdvice> {
             is_copy.then(|| format!("*.{extension}"))
         }
     };
-    // A pattern for an extension is not suggested if it also matches a file that is no copy.
-    let originals = files
+    // A pattern for an extension is not suggested if it also matches a file that is no copy. Each
+    // copy with that extension is then suggested by its path.
+    let non_copies = files
         .iter()
         .filter(|file| pattern_for_copy(&file.path).is_none());
     let unsafe_patterns =
-        BTreeSet::from_iter(originals.map(|file| format!("*.{}", extension(&file.path))));
+        BTreeSet::from_iter(non_copies.map(|file| format!("*.{}", extension(&file.path))));
 
     let mut patterns = BTreeSet::new();
     let mut bytes = 0_u64;

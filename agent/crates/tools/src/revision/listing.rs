@@ -24,8 +24,8 @@ pub const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// The most bytes in all pages of a listing, which are 1 KiB for each of [`FILES_MAX`] files.
 const LISTING_BYTES_MAX: usize = FILES_MAX << 10;
 
-/// The most pages of a listing. The public hub has 1,000 entries on a page, and a mirror may have
-/// as few as 50.
+/// The most pages of a listing. The public hub has 1,000 entries on a page, and another hub may
+/// have as few as 50.
 const PAGES_MAX: usize = 4000;
 
 /// A description with up to this many files counts as complete. The public hub cuts only much
@@ -86,7 +86,7 @@ struct ListedEntry {
     lfs: Option<LfsObject>,
 }
 
-/// A large file in Git LFS. Some hubs send its SHA-256 under both names.
+/// A large file in Git LFS. Its SHA-256 may be in either field, and some hubs send both.
 #[derive(Deserialize)]
 struct LfsObject {
     oid: Option<String>,
@@ -123,10 +123,10 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         patterns: &FilePatterns,
     ) -> Result<Revision, Api::Error> {
         let model = self.model;
-        let name = commit.as_deref().unwrap_or(model.revision());
-        let mut entries = match self.list_path(name).await? {
+        let commit_or_ref = commit.as_deref().unwrap_or(model.revision());
+        let mut entries = match self.list_path(commit_or_ref).await? {
             Listing::Files(entries) => entries,
-            // Some mirrors have no paged listing.
+            // Some hubs have no paged listing.
             Listing::Unavailable(error) => {
                 self.described_files(commit.as_deref()).await.ok_or(error)?
             }
@@ -155,7 +155,9 @@ impl<Api: HubApi> HubRepository<'_, Api> {
             }
             .into());
         }
-        let files = entries.into_iter().map(|entry| self.file(name, entry));
+        let files = entries
+            .into_iter()
+            .map(|entry| self.file(commit_or_ref, entry));
         let files = files.collect::<Result<_, _>>()?;
         Ok(Revision {
             skipped,
@@ -206,6 +208,8 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         let mut bytes = 0;
         for page in 0..PAGES_MAX {
             let (entries, response) = match self.read_page(&url).await {
+                // The hub may lack the paged listing altogether, so the caller can try the
+                // description instead.
                 Err(error) if page == 0 && !Api::is_outage(&error) => {
                     return Ok(Listing::Unavailable(error));
                 }
@@ -232,7 +236,8 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     }
 
     /// Returns the files in the description of the model's branch or tag, if that is still at
-    /// `commit` and certainly has all files.
+    /// `commit` and certainly has all files. A description that names no commit is taken to be at
+    /// `commit`.
     async fn described_files(&self, commit: Option<&str>) -> Option<Vec<ListedEntry>> {
         let url = self
             .model
@@ -278,7 +283,8 @@ fn parse<T: DeserializeOwned>(url: &Uri, response: &ApiResponse) -> Result<T, Re
 }
 
 /// Returns the URL of the page after `url`, if there is one. Of a link to another server, only the
-/// query is used. A mirror's link may name the hub behind it, which must not get the credentials.
+/// query is used. A hub that proxies another one may link to that other hub, which must not get the
+/// credentials.
 ///
 /// # Errors
 /// Fails if there is a further page, but its link cannot be used.

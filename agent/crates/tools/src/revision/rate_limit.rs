@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-/// How often in a row one request waits. Other clients with the same token may use up each window.
+/// The most times that one request waits. One wait may not be enough, because other clients with
+/// the same token can use up the next window too.
 const WAITS_MAX: u32 = 3;
 
 /// The hub rounds the time of the reset to seconds, so a request at that time may be too early.

@@ -23,7 +23,7 @@ pub(super) enum ExistingFile {
     /// A regular file of this user, with no other hard link.
     Own(File),
     /// Anything else, which must not be written or trusted.
-    Foreign,
+    Untrusted,
 }
 
 /// Opens a path with the given `access` if it is the user's own file.
@@ -33,7 +33,7 @@ pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingF
         Err(Errno::NOENT) => return Ok(ExistingFile::Nothing),
         // A symlink, an inaccessible file, a directory or a socket.
         Err(Errno::LOOP | Errno::ACCESS | Errno::PERM | Errno::ISDIR | Errno::NXIO) => {
-            return Ok(ExistingFile::Foreign);
+            return Ok(ExistingFile::Untrusted);
         }
         Err(errno) => return Err(errno.into()),
     };
@@ -43,7 +43,7 @@ pub(super) fn open_existing(path: &Path, access: OFlags) -> io::Result<ExistingF
     Ok(if own {
         ExistingFile::Own(file)
     } else {
-        ExistingFile::Foreign
+        ExistingFile::Untrusted
     })
 }
 

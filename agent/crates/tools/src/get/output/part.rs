@@ -63,10 +63,9 @@ pub(super) struct PartialFile {
     /// The name while the file is incomplete.
     path: PathBuf,
     /// The path of the file with its [`ResumeState`].
-    state: PathBuf,
+    state_path: PathBuf,
     file: File,
-    /// The hash of the URL.
-    url: String,
+    url_hash: String,
     /// Whether to keep the files on drop, because they are resumable or already renamed.
     keep_on_drop: bool,
 }
@@ -74,26 +73,27 @@ pub(super) struct PartialFile {
 impl PartialFile {
     /// Locks the first free partial file of `target`, and returns what it already has of `url`.
     pub(super) fn open(target: &OutputPath, url: &str) -> Result<(Self, ResumePoint), OutputError> {
-        let url = blake3::hash(url.as_bytes()).to_hex().to_string();
+        let url_hash = blake3::hash(url.as_bytes()).to_hex().to_string();
         for slot in 1..=SLOTS_MAX {
             let path = sibling_path(target.path(), slot, "part");
-            let state = sibling_path(target.path(), slot, "state");
-            let known = own::open_existing(&state, OFlags::RDONLY)
-                .map_err(|source| OutputError::write(&state, source))?;
-            if matches!(known, ExistingFile::Foreign) {
+            let state_path = sibling_path(target.path(), slot, "state");
+            let existing_state = own::open_existing(&state_path, OFlags::RDONLY)
+                .map_err(|source| OutputError::write(&state_path, source))?;
+            if matches!(existing_state, ExistingFile::Untrusted) {
                 continue;
             }
             if let Some(file) = lock(&path).map_err(|source| OutputError::write(&path, source))? {
-                let resume_point = read_resume_point(&file, &state, &url).unwrap_or_default();
+                let resume_point =
+                    read_resume_point(&file, &state_path, &url_hash).unwrap_or_default();
                 // Keep an earlier invocation's data until a response arrives.
-                let keep_on_drop = file.metadata().is_ok_and(|part| part.len() > 0);
+                let keep_on_drop = file.metadata().is_ok_and(|metadata| metadata.len() > 0);
                 return Ok((
                     Self {
                         target: target.path().to_owned(),
                         path,
-                        state,
+                        state_path,
                         file,
-                        url,
+                        url_hash,
                         keep_on_drop,
                     },
                     resume_point,
@@ -129,14 +129,15 @@ impl PartialFile {
         };
         let state = ResumeState {
             format: STATE_FORMAT,
-            url: self.url.clone(),
+            url: self.url_hash.clone(),
             version: version.to_owned(),
             length,
             boot: boot(),
         };
         let text = serde_json::to_vec(&state).map_err(|error| self.write_error(error.into()))?;
-        let written = own::create_new(&self.state).and_then(|mut state| state.write_all(&text));
-        written.map_err(|source| OutputError::write(&self.state, source))?;
+        let written =
+            own::create_new(&self.state_path).and_then(|mut state| state.write_all(&text));
+        written.map_err(|source| OutputError::write(&self.state_path, source))?;
         self.keep_on_drop = true;
         Ok(())
     }
@@ -163,12 +164,12 @@ impl PartialFile {
             let mut buffer = vec![0; READ_BYTES];
             let mut remaining = position;
             while remaining > 0 {
-                let part = buffer
+                let length = buffer
                     .len()
                     .min(usize::try_from(remaining).unwrap_or(usize::MAX));
-                self.file.read_exact(&mut buffer[..part])?;
-                each(&buffer[..part]);
-                remaining -= part as u64;
+                self.file.read_exact(&mut buffer[..length])?;
+                each(&buffer[..length]);
+                remaining -= length as u64;
             }
             Ok(())
         };
@@ -208,7 +209,7 @@ impl PartialFile {
                 "the partial file was replaced by another process",
             ));
         }
-        let _ = fs::remove_file(&self.state);
+        let _ = fs::remove_file(&self.state_path);
         Ok(())
     }
 
@@ -283,7 +284,7 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
     loop {
         let file = match own::open_existing(path, OFlags::RDWR)? {
             ExistingFile::Own(file) => file,
-            ExistingFile::Foreign => return Ok(None),
+            ExistingFile::Untrusted => return Ok(None),
             ExistingFile::Nothing => match own::create_new(path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 made => made?,
@@ -296,7 +297,7 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
             // invocations.
             Err(TryLockError::Error(_)) => return Ok(Some(file)),
         }
-        // The previous holder may have renamed or deleted it in the meantime.
+        // The invocation that had the lock before may have renamed or deleted the file meanwhile.
         if is_same_file(&file, path)? {
             return Ok(Some(file));
         }
@@ -305,13 +306,14 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
 
 /// Returns whether `path` still refers to `file`.
 fn is_same_file(file: &File, path: &Path) -> io::Result<bool> {
-    let own = file.metadata()?;
+    let opened = file.metadata()?;
     Ok(fs::symlink_metadata(path)
-        .is_ok_and(|there| (there.dev(), there.ino()) == (own.dev(), own.ino())))
+        .is_ok_and(|at_path| (at_path.dev(), at_path.ino()) == (opened.dev(), opened.ino())))
 }
 
-/// Returns what a partial file has, if the state at `path` shows that it can be resumed for `url`.
-fn read_resume_point(file: &File, path: &Path, url: &str) -> Option<ResumePoint> {
+/// Returns what a partial file has, if the state at `path` shows that it can be resumed for the
+/// URL with this hash.
+fn read_resume_point(file: &File, path: &Path, url_hash: &str) -> Option<ResumePoint> {
     let mut text = Vec::new();
     let ExistingFile::Own(state) = own::open_existing(path, OFlags::RDONLY).ok()? else {
         return None;
@@ -327,7 +329,7 @@ fn read_resume_point(file: &File, path: &Path, url: &str) -> Option<ResumePoint>
     let bytes = file.metadata().ok()?.len();
     let is_same_boot = !state.boot.is_empty() && state.boot == boot();
     let has_valid_length = bytes > 0 && state.length.is_none_or(|length| bytes <= length);
-    if state.url != url || !is_same_boot || !has_valid_length {
+    if state.url != url_hash || !is_same_boot || !has_valid_length {
         return None;
     }
     let value = HeaderValue::try_from(state.version).ok()?;
@@ -371,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invocation_that_lost_its_name_leaves_the_next_one_resumable() {
+    fn an_invocation_whose_partial_file_was_replaced_leaves_the_new_one_resumable() {
         let folder = tempfile::tempdir().unwrap();
         let target = OutputPath::new(&folder.path().join("f")).unwrap();
         let version = FileVersion::Tag(HeaderValue::from_static("\"1\""));
@@ -384,8 +386,8 @@ mod tests {
 
         assert!(first.begin(Some(&version), Some(9)).is_err());
         assert!(first.publish(&ChecksumVerifier::new([])).is_err());
-        let (_, held) = PartialFile::open(&target, "second").unwrap();
-        assert_eq!(held.bytes, 3);
+        let (_, resume_point) = PartialFile::open(&target, "second").unwrap();
+        assert_eq!(resume_point.bytes, 3);
     }
 
     #[test]
