@@ -14,7 +14,7 @@ use darter_common::lock::lock;
 use memmap2::{Advice, MmapMut, MmapOptions};
 
 /// The size of one disk read. It makes system call overhead negligible, while a thousand readers
-/// still fit in memory. The sizes of buffers are multiples of it.
+/// still fit in memory. The sizes of mapped buffers are multiples of it.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Limit on the total size of the idle buffers. Beyond it, the oldest are unmapped.
@@ -73,7 +73,7 @@ impl BufferPool {
         Bytes::from_owner(buffer)
     }
 
-    /// Returns the size of the buffers that are in use.
+    /// Returns the total size of the mapped buffers that are in use.
     pub(super) fn in_use_bytes(&self) -> u64 {
         lock(&self.state).in_use_bytes as u64
     }
@@ -93,7 +93,8 @@ impl BufferPool {
 }
 
 impl PoolState {
-    /// Returns the oldest idle buffers beyond `bytes_max`. Drop them outside the lock.
+    /// Removes and returns the oldest idle buffers, until at most `bytes_max` are idle. Drop them
+    /// outside the lock.
     fn trim(&mut self, bytes_max: usize) -> Vec<MmapMut> {
         let mut surplus = Vec::new();
         while self.idle_bytes > bytes_max
@@ -176,14 +177,14 @@ impl Drop for Buffer {
 mod tests {
     use super::*;
 
-    /// Returns the chunks that are in use and idle.
+    /// Returns the size of the buffers in use and of the idle ones, in units of `CHUNK_BYTES`.
     fn chunks(pool: &BufferPool) -> [usize; 2] {
         let state = lock(&pool.state);
         [state.in_use_bytes, state.idle_bytes].map(|bytes| bytes / CHUNK_BYTES)
     }
 
     #[test]
-    fn a_buffer_is_reused_after_its_last_reader() {
+    fn a_buffer_is_reused_once_its_last_slice_is_dropped() {
         let pool = Arc::new(BufferPool::default());
         let first = pool.join(&[vec![1; CHUNK_BYTES], vec![2; 5]]);
         let part = first.slice(CHUNK_BYTES - 1..CHUNK_BYTES + 1);

@@ -18,7 +18,7 @@ const CHECK_TTL: Duration = Duration::from_secs(60);
 const CLOCK_TICK: Duration = Duration::from_millis(20);
 
 /// How long another program's write may still be running after it has set the modification time.
-const FOREIGN_WRITE_TIME: Duration = Duration::from_secs(1);
+const OTHER_PROGRAM_WRITE_TIME: Duration = Duration::from_secs(1);
 
 /// An inode and its modification time, which identify one version of one file.
 type FileStamp = (u64, SystemTime);
@@ -29,7 +29,8 @@ pub(super) struct CheckedPieces {
     pieces: Bitmap,
     /// Only checks that began at or after this time count.
     since: Instant,
-    /// The version of the file for which the checks are valid.
+    /// The version of the file for which the checks are valid. It is `None` if the file's metadata
+    /// could not be read, which counts as a change.
     version: Option<FileStamp>,
     /// The number of this agent's own changes of the file that are in progress.
     own_changes: usize,
@@ -98,13 +99,13 @@ impl CheckedPieces {
         if self.own_changes > 0 {
             return;
         }
-        let now = stamp(file);
-        if now.is_none() || now != self.version {
+        let current = stamp(file);
+        if current.is_none() || current != self.version {
             self.clear();
             // The other program may still be writing, so checks in the near future do not count
             // either.
-            self.since += FOREIGN_WRITE_TIME;
-            self.version = now;
+            self.since += OTHER_PROGRAM_WRITE_TIME;
+            self.version = current;
         }
     }
 
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_during_a_foreign_write_is_not_remembered() {
+    fn a_check_during_another_programs_write_is_not_remembered() {
         let file = tempfile::tempfile().unwrap();
         let piece = PieceIndex(0);
         let mut checked = CheckedPieces::empty(1, &file);
@@ -157,9 +158,9 @@ mod tests {
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         let changed_at = Instant::now();
         assert!(!checked.contains(&file, piece));
-        checked.insert(piece, changed_at + FOREIGN_WRITE_TIME / 2);
+        checked.insert(piece, changed_at + OTHER_PROGRAM_WRITE_TIME / 2);
         assert!(!checked.contains(&file, piece));
-        checked.insert(piece, Instant::now() + FOREIGN_WRITE_TIME);
+        checked.insert(piece, Instant::now() + OTHER_PROGRAM_WRITE_TIME);
         assert!(checked.contains(&file, piece));
     }
 }

@@ -35,8 +35,9 @@ pub struct StoreSettings {
     pub max_size: DiskSpace,
     /// The space to leave free on the file system.
     pub min_free: DiskSpace,
-    /// The relay allowance: bytes that may be stored regardless of `min_free`, so that the node can
-    /// pass blobs on to its peers during a rollout.
+    /// The base size of the *relay allowance*: bytes that may be stored regardless of `min_free`,
+    /// so that the node can pass blobs on to its peers during a rollout. The free space may raise
+    /// or lower it (see `evict`). 0 disables it.
     pub relay_bytes: u64,
     /// How long an unused blob is kept.
     pub idle: Duration,
@@ -86,12 +87,13 @@ pub struct Store {
     /// verified and signed) first. See [`Store::request_import`].
     pub(crate) import_requests: broadcast::Sender<TaskId>,
     /// The runtime's files that do not match their digests, with the times of their last change.
+    /// Such a file is not imported on request until it changes.
     pub(crate) mismatched: Mutex<BTreeMap<TaskId, SystemTime>>,
     /// The reason the cache is unwritable.
     pub(crate) fault: Mutex<Option<String>>,
     /// Whether the warning that other data has filled the disk was logged.
     pub(crate) disk_pressure_logged: AtomicBool,
-    /// The free bytes on the file system after the last sweep.
+    /// The free bytes on the file system after the last sweep, or `u64::MAX` before the first.
     pub(crate) free_after_sweep: AtomicU64,
     /// An upper bound on the bytes of all blobs in the cache, or `u64::MAX` if none is known. While
     /// it is within the limits, a new blob needs no scan of the index. It changes only under
@@ -115,6 +117,7 @@ pub(crate) struct StoreContext {
     pub(crate) buffers: Arc<BufferPool>,
     /// Limits the concurrent blocking reads.
     pub(crate) reads: tokio::sync::Semaphore,
+    /// The bytes in the write buffer.
     pub(crate) buffer_usage: BufferUsage,
     /// Detects a slow or hanging disk.
     pub(crate) disk_latency: DiskLatency,
@@ -132,17 +135,22 @@ pub(crate) struct StoreContext {
     /// the write buffer. They will need it again when they are written. The store does not count it
     /// as free.
     pub(crate) released_bytes: AtomicU64,
+    /// The disk space of deleted files that are still open.
     pub(crate) closing_space: ClosingSpace,
     /// The number of blobs that were not kept because the disk was too slow.
     pub(crate) not_kept: AtomicU64,
+    /// Says which new blobs may be dropped instead of written. While it is unset, no blob counts as
+    /// redundant.
     pub(crate) redundancy_rule: OnceLock<RedundancyRule>,
     /// Held while a `writeback` job writes and syncs its blob, so that only one does so at a time.
     pub(crate) publish_lock: tokio::sync::Mutex<()>,
-    /// All jobs that run on blocking threads or are waiting to.
+    /// The work that [`Store::close`] waits for: jobs on blocking threads, and the `writeback`
+    /// jobs.
     pub(crate) jobs: TaskTracker,
     /// Makes long jobs end after their current piece.
     pub(crate) stopping: AtomicBool,
-    /// The time at which the store began to close.
+    /// When [`Store::close`] was first called. A few seconds later, `writeback` starts no more
+    /// syncs.
     pub(crate) closing_since: OnceLock<Instant>,
     /// The *disk lock*, which is held to create, move or remove files. Lock it before the index if
     /// both are needed.

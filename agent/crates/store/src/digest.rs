@@ -53,7 +53,8 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
         else {
             return;
         };
-        // All pieces are hashed, so the digest can be compared.
+        // All pieces are hashed, so the digest can be compared. A task without a digest always
+        // matches. The result is not settled if a piece was dropped meanwhile, or is dropped here.
         let Some(piece) = piece else {
             let is_settled = if hasher.matches(blob.task().digest()) {
                 publish::complete(blob, files, generation)
@@ -83,8 +84,9 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     }
 }
 
-/// Advances `hasher` over a piece, and records the piece's *midstates*, which are the states of the
-/// blob's SHA-256 within that piece. Fails if the piece is corrupt on disk.
+/// Advances `hasher` over a piece, and records the piece's *midstates* if the hasher computes them.
+/// Those are the states of the blob's SHA-256 within that piece. Fails if the piece is corrupt on
+/// disk.
 fn hash_piece(
     blob: &Blob,
     files: &BlobFiles,
@@ -93,6 +95,7 @@ fn hash_piece(
     hasher: &mut BlobHasher,
 ) -> Result<(), CorruptPiece> {
     let cached = blob.cached_piece(piece);
+    // For a piece in memory, the journal is not read, so that the disk is not waited for.
     let known_midstates = || match &cached {
         Some(cached) => files.unsaved_midstates(piece, &cached.proof().digest),
         None => files.midstates(piece),
@@ -112,7 +115,8 @@ fn hash_piece(
     }
     let verified = match cached {
         Some(cached) => cached,
-        // Peers rely on the midstates, so those must come from freshly verified bytes.
+        // This hasher will compute midstates. Peers rely on those, so they must come from freshly
+        // verified bytes.
         None if hasher.has_midstates() => read_and_verify_piece(files, piece)?,
         None => read_piece(files, piece)?,
     };

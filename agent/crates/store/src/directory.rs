@@ -6,7 +6,7 @@
 //! blobs/<algorithm>/<2 hex>/<hex>      bytes that match their digest
 //! blobs/<algorithm>/<2 hex>/<hex>.pieces
 //! borrowed/<algorithm>/<hex>.pieces    journal of a blob that a container runtime keeps
-//! borrowed/<algorithm>/<hex>           "<offset> <path>", if another file has its bytes instead
+//! borrowed/<algorithm>/<hex>           "<offset> <path>", if a held file has its bytes instead
 //! ```
 //!
 //! A blob's *journal* lists its stored pieces, each with its proof. File names are derived only
@@ -73,7 +73,7 @@ pub(super) const UNREADABLE_JOURNAL: &str = "journal.unreadable";
 /// The subdirectory that holds a blob's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CacheArea {
-    /// Incomplete, or not yet verified.
+    /// Incomplete, not yet verified, or verified but not yet synced.
     Partial,
     /// Complete, verified against the digest and synced. Such a blob is called *published*.
     Blobs,
@@ -143,8 +143,8 @@ impl CacheDirectory {
         &self.path
     }
 
-    /// Opens the directory that is now at the path, and creates any missing parts. On error, the
-    /// previously open directory stays open.
+    /// Opens the directory that is now at the path, and creates it and its subdirectories if they
+    /// are missing. On error, the previously open directory stays open.
     pub(super) fn open(&self) -> Result<(), StoreError> {
         let path = &self.path;
         DirBuilder::new()
@@ -172,7 +172,7 @@ impl CacheDirectory {
         Ok(())
     }
 
-    /// Returns to the unopened state.
+    /// Returns to the unopened state, which releases the lock on the directory.
     pub(super) fn close(&self) {
         *lock(&self.root) = None;
     }
@@ -289,7 +289,8 @@ impl CacheDirectory {
         create(&self.dir(CacheArea::External, digest, None)?, &digest.hex())?.write_all_at(&text, 0)
     }
 
-    /// Returns in which held file an external blob's bytes are, or `None` for a runtime blob.
+    /// Returns in which held file an external blob's bytes are, or `None` for a runtime blob. A
+    /// location that cannot be parsed gives `None` too.
     pub(super) fn held_file_location(&self, digest: &Digest) -> io::Result<Option<FileLocation>> {
         let dir = self.dir(CacheArea::External, digest, None)?;
         let flags = OFlags::RDONLY | FILE_FLAGS;
@@ -317,7 +318,8 @@ impl CacheDirectory {
         }
     }
 
-    /// Returns whether a blob's files still exist. Other disk errors count as `true`.
+    /// Returns whether a blob's files still exist. Any error other than a missing file gives
+    /// `true`.
     pub(super) fn has(&self, area: CacheArea, digest: &Digest) -> bool {
         let [bytes, journal] = file_names(area, digest);
         let result = self.dir(area, digest, None).and_then(|dir| {
@@ -376,7 +378,7 @@ impl CacheDirectory {
         create(&dir, &journal)
     }
 
-    /// Removes a blob's files and returns their directory.
+    /// Removes a blob's files and returns their directory, which is created if it is missing.
     fn clear_files(&self, area: CacheArea, digest: &Digest) -> io::Result<OwnedFd> {
         self.remove(area, digest)?;
         self.dir(area, digest, Some(&mut Vec::new()))
@@ -411,9 +413,9 @@ impl CacheDirectory {
         )?)
     }
 
-    /// Moves those of a blob's files that are at `from`. Calling it again completes a move that a
-    /// crash interrupted. The move is durable once the returned directories are synced. That may
-    /// take seconds, so the caller does it without holding a lock.
+    /// Moves those of a blob's files that are at `from` to `to`. Calling it again completes a move
+    /// that a crash interrupted. The move is durable once the returned directories are synced. That
+    /// may take seconds, so the caller does it without holding a lock.
     pub(super) fn relocate(
         &self,
         from: CacheArea,
@@ -495,7 +497,7 @@ fn open_or_create_dir(parent: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, St
 }
 
 /// Checks a directory like [`require_private_dir`], but accepts a missing one.
-pub(super) fn check(path: &Path) -> Result<(), StoreError> {
+pub(super) fn require_private_or_missing(path: &Path) -> Result<(), StoreError> {
     match rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty()) {
         Err(Errno::NOENT) => Ok(()),
         opened => require_private_dir(opened, path).map(drop),

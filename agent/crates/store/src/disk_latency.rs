@@ -154,16 +154,17 @@ impl DiskLatency {
         }
     }
 
-    /// Returns the time until the oldest operation is overdue.
+    /// Returns the time until the oldest operation is overdue. Without an operation, that is the
+    /// time which a new one would get.
     fn time_until_overdue(&self) -> Duration {
         let mut operations = lock(&self.operations);
         let now = clock::now();
-        let Some((deadline, has_grace)) = operations.values_mut().next() else {
+        let Some((deadline, is_extended)) = operations.values_mut().next() else {
             return HANG_TIME;
         };
-        if now >= *deadline && !*has_grace {
+        if now >= *deadline && !*is_extended {
             *deadline = now + GRACE;
-            *has_grace = true;
+            *is_extended = true;
         }
         deadline.saturating_duration_since(now)
     }
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_behind_while_it_takes_most_of_the_time() {
+    fn a_disk_is_behind_while_writes_wait_most_of_the_time() {
         for (mib, write_millis, gap_millis, is_behind) in [
             (0, 1, 4, false),
             (0, 100, 100, false),

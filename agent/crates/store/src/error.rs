@@ -31,8 +31,8 @@ pub enum StoreError {
         /// The limit that was reached, and the remedy.
         reason: String,
     },
-    /// The disk failed to write, create or rename a file. The affected piece or blob is not stored,
-    /// and everything else stays. Stream without the cache. A retry may succeed.
+    /// The disk failed to write, create or rename a file, or it hangs. The affected piece or blob
+    /// is not stored, and everything else stays. Stream without the cache. A retry may succeed.
     #[error(
         "the cache {path:?} cannot be written: {operation}: {error}{}",
         advice(error)
@@ -84,10 +84,11 @@ pub enum StoreError {
     /// changed. The reader's bytes are unusable, so start again from the beginning.
     #[error("a stored piece differs from the bytes already streamed")]
     Differs,
-    /// Every piece matched its proof, but the blob does not match its digest. A member that has
-    /// signed one of the proofs is at fault. The blob is not served. Discard it and fetch it again.
-    /// A container runtime's file with the wrong bytes gives this error too. So does a *forged*
-    /// piece, for which a member has vouched although it does not match its proof (see `publish`).
+    /// Every piece matched its proof, but the blob does not match its digest. The upstream, or a
+    /// member that has signed one of the proofs, is at fault. The blob is not served. Discard it
+    /// and fetch it again. A container runtime's file with the wrong bytes gives this error too. So
+    /// does a *forged* piece, for which a member has vouched although it does not match its proof
+    /// (see `publish`).
     #[error("the blob does not match its digest")]
     Poisoned,
     /// The blob was discarded, or its files were deleted externally. Create it again.
@@ -104,7 +105,7 @@ pub enum StoreError {
         /// The stored piece layout.
         held: Geometry,
     },
-    /// The agent is shutting down. The state is unknown.
+    /// The agent is shutting down. The operation may or may not have taken effect.
     #[error("the store is stopping")]
     Stopped,
 }

@@ -1,10 +1,10 @@
 //! Chooses the blobs to evict: least recently used first, and never one that is in use.
 //!
-//! The cache never exceeds its size. It also leaves `min_free` bytes of the disk to other programs,
-//! with one exception, the *relay allowance*: a small amount of space in which a node with a full
-//! disk briefly stores blobs, to pass them on to its peers. The node then takes part in the swarm
-//! like any other node. The exception does little harm, because a blob that a client pulls will use
-//! space on this disk anyway, once the runtime writes it.
+//! The cache admits no blob that would exceed its size limit. It also leaves `min_free` bytes of
+//! the disk to other programs, with one exception, the *relay allowance*: a small amount of space
+//! in which a node with a full disk briefly stores blobs, to pass them on to its peers. The node
+//! then takes part in the swarm like any other node. The exception does little harm, because a blob
+//! that a client pulls will use space on this disk anyway, once the runtime writes it.
 //!
 //! This module only decides. [`Store`](crate::context::Store) removes the files.
 
@@ -60,14 +60,14 @@ pub(super) const KUBELET_THRESHOLD: DiskSpace = DiskSpace::Percent(15);
 /// threshold divided by this number.
 const THRESHOLD_MARGIN_DIVISOR: u64 = 30;
 
-/// The most blobs that a *sweep*, the store's periodic clean-up, leaves in the cache. Each takes
-/// memory and inodes, however small it is.
+/// The most blobs that a *sweep*, the store's periodic clean-up, leaves in the cache, unless more
+/// are pinned or in use. Each takes memory and inodes, however small it is.
 pub(super) const BLOBS_MAX: usize = 1 << 17;
 
 /// The cache limits, resolved for the current disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CacheLimits {
-    /// Bytes that may be stored for peers even when the disk is too full.
+    /// The base size of the relay allowance (see `relay_allowance`). 0 disables the allowance.
     pub(super) relay_bytes: u64,
     /// The total size of all blobs.
     pub(super) max_bytes: u64,
@@ -85,6 +85,8 @@ pub(super) struct CacheLimits {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EvictionCandidate {
     pub(super) task: TaskId,
+    /// The space that the blob takes in the cache. It is 0 if the blob is worthless, or if its
+    /// bytes are outside the cache.
     pub(super) bytes: u64,
     pub(super) idle: Duration,
     /// Whether the blob is in use.
@@ -143,8 +145,8 @@ pub(super) fn select_for_space(
     (excess_bytes <= evictable).then(|| select_lru(candidates, excess_bytes))
 }
 
-/// Returns the blobs to evict so that `bytes` become free. Returns none if all evictable blobs
-/// together are too small.
+/// Returns the blobs to evict so that `bytes` become free. Returns an empty list if all evictable
+/// blobs together are too small.
 pub(super) fn select_to_free(bytes: u64, mut candidates: Vec<EvictionCandidate>) -> Vec<TaskId> {
     candidates.retain(|blob| !blob.in_use && !blob.pinned);
     if size_total(&candidates) >= bytes {
@@ -154,8 +156,9 @@ pub(super) fn select_to_free(bytes: u64, mut candidates: Vec<EvictionCandidate>)
     }
 }
 
-/// Returns the blobs for a periodic sweep to evict: those idle for too long, then as much of the
-/// excess over the limits as possible.
+/// Returns the blobs for a periodic sweep to evict: the worthless ones, those idle for too long,
+/// and the oldest beyond `max_blobs`. Further blobs follow, to free as much of the excess over the
+/// limits on space as possible.
 pub(super) fn select_for_sweep(
     mut remaining_blobs: Vec<EvictionCandidate>,
     limits: &CacheLimits,
@@ -187,9 +190,9 @@ pub(super) fn select_for_sweep(
         .filter(|blob| !blob.pinned)
         .map(|blob| blob.bytes)
         .sum();
-    let mut others = without_relayed(remaining_blobs, limits, free_bytes);
-    let pinned = others.extract_if(.., |blob| blob.pinned).collect();
-    evicted.extend(select_lru(others, excess_bytes));
+    let mut non_relayed = without_relayed(remaining_blobs, limits, free_bytes);
+    let pinned = non_relayed.extract_if(.., |blob| blob.pinned).collect();
+    evicted.extend(select_lru(non_relayed, excess_bytes));
     evicted.extend(select_lru(pinned, excess_bytes.saturating_sub(unpinned)));
     evicted
 }
@@ -204,11 +207,11 @@ fn without_relayed(
     let mut allowance = relay_allowance(limits, &candidates, free_bytes);
     candidates.sort_by_key(|blob| blob.idle);
     candidates.retain(|blob| {
-        let stays = blob.idle < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance;
-        if stays {
+        let is_relayed = blob.idle < RELAY_IDLE_TIMEOUT && blob.bytes <= allowance;
+        if is_relayed {
             allowance -= blob.bytes;
         }
-        !stays
+        !is_relayed
     });
     candidates
 }
@@ -251,8 +254,8 @@ pub(super) fn excess(
     let over_size = cached_bytes
         .saturating_add(needed_bytes)
         .saturating_sub(limits.max_bytes);
-    // The blob's client may store its own copy on the same disk, so at least that much must stay
-    // free.
+    // The blob's client may store its own copy on the same disk, so at least the blob's size must
+    // stay free.
     let over_free = limits
         .min_free_bytes
         .max(needed_bytes)
@@ -261,7 +264,8 @@ pub(super) fn excess(
     over_size.max(over_free)
 }
 
-/// Returns the least recently used blobs that together free `excess_bytes`, or all unused ones.
+/// Returns the least recently used blobs that together free `excess_bytes`, or all unused ones if
+/// those free less.
 fn select_lru(candidates: Vec<EvictionCandidate>, mut excess_bytes: u64) -> Vec<TaskId> {
     if excess_bytes == 0 {
         return Vec::new();
@@ -417,7 +421,7 @@ mod tests {
             // A quarter of the space that would be free without the cache.
             (5, 20, Some(vec![1])),
             (6, 20, None),
-            // A tenth if that is more, capped at the size of the cache.
+            // A tenth of that space if it exceeds `relay_bytes`, capped at the size of the cache.
             (20, 560, Some(vec![])),
             (21, 560, Some(vec![1])),
             (60, 4000, Some(vec![])),
@@ -457,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn closing_files_make_room_but_take_no_disk_below_min_free() {
+    fn the_space_of_closing_files_counts_only_if_the_blob_fits_above_min_free() {
         for (min_free_bytes, free, closing, fits) in [
             (10, 199, 0, false),
             (10, 199, 1, true),
@@ -478,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn the_relay_stays_within_the_size_of_the_cache() {
+    fn the_relay_allowance_stays_within_the_size_of_the_cache() {
         let limits = CacheLimits {
             relay_bytes: 1000,
             ..LIMITS

@@ -4,8 +4,9 @@
 //! to be wrong, these records show whom to blame.
 //!
 //! A voucher may also cover a piece's midstates, which are the states of the blob's SHA-256 within
-//! that piece. The piece is then checked against those, and its BLAKE3 digest is not computed. Such
-//! a piece is *unconfirmed* until this node has compared it with the digest in its proof.
+//! that piece. The piece is then checked against those, and its BLAKE3 digest, which is what a
+//! proof signs, is not computed. Such a piece is *unconfirmed* until this node has compared it with
+//! the digest in its proof.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +20,11 @@ pub struct Statement {
     pub piece: PieceIndex,
     /// Its proof.
     pub proof: PieceProof,
-    /// The member that has vouched for the proof.
+    /// The member that has vouched for the proof. It is `None` if there was no voucher, and also
+    /// after a restart or once the blob has matched its digest.
     pub guarantor: Option<NodeId>,
-    /// The midstates against which the piece was checked instead of the proof's digest.
+    /// The midstates against which the piece was checked instead of the proof's digest. It is
+    /// `None` unless the piece is unconfirmed.
     pub midstates: Option<Box<Midstates>>,
 }
 
@@ -29,8 +32,8 @@ pub struct Statement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Guarantee {
     pub(super) guarantor: NodeId,
-    /// Whether the member vouches that the bytes match the proof's digest. Otherwise it vouches
-    /// only for the proof's signature.
+    /// Whether the member vouches that the bytes match the proof's digest, which it does by signing
+    /// their midstates. Otherwise it vouches only for the proof's signature.
     pub(super) covers_digest: bool,
 }
 

@@ -28,7 +28,8 @@ const CHECKED_PER_SWEEP: usize = 2048;
 /// The health of the cache, for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheHealth {
-    /// The reason the cache is unwritable and the remedy, or `None` if it is healthy.
+    /// The reason why the cache keeps no new blobs, and the remedy: the disk is unwritable, hangs,
+    /// or is filled by other data. `None` if the cache is healthy.
     pub fault: Option<String>,
     /// The total space of all blobs.
     pub held_bytes: u64,
@@ -102,9 +103,9 @@ impl Store {
         tracing::info!(blobs = found.len(), dir = %directory.path().display(), "the cache is open");
         let mut index = lock(&self.index);
         for (task, blob) in found {
+            self.record_growth(blob.geometry().length());
             // If the directory was replaced, the index may still have a blob of this task from the
             // previous directory. That blob stays in the index, because it may be in use.
-            self.record_growth(blob.geometry().length());
             index.entry(task).or_insert(blob);
         }
         Ok(())
@@ -127,7 +128,8 @@ impl Store {
         result
     }
 
-    /// Logs once when other data fills the disk, and once when there is space again.
+    /// Logs once when other data fills the disk, and once when there is space again. A disk that
+    /// hangs is logged like a full one.
     pub(super) fn log_disk_pressure(&self) {
         if lock(&self.fault).is_some() {
             return;
@@ -163,21 +165,21 @@ impl Store {
     /// Removes blobs whose files were deleted externally. Each call checks the next
     /// [`CHECKED_PER_SWEEP`] blobs. It continues while most of those are missing, so an emptied
     /// directory is noticed in one sweep. The caller holds the disk lock.
-    pub(super) fn remove_all_missing(&self) {
+    pub(super) fn remove_blobs_with_deleted_files(&self) {
         let mut checked_up_to = lock(&self.checked_up_to);
         loop {
-            let idle: Vec<Arc<Blob>> = {
+            let unused: Vec<Arc<Blob>> = {
                 let index = lock(&self.index);
                 let start = checked_up_to.map_or(Bound::Unbounded, Bound::Excluded);
                 let rest = index.range((start, Bound::Unbounded));
                 let before = checked_up_to.iter().flat_map(|last| index.range(..=last));
                 let blobs = rest.chain(before).map(|(_, blob)| blob);
-                // The files of a blob in use may be open.
-                let idle = blobs.filter(|blob| !in_use(blob));
-                idle.take(CHECKED_PER_SWEEP).map(Arc::clone).collect()
+                // A blob in use is skipped, because its open files work even after their deletion.
+                let unused = blobs.filter(|blob| !in_use(blob));
+                unused.take(CHECKED_PER_SWEEP).map(Arc::clone).collect()
             };
-            *checked_up_to = idle.last().map(|blob| *blob.task());
-            if self.remove_missing_of(idle) <= CHECKED_PER_SWEEP / 2 {
+            *checked_up_to = unused.last().map(|blob| *blob.task());
+            if self.remove_missing_of(unused) <= CHECKED_PER_SWEEP / 2 {
                 return;
             }
         }
@@ -186,7 +188,8 @@ impl Store {
     /// Removes those of the blobs whose files were deleted, and returns their number.
     fn remove_missing_of(&self, mut missing: Vec<Arc<Blob>>) -> usize {
         missing.retain(|blob| !blob.exists_on_disk());
-        // A container runtime is free to delete its own blobs.
+        // A container runtime is free to delete its own blobs, so a missing external blob, whose
+        // bytes were outside the cache, causes no warning.
         let removed = missing.iter().filter(|blob| !blob.is_external()).count();
         if removed > 0 {
             tracing::warn!(

@@ -34,7 +34,7 @@ impl Store {
     /// `location`. They are checked against the copy's proofs whenever they are read.
     ///
     /// # Errors
-    /// Fails if the cache's disk does. The copy then stays.
+    /// Fails if the cache's disk fails, or the agent is shutting down. The copy then stays.
     pub async fn replace_copy(
         self: &Arc<Self>,
         task: TaskId,
@@ -79,7 +79,8 @@ impl Store {
             Some(location),
         )?;
         {
-            // Reads in progress finish with the cache's files, which they have open.
+            // Reads in progress finish with the cache's files, which they have open. Later reads
+            // open the held file.
             let mut open = lock(&blob.files);
             blob.with_state(|state| {
                 state.area = CacheArea::External;
@@ -98,7 +99,7 @@ impl Store {
     /// with `sign`. Returns `false` if the store has the task, or is fetching it.
     ///
     /// # Errors
-    /// Fails if the file cannot be read, or the cache's disk fails.
+    /// Fails if the file cannot be read, the cache's disk fails, or the agent is shutting down.
     pub async fn import_held_file(
         self: &Arc<Self>,
         task: TaskId,

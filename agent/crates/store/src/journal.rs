@@ -5,8 +5,8 @@
 //! after its piece, so it always describes bytes that the kernel has already accepted. Both survive
 //! `kill -9`. After a power cut either may be missing, and a piece that does not match its record
 //! is dropped. Each record has a checksum that also covers the task's id. A record therefore reads
-//! as missing if it is torn, was never written, or comes from the journal of another task. A new
-//! format version needs a reader for each earlier one.
+//! as missing if it is torn, was never written, or comes from the journal of another task. A
+//! release with a new format version must still decode each earlier version.
 //!
 //! This module only encodes and decodes. It does no I/O.
 

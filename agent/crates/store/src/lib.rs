@@ -117,12 +117,12 @@ pub use context::{Store, StoreSettings};
 use darter_common::lock::lock;
 use darter_common::metrics::Metrics;
 
-/// How many removals a listener may lag behind. This is more than one sweep evicts from a typical
-/// cache. A listener that lags further gets an error.
+/// How many removals a listener may lag behind. This is more than one [`Store::sweep`] evicts from
+/// a typical cache. A listener that lags further gets an error.
 const REMOVED_BACKLOG: usize = 1024;
 
-/// The memory for recently received pieces: a quarter of the agent's total memory budget. Only
-/// large pieces use all of it.
+/// The capacity of the cache of recently received pieces (see `memory`), which is separate from the
+/// write buffer. Only large pieces fill it, because the number of pieces is limited too.
 pub const MEMORY_BYTES: u64 = 32 * 1024 * 1024;
 
 /// The files of a blob that was used this recently are assumed to exist.
@@ -140,8 +140,8 @@ pub enum Removal {
 }
 
 impl Store {
-    /// Opens the cache and recovers its contents. Blocking: it reads partial blobs for at most 2 s,
-    /// and the names of all others.
+    /// Opens the cache and recovers its contents. Blocking: it reads every blob's journal, and
+    /// verifies the pieces of partial blobs for at most 2 s.
     ///
     /// An unreadable or unwritable disk is not an error. Nothing is cached until the disk recovers.
     ///
@@ -236,7 +236,7 @@ impl Store {
         let _ = self.removed.send(*task);
     }
 
-    /// Evicts one blob on request, unless it is in use.
+    /// Evicts one blob on request, unless it is in use. A pin does not prevent this.
     pub fn remove(&self, task: &TaskId) -> Removal {
         let _disk = lock(&self.context.disk_lock);
         let mut removal = Removal::NotHeld;
@@ -287,7 +287,8 @@ impl Store {
         tasks.filter(|(_, _, held)| !held.is_empty()).collect()
     }
 
-    /// Returns the `count` blobs that were used last, newest first, except for empty ones.
+    /// Returns the `count` blobs that were used last, newest first, except for those that have no
+    /// piece to serve.
     #[must_use]
     pub fn recent_tasks(&self, count: usize) -> Vec<(TaskId, Geometry)> {
         let index = lock(&self.index);
@@ -339,7 +340,7 @@ impl Store {
         self.trim_unused();
         let _disk = lock(&self.context.disk_lock);
         let disk_status = self.check_disk();
-        self.remove_all_missing();
+        self.remove_blobs_with_deleted_files();
         if matches!(disk_status, Err(StoreError::Unwritable { .. })) {
             // Nothing is evicted, because an unwritable disk would not let the files be removed.
             return;
@@ -372,9 +373,9 @@ impl Store {
         drop(self.context.blocking(check).await);
     }
 
-    /// Stops the background jobs and waits for them. Buffered pieces are written, but syncs are
-    /// started only during the first few seconds. Blobs that are in use stay usable, but their
-    /// whole-blob hash no longer advances.
+    /// Stops the background jobs and waits for them. Buffered pieces are written, but a blob is
+    /// synced and published only if its turn comes within a few seconds of this call. Blobs that
+    /// are in use stay usable, but their whole-blob hash no longer advances.
     pub async fn close(&self) {
         self.context.closing_since.get_or_init(Instant::now);
         self.context.stopping.store(true, Ordering::Relaxed);
@@ -402,6 +403,7 @@ impl Store {
             .directory
             .size()
             .unwrap_or((u64::MAX, u64::MAX));
+        // Blobs in the write buffer have given this space back, but need it again to be written.
         let released_bytes = self.context.released_bytes.load(Ordering::Relaxed);
         let limits = self.context.settings.limits(total_bytes);
         (limits, free_bytes.saturating_sub(released_bytes))
@@ -464,6 +466,8 @@ impl Store {
     /// Removes the files of a blob that has left the index. The caller holds the disk lock.
     fn erase(&self, blob: &Blob) {
         let area = blob.with_state(|state| state.area);
+        // A `writeback` job may still have the files of an unpublished blob open. Their space
+        // becomes free only when that job closes them.
         if area == CacheArea::Partial
             && let Some(files) = blob.files_if_open()
         {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use darter_tracker::Digest;
 
-use super::directory::{ALGORITHMS, CacheDirectory, check};
+use super::directory::{ALGORITHMS, CacheDirectory, require_private_or_missing};
 use super::error::StoreError;
 
 /// Records which of a blob's two files exist in one subdirectory: the data file, and the journal
@@ -38,7 +38,8 @@ pub(super) struct DiskEntry {
 }
 
 /// Returns the regular files of every digest, ignoring other names. The directory must have just
-/// been opened, which guarantees that the algorithm subdirectories exist and are safe.
+/// been opened, which guarantees that the algorithm subdirectories exist and that no other user can
+/// write to them.
 pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEntry>, StoreError> {
     let mut found: BTreeMap<Digest, DiskEntry> = BTreeMap::new();
     let read = |dir: &Path, algorithm, suffix| {
@@ -54,7 +55,7 @@ pub(super) fn scan(directory: &CacheDirectory) -> Result<BTreeMap<Digest, DiskEn
         }
         for prefix in (0..=u8::MAX).map(|byte| format!("{byte:02x}")) {
             let dir = directory.path().join("blobs").join(algorithm).join(&prefix);
-            check(&dir)?;
+            require_private_or_missing(&dir)?;
             for (digest, is_journal) in read(&dir, algorithm, ".pieces")? {
                 if digest.hex().starts_with(&prefix) {
                     found.entry(digest).or_default().blobs.add(is_journal);

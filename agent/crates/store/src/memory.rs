@@ -1,9 +1,9 @@
 //! An in-memory cache of recent pieces that went straight to the disk, and not to the write buffer
 //! (see `write_buffer`). Most are hashed and sent to a client and to peers within seconds.
 //!
-//! This is one bounded LRU cache for all incomplete blobs. Its pieces matched their proofs on
-//! arrival and have not been read from disk, so they are served without another check. The caller
-//! must check the blob's state to see whether a piece may be served at all.
+//! This is one bounded LRU cache for all incomplete blobs. Its pieces were verified on arrival and
+//! have not been read from disk, so they are served without another check. The caller must check
+//! the blob's state to see whether a piece may be served at all.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,8 +23,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// others.
 const PIECE_SIZE_DIVISOR: u64 = 2;
 
-/// Limit on cached pieces. A small piece is cheap to read and check again, so small pieces do not
-/// fill the whole capacity.
+/// Limit on cached pieces. It keeps small pieces from filling the whole capacity, because they are
+/// cheap to read and check again.
 const PIECES_MAX: usize = 64;
 
 /// Identifies a blob for the lifetime of the process. A blob that is discarded and recreated gets a

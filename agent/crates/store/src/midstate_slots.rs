@@ -55,7 +55,8 @@ impl BlobFiles {
         let record = self.unsaved(piece).or_else(|| {
             let mut record = vec![0; RECORD_BYTES];
             let count = read_without_waiting(&self.journal, &mut record, self.slot(piece))?;
-            // The journal may end before the slot.
+            // A count of 0 means that the journal ends before the slot, and the zeros then decode
+            // as a missing record. After any other short read, the rest may still be on the disk.
             [0, RECORD_BYTES].contains(&count).then_some(record)
         });
         let proof = proof.or_else(|| self.proof_cached(piece));
@@ -65,7 +66,7 @@ impl BlobFiles {
 
     /// Returns a piece's record from memory, or `None` if the journal has to be read. A piece in
     /// the write buffer is not on disk yet, so the journal cannot have its record. If memory has
-    /// none either, the result is an empty record.
+    /// none either, the result is an empty record, which decodes as missing.
     fn unsaved(&self, piece: PieceIndex) -> Option<Vec<u8>> {
         let record = lock(&self.midstates).by_piece.get(&piece).cloned();
         record.or_else(|| self.buffered(piece).map(|_| Vec::new()))
@@ -85,7 +86,7 @@ impl BlobFiles {
         journal::length_max(&self.geometry) + u64::from(piece.0) * RECORD_BYTES as u64
     }
 
-    /// Returns all records, as they follow the proofs in a journal. Blocking.
+    /// Returns all records, in the layout that they have in a journal. Blocking.
     pub(super) fn midstate_slots(&self) -> Vec<u8> {
         let mut saved = vec![0; self.geometry.pieces() as usize * RECORD_BYTES];
         let read = self.journal.read_at(&mut saved, self.slot(PieceIndex(0)));
@@ -93,7 +94,8 @@ impl BlobFiles {
         lock(&self.midstates).write_into(saved)
     }
 
-    /// Writes all records to the journal of `copy`. Blocking.
+    /// Writes all records to the journal of `copy`, which is a new pair of files for the same blob.
+    /// Blocking.
     pub(super) fn copy_midstates(&self, copy: &Self) {
         copy.write_slots(PieceIndex(0), &self.midstate_slots());
     }
@@ -107,7 +109,7 @@ impl BlobFiles {
         }
     }
 
-    /// Writes the record of one piece to the journal now, replacing any earlier record. Blocking.
+    /// Writes a piece's unsaved record, if it has one, over its slot in the journal. Blocking.
     pub(super) fn save_midstates_of(&self, piece: PieceIndex) -> io::Result<()> {
         let record = self.unsaved(piece).unwrap_or_default();
         self.journal.write_all_at(&record, self.slot(piece))
@@ -154,7 +156,8 @@ impl Blob {
 
     /// Adds the midstates that a reader has computed from this blob, which is a *part* (a slice of
     /// a large file that is shared as a task of its own), and saves all midstates in the
-    /// background. Does nothing if the blob has changed since `version`.
+    /// background. Does nothing if the blob has changed since `version`, the disk hangs, or the
+    /// store is stopping.
     pub fn add_midstates(
         self: Arc<Self>,
         version: BlobVersion,

@@ -3,12 +3,12 @@
 //! that is shared as a task of its own. It has no digest of its own, so its midstates are states of
 //! the SHA-256 of the whole file that it belongs to.
 //!
-//! The encoded midstates of one piece are a *record*. Records stay in memory while a blob's files
-//! are open. They are saved in the blob's journal (see `journal`) after the proofs, where earlier
-//! releases do not read. Each piece has a fixed slot with its eight starting states, its final
-//! state, a little-endian CRC-32 and a checksum. The checksum is keyed with the piece's digest, so
-//! a hole, a torn record or the record of replaced bytes reads as missing. A missing record only
-//! means that its piece is hashed again.
+//! The encoded midstates of one piece are a *record*. Records are at first in memory, where they
+//! last only while the blob's files are open. They are saved in the blob's journal (see `journal`)
+//! after the proofs, where earlier releases do not read. Each piece has a fixed slot with its eight
+//! starting states, its final state, a little-endian CRC-32 and a checksum. The checksum is keyed
+//! with the piece's digest, so a hole, a torn record or the record of replaced bytes reads as
+//! missing. A missing record only means that its piece is hashed again.
 
 use std::collections::BTreeMap;
 
@@ -44,8 +44,9 @@ impl PieceMidstates {
     }
 
     /// Returns whether `chunks`, as read from this piece of a part, are still the bytes that were
-    /// hashed. This cheap check is needed because the store does not notice damage on disk while it
-    /// trusts an earlier verification of the piece (see `checks`).
+    /// hashed. A caller needs this cheap check before it uses the midstates instead of hashing the
+    /// bytes, because the store does not notice damage on disk while it trusts an earlier
+    /// verification of the piece (see `checks`).
     #[must_use]
     pub fn matches_bytes(&self, chunks: &[Bytes]) -> bool {
         let length: usize = chunks.iter().map(Bytes::len).sum();

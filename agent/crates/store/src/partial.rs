@@ -58,7 +58,8 @@ pub(super) struct BlobFiles {
     checked: Mutex<CheckedPieces>,
     /// Carries `checked` over to the next opening of the files.
     check_memo: Arc<CheckMemo>,
-    /// Whether every read must be verified again.
+    /// Whether every read must be verified again. It is set after a failed sync, because the kernel
+    /// may then drop bytes that never reached the disk.
     always_verify: AtomicBool,
     /// Whether the complete blob now uses other files, because it has moved between the cache and a
     /// file outside it.
@@ -91,9 +92,9 @@ impl BlobFiles {
         }
     }
 
-    /// Opens the files that an earlier start of the agent left. If the journal is torn, lacks a
-    /// record of a complete blob, or belongs to a later version or another task, this renames it to
-    /// [`UNREADABLE_JOURNAL`] and returns `None`.
+    /// Opens the files that an earlier start of the agent left. If the journal is torn, belongs to
+    /// a later version or another task, or lacks a piece's record although the blob is complete,
+    /// this renames it to [`UNREADABLE_JOURNAL`] and returns `None`.
     pub(super) fn open_existing(
         directory: &CacheDirectory,
         area: CacheArea,
@@ -170,7 +171,8 @@ impl BlobFiles {
         self.closing.get_or_init(|| space.add(&self.data));
     }
 
-    /// Records in the journal whether only ranges of the blob are wanted.
+    /// Records in the journal whether only ranges of the blob are wanted. Only earlier releases act
+    /// on this (see `journal::SPARSE_MAGIC`).
     pub(super) fn set_sparse(&self, is_sparse: bool) -> io::Result<()> {
         let header = if is_sparse {
             journal::sparse_header(&self.task, &self.geometry)
@@ -243,8 +245,8 @@ impl BlobFiles {
         Ok(())
     }
 
-    /// Reads `length` bytes at `offset`, at most one chunk, if all are in the page cache. Never
-    /// waits for the disk.
+    /// Reads `length` bytes at `offset`, at most [`CHUNK_BYTES`], if all are in the page cache.
+    /// Never waits for the disk. Returns `None` for bytes in the write buffer too.
     pub(super) fn read_cached(
         &self,
         buffers: &Arc<BufferPool>,
@@ -264,7 +266,7 @@ impl BlobFiles {
     /// or `None` if they are in the data file. The second value is the offset up to which this
     /// result applies.
     fn locate(&self, offset: u64) -> (Option<Bytes>, u64) {
-        if !self.is_buffered() || offset >= self.geometry.length() {
+        if !self.has_unflushed_buffer() || offset >= self.geometry.length() {
             return (None, u64::MAX);
         }
         let piece = self.geometry.piece_at(offset);
@@ -279,8 +281,9 @@ impl BlobFiles {
         self.buffer.get()?.get(piece)
     }
 
-    /// Returns whether the data file may lack pieces that were written.
-    fn is_buffered(&self) -> bool {
+    /// Returns whether the write buffer has pieces, or still accepts some. The data file may then
+    /// lack pieces that the blob has stored.
+    fn has_unflushed_buffer(&self) -> bool {
         self.buffer.get().is_some_and(|buffer| !buffer.is_flushed())
     }
 
@@ -290,7 +293,8 @@ impl BlobFiles {
         self.buffer.get_or_init(|| buffer);
     }
 
-    /// Moves the buffered pieces to the files, and calls `after_piece` with the length of each.
+    /// Closes the buffer to further pieces, moves its pieces to the files, and calls `after_piece`
+    /// with the length of each.
     pub(super) fn flush(
         &self,
         mut after_piece: impl FnMut(u64) -> io::Result<()>,
@@ -321,7 +325,8 @@ impl BlobFiles {
         self.buffer.get().map_or(0, WriteBuffer::count)
     }
 
-    /// Drops the bytes of the buffered pieces before `end`.
+    /// Drops the bytes of the buffered pieces before `end` without writing them. This is for a blob
+    /// that the cache does not keep (see `stream_only`).
     pub(super) fn free_before(&self, end: PieceIndex) {
         if let Some(buffer) = self.buffer.get() {
             buffer.free_before(end);
@@ -406,7 +411,7 @@ impl BlobFiles {
         Ok(proofs.into_iter().collect())
     }
 
-    /// Erases the record of a piece.
+    /// Erases the record of a piece, and also its midstates and its copy in the write buffer.
     pub(super) fn erase_record(&self, piece: PieceIndex) -> io::Result<()> {
         let _flushing = lock(&self.flush_lock);
         lock(&self.checked).remove(piece);
@@ -480,8 +485,9 @@ impl BlobFiles {
 
     /// Makes both files durable.
     ///
-    /// The descriptors stay open, but nothing is written through them afterwards. Closing them
-    /// therefore has no error left to report (rule S7 in docs/dev/requirements.md).
+    /// Rule S7 in docs/dev/requirements.md also requires that a failed close is noticed. The
+    /// descriptors stay open here, but after this sync, closing them has no error left to report
+    /// about the bytes written so far.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.data.sync_all()?;
         self.journal.sync_all()
@@ -506,7 +512,8 @@ impl BlobFiles {
 
 impl Drop for BlobFiles {
     fn drop(&mut self) {
-        if !self.always_verify.load(Ordering::Relaxed) && !self.is_buffered() {
+        // Buffered pieces count as checked, but are lost now. Their checks must not be kept.
+        if !self.always_verify.load(Ordering::Relaxed) && !self.has_unflushed_buffer() {
             self.check_memo.put(lock(&self.checked).clone());
         }
     }
@@ -519,6 +526,7 @@ fn try_read_cached(file: &File, into: &mut [u8], offset: u64) -> bool {
 }
 
 /// Reads what the page cache has, and returns its length. That is zero at the end of the file.
+/// Returns `None` if the read would wait for the disk, or fails.
 pub(super) fn read_without_waiting(file: &File, into: &mut [u8], offset: u64) -> Option<usize> {
     let into = &mut [IoSliceMut::new(into)];
     rustix::io::preadv2(file, into, offset, ReadWriteFlags::NOWAIT).ok()

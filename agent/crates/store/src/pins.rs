@@ -1,7 +1,8 @@
 //! Pins blobs on behalf of *owners*, so that they stay in the cache. The *kept images*, which the
 //! cluster keeps on a number of nodes (see `images::keep`), are together one owner. Each entry of
 //! the configuration's `hold` list, which names the content that a node must always have, is
-//! another. A pinned blob is evicted only if other data fills the disk.
+//! another. An intact pinned blob is evicted only on request (`Store::remove`), or if evicting all
+//! unpinned blobs would not restore the cache's limits, as when other data fills the disk.
 
 use std::collections::BTreeSet;
 
@@ -44,8 +45,8 @@ impl Store {
         bytes <= self.pinnable_bytes(KEPT_IMAGES_OWNER)
     }
 
-    /// Returns the bytes that one owner may pin. All owners together may use half of the cache, and
-    /// none of the space that must stay free.
+    /// Returns the bytes that one owner may pin in total, including what it has pinned already. All
+    /// owners together may use half of the cache, and none of the space that must stay free.
     #[must_use]
     pub fn pinnable_bytes(&self, owner: &str) -> u64 {
         let (limits, free_bytes) = self.limits();
