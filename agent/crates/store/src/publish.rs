@@ -18,8 +18,8 @@ use super::partial::BlobFiles;
 use super::state::{BlobState, BlobStatus};
 use super::{verify, writeback};
 
-/// Marks a blob that matched its digest as complete, which releases the last piece to readers. Then
-/// has it published.
+/// Marks a blob that matched its digest, or has all pieces and no digest, as complete, which
+/// releases the last piece to readers. Then has it published.
 ///
 /// `generation` identifies the hashing pass (see `digest`). Returns `false` if the bytes have
 /// changed since they were hashed, so hashing must start over.
@@ -48,6 +48,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
 /// Syncs a complete blob of which no piece is only in memory, and moves its files to `blobs/`.
 pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     files.save_midstates();
+    // The journal's header may still say that only some ranges of the blob are wanted.
     let synced = files.set_sparse(false).and_then(|()| files.sync());
     let synced = synced.inspect_err(|_| {
         // After a failed `fsync`, Linux does not write the affected pages again, and may drop them.
@@ -73,7 +74,8 @@ pub(super) fn publish(blob: &Blob, files: &BlobFiles) {
     }
 }
 
-/// Moves the files of a blob, if they are at `from` and its status is `expected`.
+/// Moves the files of a blob, if they are at `from`, its status is `expected`, and it is still the
+/// store's blob for its task.
 fn relocate(
     blob: &Blob,
     expected: BlobStatus,
@@ -82,7 +84,7 @@ fn relocate(
 ) -> std::io::Result<()> {
     // The files are held open, so that readers neither need their names nor wait for the move.
     let _open = blob.files().map_err(std::io::Error::other)?;
-    let moved = {
+    let changed_directories = {
         let _disk = lock(&blob.context.disk_lock);
         let should_move = blob.with_state(|state| state.status() == expected && state.area == from);
         if !should_move || !blob.is_current() {
@@ -90,15 +92,15 @@ fn relocate(
         }
         let directory = &blob.context.directory;
         let digest = blob.task().digest();
-        let moved = directory.relocate(from, to, digest).inspect_err(|_| {
+        let changed = directory.relocate(from, to, digest).inspect_err(|_| {
             // One file may have moved. If it cannot be moved back, the next open finds the blob
             // gone.
             drop(directory.relocate(to, from, digest));
         })?;
         blob.with_state(|state| state.area = to);
-        moved
+        changed
     };
-    moved.sync()
+    changed_directories.sync()
 }
 
 /// Poisons a blob if `decide` sets its status to `Poisoned`, and returns whether it did. Saves what
@@ -126,6 +128,7 @@ pub(super) fn poison(
     }
     blob.context.memory.remove_blob(blob.id);
     tracing::warn!(task = %blob.task(), "a blob does not match its digest");
+    // If the blob has left the store, the file names may belong to a new blob for the same task.
     if blob.is_current()
         && let Err(error) = blob
             .context
@@ -141,11 +144,13 @@ pub(super) fn poison(
 /// again, because the replacement piece has not been hashed with the others.
 ///
 /// A piece is *forged* if it matches the midstates that a member has vouched for (see
-/// `guarantees`), but not the digest in its proof. Such a piece poisons its blob instead, because a
-/// repair would let clients finish with the forged bytes that they have already received.
+/// `guarantees`), but not the digest in its proof. If the blob is incomplete, such a piece poisons
+/// it instead, because a repair would let clients finish with the forged bytes that they have
+/// already received.
 pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceIndex) {
-    // Block rewrites of the piece until the end, so that a crash cannot leave it in a published
-    // blob.
+    // The lock blocks rewrites of the piece until this function returns, so that a crash cannot
+    // leave the new piece in a published blob. It guards the map of the dropped pieces, which has
+    // their former digests where those are known.
     let mut dropped = lock(&blob.write_lock);
     let is_unconfirmed = blob.is_unconfirmed(piece);
     let vouched = blob.vouched_midstates(files, piece);
@@ -169,7 +174,8 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
         "a cached piece is corrupt and was dropped"
     );
     if let Err(error) = files.erase_record(piece) {
-        // The record still does not match the bytes, so the corruption will be detected again.
+        // The piece's record in the journal still does not match the bytes, so the corruption will
+        // be detected again.
         tracing::warn!(task = %blob.task(), %error, "the journal of a blob cannot be written");
     }
     if let Err(error) = demote(blob) {

@@ -96,8 +96,9 @@ impl BlobReader {
     /// range. Waits without a timeout, so the caller sets deadlines. Cancel safe.
     ///
     /// # Errors
-    /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::Lost`] and
-    /// [`StoreError::Differs`] end this reader. Other errors may be retried.
+    /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::Lost`],
+    /// [`StoreError::Transient`] and [`StoreError::Differs`] end this reader. Other errors may be
+    /// retried.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         self.verify_streamed().await?;
         if self.offset >= self.end {
@@ -112,7 +113,8 @@ impl BlobReader {
 
     /// If the cache has stopped storing the blob because its disk is too slow ([`Blob::truncate`]),
     /// shortens a read that reaches the end of the blob, and returns its new end. The caller must
-    /// get the rest elsewhere, and finish the digest. Cancel safe.
+    /// get the rest elsewhere and, if the range starts at the first byte, finish the digest. Cancel
+    /// safe.
     pub async fn end_early(&mut self) -> Option<EarlyEnd> {
         if !self.reaches_end() || self.offset == self.end || !self.unverified.is_empty() {
             return None;
@@ -160,7 +162,7 @@ impl BlobReader {
 
     /// Returns whether the piece that the reader waits for may be streamed as it arrives. The
     /// blob's last piece may not if the range starts at the first byte, and no piece may with
-    /// `verify_before_stream`.
+    /// `verify_before_stream`, or while the blob ends its readers early (see [`Self::end_early`]).
     #[must_use]
     pub fn may_stream_unverified(&self) -> bool {
         // Unverified bytes never span two pieces: the first must be compared before the next
@@ -206,6 +208,8 @@ impl BlobReader {
                 continue;
             };
             // The chunk comes from the cheapest place: memory, the page cache, or a blocking read.
+            // The pieces in memory belong to the blob's current files, so a reader whose files have
+            // been replaced skips them.
             let cached = self
                 .blob
                 .cached_piece(piece)
@@ -247,6 +251,7 @@ impl BlobReader {
         if context.buffers.in_use_bytes() <= context.buffer_usage.bytes() + RETAINED_BYTES_MAX {
             return chunk;
         }
+        // Joining a single chunk copies it into a new buffer.
         context.buffers.join(&[chunk])
     }
 
@@ -296,7 +301,8 @@ impl BlobReader {
         &self.blob
     }
 
-    /// Reads the next bytes of a piece on a blocking thread.
+    /// Reads the next bytes of a piece on a blocking thread. A piece that is corrupt in the blob's
+    /// current files is dropped from the blob.
     async fn read_blocking(
         &self,
         files: &Arc<BlobFiles>,
@@ -333,6 +339,8 @@ impl BlobReader {
         }
         let blob = Arc::clone(&self.blob);
         let files = self.blob.context.blocking(move || blob.files()).await??;
+        // The reader may have to wait for the digest check, and a blob that was recovered at
+        // startup may have stored pieces that nobody is hashing.
         crate::digest::resume_hashing(&self.blob);
         Ok(Arc::clone(self.files.insert(files)))
     }
@@ -340,7 +348,7 @@ impl BlobReader {
     /// Checks whether `piece` may be served now, and records the reader's position in the blob's
     /// state. Returns the blob's count of lost pieces if it may, or `None` if the reader must wait.
     fn check_readable(&self, piece: PieceIndex) -> Result<Option<u64>, StoreError> {
-        let before_stream = self.blob.context.settings.verify_before_stream;
+        let verify_before_stream = self.blob.context.settings.verify_before_stream;
         self.blob.with_state(|state| {
             // The lost piece was in the blob's new files. This reader still has the old, complete
             // ones.
@@ -348,6 +356,8 @@ impl BlobReader {
                 return Ok(Some(state.lost_pieces()));
             }
             state.ensure_usable()?;
+            // On a slow disk, a *transient* blob frees the pieces that one reader has passed (see
+            // `stream_only`).
             if piece < state.freed_before {
                 return Err(StoreError::Transient);
             }
@@ -356,16 +366,20 @@ impl BlobReader {
             if self.ends_early && state.lost_pieces() > self.lost_pieces_at_start {
                 return Err(StoreError::Lost);
             }
-            if self.reaches_end() && !state.held().contains(piece) {
+            let is_stored = state.held().contains(piece);
+            // The store uses `awaited` to measure how long readers wait for a slow disk.
+            if self.reaches_end() && !is_stored {
                 state.awaited = Some(piece);
             }
+            // A transient blob frees only the pieces before `reader_at`.
             if self.is_whole() {
                 state.reader_at = Some(piece);
             }
-            let withheld = before_stream || self.from_start && piece == self.blob.geometry().last();
+            let withheld =
+                verify_before_stream || self.from_start && piece == self.blob.geometry().last();
             let readable = state.status().is_verified() || !withheld;
             state.touch();
-            if readable && state.held().contains(piece) {
+            if readable && is_stored {
                 Ok(Some(state.lost_pieces()))
             } else if state.lost_pieces() > self.lost_pieces_at_start {
                 // The blob has lost a piece, perhaps this one. The pull may assume that the lost

@@ -64,12 +64,13 @@ fn classify(found: &DiskEntry) -> FileArrangement {
 struct RecoveredBlob {
     task: TaskId,
     geometry: Geometry,
+    /// The stored pieces.
     held: Bitmap,
     area: CacheArea,
     last_used: SystemTime,
 }
 
-/// Reads the directory. Blocking.
+/// Reads the cache directory, and returns the blobs in it. Blocking.
 pub(super) fn recover(
     context: &Arc<StoreContext>,
 ) -> Result<BTreeMap<TaskId, Arc<Blob>>, StoreError> {

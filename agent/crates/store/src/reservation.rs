@@ -11,6 +11,7 @@ pub(super) struct Reservation {
     geometry: Geometry,
     /// The *plan*: the pieces that are stored or wanted. `None` means the whole blob.
     planned: Option<Box<Bitmap>>,
+    /// The reserved bytes.
     bytes: u64,
 }
 
@@ -63,7 +64,7 @@ impl Reservation {
         self.bytes = (self.bytes + bytes).min(self.geometry.length());
     }
 
-    /// Returns whether space is reserved or planned for more than `held`.
+    /// Returns whether space is reserved or planned for more than the stored pieces, `held`.
     pub(super) fn exceeds(&self, held: &Bitmap) -> bool {
         self.bytes.max(self.planned_bytes()) > self.bytes_of(held)
     }

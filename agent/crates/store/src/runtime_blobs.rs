@@ -91,7 +91,8 @@ impl Store {
     }
 
     /// Returns the runtime's copy of a task if that copy can be imported, and is not imported yet.
-    /// The limit on imported blobs does not apply.
+    /// An import needs a task whose id is just the blob's digest, and a writable cache for the
+    /// journal. The limit on the blobs that are imported in advance does not apply.
     pub async fn importable_runtime_blob(&self, task: TaskId) -> Option<RuntimeBlob> {
         let is_importable = self.has_runtime()
             && task.content() == Some(*task.digest())
@@ -118,8 +119,9 @@ impl Store {
         })
     }
 
-    /// Returns the runtime's blobs that are not imported yet, newest last. The list is empty while
-    /// the cache is unwritable, because their journals could not be stored. Blocking.
+    /// Returns the runtime's blobs that are not imported yet, newest last. It leaves out the oldest
+    /// ones if they exceed the limit on the blobs that are imported in advance. The list is empty
+    /// while the cache is unwritable, because their journals could not be stored. Blocking.
     ///
     /// The second value is an error that made some or all blobs unreadable. The operator has to fix
     /// it.
@@ -183,7 +185,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Poisoned`] if it does not match its digest, [`StoreError::Gone`] if the
-    /// runtime has deleted it, or a disk error. The blob is not imported in these cases.
+    /// runtime has deleted it, [`StoreError::Stopped`] if the agent is shutting down, or a disk
+    /// error. The blob is not imported in these cases.
     pub async fn import_runtime_blob(
         self: &Arc<Self>,
         task: TaskId,
@@ -199,7 +202,7 @@ impl Store {
         let file = Arc::new(file);
         let mut hasher = BlobHasher::new(task.digest());
         let mut proofs = Vec::new();
-        let mut records = MidstateRecords::default();
+        let mut midstate_records = MidstateRecords::default();
         for piece in (0..geometry.pieces()).map(PieceIndex) {
             limit.wait_for_capacity().await;
             let file = Arc::clone(&file);
@@ -216,7 +219,7 @@ impl Store {
             hasher = advanced;
             proofs.push((piece, sign(piece, digest)));
             if let Some(states) = states {
-                records.insert(piece, &digest, &PieceMidstates::for_blob(states));
+                midstate_records.insert(piece, &digest, &PieceMidstates::for_blob(states));
             }
             limit.count(u64::from(geometry.piece_length(piece)));
         }
@@ -227,7 +230,7 @@ impl Store {
             return Err(StoreError::Poisoned);
         }
         let store = Arc::clone(self);
-        let midstates = records.write_into(Vec::new());
+        let midstates = midstate_records.write_into(Vec::new());
         self.context
             .blocking(move || store.insert_external(task, geometry, &proofs, &midstates, None))
             .await?
@@ -243,9 +246,9 @@ impl Store {
         )
     }
 
-    /// Adds an external blob to the index and writes its journal. `location` is `None` for a
-    /// runtime blob. Returns `false` if the store has a complete copy, or a pull is writing one.
-    /// Blocking.
+    /// Adds an external blob to the index, which is the store's table of blobs, and writes its
+    /// journal. `location` is the blob's place in a file of a held folder, or `None` for a runtime
+    /// blob. Returns `false` if the store has a complete copy, or a pull is writing one. Blocking.
     pub(super) fn insert_external(
         &self,
         task: TaskId,
@@ -271,7 +274,8 @@ impl Store {
         Ok(true)
     }
 
-    /// Writes the journal of an external blob. The caller holds the disk lock.
+    /// Writes the journal of an external blob. `midstates` are already encoded for the journal, and
+    /// `location` is `None` for a runtime blob. The caller holds the disk lock.
     pub(super) fn write_journal(
         &self,
         task: TaskId,
@@ -310,6 +314,10 @@ impl Store {
     /// Only this function lets a task whose id includes an upstream use a runtime's file. Otherwise
     /// an upstream could claim any digest, and its clients would get that file. Here the blob was
     /// pulled under its task, so the upstream has proved that it has the bytes.
+    ///
+    /// After an error the blob is unchanged. `StoreError::Poisoned` then means that the runtime's
+    /// file is wrong. `StoreError::Gone` means that this file is missing, or that the blob may no
+    /// longer be offloaded.
     pub(super) fn offload(
         &self,
         blob: &Blob,
@@ -351,8 +359,9 @@ impl Store {
         // The check may read the whole file, so it runs without the disk lock.
         let checked = files.map_err(unreadable).and_then(|pair| {
             let files = BlobFiles::new(task, geometry, pair, &blob.check_memo);
-            // The runtime has just verified a new file. An older one may have been damaged since,
-            // and would then fail every client of this blob.
+            // If the runtime has written its file since this blob was created, it has just verified
+            // that file. An older file may have been damaged since its verification, and would then
+            // fail every client of this blob.
             let is_new = runtime_file
                 .modified()
                 .is_ok_and(|at| (blob.created_at..=SystemTime::now()).contains(&at));
@@ -380,6 +389,7 @@ impl Store {
             let mut open = lock(&blob.files);
             blob.with_state(|state| state.area = CacheArea::External);
             cache_files.set_replaced();
+            // The disk gets the space of the old files back only when their readers close them.
             cache_files.count_until_closed(&self.context.closing_space);
             *open = Arc::downgrade(files);
             area_to_remove = CacheArea::Partial;
@@ -391,8 +401,12 @@ impl Store {
     }
 
     /// Copies a runtime blob into the cache. Does nothing for other blobs. On an error the blob
-    /// stays a runtime blob. Blocking.
-    pub(super) fn copy(&self, blob: &Blob, pace: &mut WritePace<'_>) -> Result<(), StoreError> {
+    /// stays a runtime blob, unless the copy is already in place. Blocking.
+    pub(super) fn copy_into_cache(
+        &self,
+        blob: &Blob,
+        pace: &mut WritePace<'_>,
+    ) -> Result<(), StoreError> {
         let directory = &self.context.directory;
         let digest = blob.task().digest();
         let geometry = *blob.geometry();
@@ -491,6 +505,8 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
     for digest in journals {
         let task = TaskId::blob(digest);
         let location = directory.held_file_location(&digest).unwrap_or_default();
+        // Only a blob in a file of a held folder has a `location`, and such a file may continue
+        // after the blob.
         let has_full_length = |files: &BlobFiles| {
             files.length().is_ok_and(|length| match &location {
                 Some(location) => length.saturating_sub(location.offset) >= files.geometry.length(),
@@ -518,7 +534,8 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
     }
 }
 
-/// Returns whether a pull left the blob unfinished. The runtime's complete copy then replaces it.
+/// Returns whether the blob cannot serve all its pieces, and nobody uses it. The runtime's complete
+/// copy then replaces it.
 fn is_unfinished(blob: &Arc<Blob>) -> bool {
     !in_use(blob) && blob.stored_pieces().count() < blob.geometry().pieces()
 }

@@ -1,8 +1,8 @@
 //! Small files in the cache directory that carry state over a restart.
 //!
 //! A file is its body, then the line `darter NAME VERSION CHECKSUM`. The line comes last because
-//! earlier releases read a body from the first byte, and mostly ignore what follows it. A file
-//! without the line is version 0, which those releases wrote.
+//! the releases that predate it read a body from the first byte, and mostly ignore what follows the
+//! body. A file without the line is version 0, which those releases wrote.
 //!
 //! An unreadable file is renamed to `NAME.unreadable`, with a warning.
 
@@ -13,8 +13,8 @@ use std::path::Path;
 
 use super::directory::FILE_MODE;
 
-/// A longer file counts as unreadable. The largest real file, a full list of the images that the
-/// cluster keeps on its nodes, is a third of this size.
+/// A file of this length or more counts as unreadable. The largest real file, a full list of the
+/// images that the cluster keeps on its nodes, is a third of this size.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 
 /// The length of the checksum in hexadecimal digits.
@@ -143,15 +143,15 @@ mod tests {
         fs::write(directory.join("kept"), "body").unwrap();
         assert_eq!(read(directory), Some((0, b"body".to_vec())));
         for version in [1, 2] {
-            let earlier = SavedFile { version, ..FILE };
-            earlier.write(directory, b"body").unwrap();
+            let file = SavedFile { version, ..FILE };
+            file.write(directory, b"body").unwrap();
             assert_eq!(read(directory), Some((version, b"body".to_vec())));
         }
         assert_eq!(fs::read_dir(directory).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_damaged_or_later_file_is_set_aside() {
+    fn a_damaged_file_or_one_of_a_later_version_is_set_aside() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let path = directory.join("kept");
@@ -162,7 +162,8 @@ mod tests {
         };
         let good = written(2);
         let later = written(3);
-        // The body alone is a file of version 0.
+        // The cut after the four bytes of the body is left out, because the body alone is a valid
+        // file of version 0.
         let cuts = (0..good.len()).filter(|length| *length != 4);
         let cut = cuts.map(|length| good[..length].to_vec());
         let flipped = (0..good.len()).map(|at| {

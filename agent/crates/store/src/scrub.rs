@@ -23,12 +23,12 @@ use crate::context::Store;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most blobs that one call of [`Store::scrub`] verifies.
-const BATCH_MAX: usize = 256;
+const BLOBS_PER_CALL_MAX: usize = 256;
 
 impl Store {
     /// Verifies some of the blobs that have not been scrubbed for `interval`, starting with those
-    /// that have waited longest. Stops at the first corrupt blob. Returns whether any blob was due.
-    /// Reads count towards `limit`.
+    /// that have waited longest. Stops at the first corrupt blob, so that the caller can repair it.
+    /// Returns whether any blob was due. Reads count towards `limit`.
     pub async fn scrub(&self, interval: Duration, limit: &RateLimit) -> bool {
         let due = self.due_for_scrub(interval);
         for blob in &due {
@@ -59,7 +59,8 @@ impl Store {
                 return true;
             };
             limit.count(u64::from(blob.geometry().piece_length(piece)));
-            // This fails only when tokio is shutting down.
+            // An error, which occurs only when tokio is shutting down, does not count as
+            // corruption.
             if blob.scrub(piece).await.is_ok_and(|is_intact| !is_intact) {
                 // The rest is verified once the blob is complete again.
                 return false;
@@ -72,21 +73,21 @@ impl Store {
     fn due_for_scrub(&self, interval: Duration) -> Vec<Weak<Blob>> {
         let now = clock::now();
         let index = lock(&self.index);
-        let idle = index
+        let unused = index
             .values()
             .filter(|blob| !in_use(blob) && !blob.is_external());
-        let due = idle.filter_map(|blob| {
+        let due = unused.filter_map(|blob| {
             let scrubbed_at = blob.with_state(|state| {
                 (state.status() == BlobStatus::Complete).then_some(state.scrubbed_at)
             })?;
             (now.saturating_duration_since(scrubbed_at) >= interval).then_some((scrubbed_at, blob))
         });
-        let due = least_by_key(due, BATCH_MAX, |(scrubbed_at, _)| *scrubbed_at);
+        let due = least_by_key(due, BLOBS_PER_CALL_MAX, |(scrubbed_at, _)| *scrubbed_at);
         due.iter().map(|(_, blob)| Arc::downgrade(blob)).collect()
     }
 
-    /// Returns the blobs that have lost pieces since the last call and are not being pulled, with
-    /// their lengths.
+    /// Returns the unused blobs that have lost pieces and need a repair, with their lengths. A blob
+    /// is returned again only after it has lost another piece.
     pub fn take_damaged(&self) -> Vec<(TaskId, u64)> {
         let index = lock(&self.index);
         let damaged = index
@@ -99,7 +100,8 @@ impl Store {
 }
 
 impl Blob {
-    /// Verifies a piece on disk and drops it if it is corrupt. Returns whether it was intact.
+    /// Verifies a piece on disk and drops it if it is corrupt. Returns whether it was intact, and
+    /// also `true` if the blob's files cannot be opened.
     async fn scrub(self: &Arc<Self>, piece: PieceIndex) -> Result<bool, crate::error::StoreError> {
         let blob = Arc::clone(self);
         let result = self.context.blocking(move || {

@@ -56,7 +56,9 @@ impl Store {
     /// # Errors
     /// [`StoreError::Full`] if there is no space. [`StoreError::Unwritable`] if the disk fails.
     /// [`StoreError::Geometry`] if the blob is in use with another layout, or has pieces and
-    /// another length. [`StoreError::Poisoned`] if it has to be discarded first.
+    /// another length. [`StoreError::Poisoned`] if its bytes are wrong, so that it has to be
+    /// discarded first. [`StoreError::Transient`] if it is stream-only and frees its pieces as they
+    /// are read.
     pub fn open_for_write(
         &self,
         task: &TaskId,
@@ -154,7 +156,7 @@ impl Store {
         let Some(blob) = index.get(task) else {
             return Ok(None);
         };
-        let held = *blob.geometry();
+        let stored = *blob.geometry();
         let status = blob.status();
         if status == BlobStatus::Poisoned {
             return Err(StoreError::Poisoned);
@@ -164,21 +166,24 @@ impl Store {
             self.remove_missing(task);
             return Ok(None);
         }
-        let same_length = held.length() == geometry.length();
+        let same_length = stored.length() == geometry.length();
+        // A stream-only blob that nobody uses any more is about to be dropped, so a new blob
+        // replaces it. A *transient* blob is a stream-only blob that frees its pieces as they are
+        // read, so a second pull cannot share it.
         let is_leftover_stream_only = blob.is_stream_only() && !in_use(blob);
         if blob.is_transient() && !is_leftover_stream_only {
             return Err(StoreError::Transient);
         }
-        if (held == geometry && !is_leftover_stream_only)
+        if (stored == geometry && !is_leftover_stream_only)
             || (status == BlobStatus::Complete && same_length)
         {
             return Ok(Some(Arc::clone(blob)));
         }
         // Stored pieces confirm their blob's length, so an unconfirmed length must not replace that
         // blob.
-        let has_confirmed_length = !is_certain && !same_length && !blob.stored_pieces().is_empty();
-        if status == BlobStatus::Complete || in_use(blob) || has_confirmed_length {
-            return Err(StoreError::Geometry { held });
+        let contradicts_pieces = !is_certain && !same_length && !blob.stored_pieces().is_empty();
+        if status == BlobStatus::Complete || in_use(blob) || contradicts_pieces {
+            return Err(StoreError::Geometry { held: stored });
         }
         if let Some(blob) = index.remove(task) {
             drop(index);
@@ -237,7 +242,8 @@ impl Store {
         }
     }
 
-    /// Notes that the blobs in the cache have grown by up to `bytes`. The caller holds the disk lock.
+    /// Notes that the blobs in the cache have grown by up to `bytes`, so that `size_bound` stays an
+    /// upper bound on their total size. The caller holds the disk lock.
     pub(super) fn record_growth(&self, bytes: u64) {
         let bound = self.size_bound.load(Ordering::Relaxed);
         self.size_bound
@@ -250,18 +256,21 @@ impl Store {
     }
 
     /// Selects the blobs whose eviction would make room for `bytes` plus `provisional_bytes`, and
-    /// evicts those of them that `confirm` returns. Fails if no selection makes enough room. The
-    /// caller holds the disk lock.
+    /// evicts those of them that `choose` returns. If it returns none, this only checks that the
+    /// bytes would fit. Fails if no selection makes enough room. The caller holds the disk lock.
     fn find_space(
         &self,
         bytes: u64,
         provisional_bytes: u64,
-        confirm: impl FnOnce(Vec<TaskId>) -> Vec<TaskId>,
+        choose: impl FnOnce(Vec<TaskId>) -> Vec<TaskId>,
     ) -> Result<(), StoreError> {
+        // The disk frees these bytes once the files of removed blobs are closed.
         let closing_bytes = self.context.closing_space.bytes();
         let (limits, free_bytes) = self.limits();
         let needed_bytes = bytes.saturating_add(provisional_bytes);
         let free_soon = evict::free_soon(needed_bytes, &limits, free_bytes, closing_bytes);
+        // If the bytes fit even with this upper bound on the cache's size, no scan of the blobs is
+        // needed.
         let size_bound = self.size_bound.load(Ordering::Relaxed);
         if evict::excess(needed_bytes, size_bound, &limits, free_soon) == 0 {
             return Ok(());
@@ -271,7 +280,7 @@ impl Store {
             |candidates| {
                 let evicted = evict::select_for_space(needed_bytes, candidates, &limits, free_soon);
                 fits = evicted.is_some();
-                confirm(evicted.unwrap_or_default())
+                choose(evicted.unwrap_or_default())
             },
             clock::now(),
         );
@@ -305,7 +314,8 @@ impl Blob {
     /// this too.
     ///
     /// # Errors
-    /// [`StoreError::Full`] or [`StoreError::Unwritable`] if the space cannot be had.
+    /// [`StoreError::Full`] or [`StoreError::Unwritable`] if the space cannot be had. It also fails
+    /// if the blob is poisoned or gone, if its files cannot be opened, or if the store has stopped.
     pub async fn reserve(self: &Arc<Self>) -> Result<(), StoreError> {
         if !self.lacks_space() {
             return Ok(());

@@ -12,7 +12,7 @@
 //! Incomplete --whole digest matches--> Complete --a piece is corrupt--> Incomplete
 //!     |  \--whole digest of a transient blob matches--> Streamed
 //!     |  \--whole digest differs, or a piece is forged--> Poisoned
-//!     \--discarded, evicted, files removed--> Gone (from Complete too)
+//!     \--discarded, evicted, files removed--> Gone (from Complete and Streamed too)
 //! ```
 
 use std::time::{Duration, Instant};
@@ -76,14 +76,17 @@ struct HashProgress {
     generation: u64,
     /// The next piece to hash.
     next: PieceIndex,
-    /// `None` while a thread holds it, so only one thread hashes at a time, and for a complete
-    /// blob.
+    /// `None` while a thread has taken it out, which ensures that only one thread hashes at a time.
+    /// It is also `None` for a complete blob.
     hasher: Option<Box<BlobHasher>>,
 }
 
 /// The state of one blob.
 pub(super) struct BlobState {
+    /// The task's id (`TaskId::digest`). `BlobHasher` derives the expected digest from it, if the
+    /// task has one.
     digest: Digest,
+    /// The number of pieces in the whole blob.
     pieces: u32,
     /// The stored pieces.
     held: Bitmap,
@@ -104,7 +107,7 @@ pub(super) struct BlobState {
     /// it.
     pub(super) provisional_since: Option<Instant>,
     pub(super) reservation: Reservation,
-    /// The time at which the last piece was stored, or else the blob was loaded.
+    /// The time at which a piece was last stored, or else the blob was loaded.
     pub(super) written_at: Instant,
     /// Whether a `writeback` job manages the blob, and decides whether and when it goes to the
     /// disk.
@@ -157,6 +160,7 @@ struct LastUse {
 }
 
 impl BlobState {
+    /// Creates the state of a blob that has the pieces `held`, and was last used `idle` ago.
     pub(super) fn new(
         digest: Digest,
         geometry: Geometry,
@@ -260,7 +264,8 @@ impl BlobState {
         !std::mem::replace(&mut self.use_persisted, true)
     }
 
-    /// Returns whether the blob is incomplete and has lost pieces since the last call.
+    /// Returns whether the blob is incomplete and needs a repair of lost pieces. It returns `true`
+    /// again only after a further loss.
     pub(super) fn take_damaged(&mut self) -> bool {
         self.status == BlobStatus::Incomplete && std::mem::take(&mut self.damaged)
     }
@@ -312,10 +317,10 @@ impl BlobState {
         // A repair is requested only if the whole blob is wanted, and not for one that is read in
         // ranges.
         self.damaged |= self.status == BlobStatus::Complete || self.reservation.is_for_whole();
-        let in_progress = self.hashing.hasher.is_none() && piece == self.hashing.next;
+        let is_being_hashed = self.hashing.hasher.is_none() && piece == self.hashing.next;
         // If the hasher has consumed the piece, the hashing starts over. A thread that holds the
         // hasher notices the new generation in `end_hash_step`.
-        if piece < self.hashing.next || in_progress || self.status == BlobStatus::Complete {
+        if piece < self.hashing.next || is_being_hashed || self.status == BlobStatus::Complete {
             self.hashing.generation += 1;
             self.hashing.next = PieceIndex(0);
             if self.hashing.hasher.is_some() || self.status == BlobStatus::Complete {
@@ -326,7 +331,8 @@ impl BlobState {
         true
     }
 
-    /// Returns whether there is data to hash and no thread is hashing.
+    /// Returns whether no thread is hashing, and the next piece is stored or only the final
+    /// comparison with the digest remains.
     pub(super) fn can_hash(&self) -> bool {
         let next = self.hashing.next;
         self.status == BlobStatus::Incomplete
@@ -370,8 +376,9 @@ impl BlobState {
         }
     }
 
-    /// Records the result of the digest check. Returns whether that result still applies, which it
-    /// does not if a piece was dropped or the status has changed meanwhile.
+    /// Records the result of the digest check, for which `status` is `Complete` or `Poisoned`.
+    /// Returns whether that result still applies, which it does not if a piece was dropped or the
+    /// status has changed meanwhile.
     pub(super) fn record_digest_check(&mut self, generation: u64, status: BlobStatus) -> bool {
         if self.status != BlobStatus::Incomplete
             || generation != self.hashing.generation
@@ -458,12 +465,12 @@ mod tests {
         }
         let step = state.begin_hash_step().unwrap();
         state.end_hash_step(step.generation, step.hasher, true);
-        let stale = state.begin_hash_step().unwrap();
-        assert_eq!(stale.piece, Some(PieceIndex(1)));
+        let outdated = state.begin_hash_step().unwrap();
+        assert_eq!(outdated.piece, Some(PieceIndex(1)));
         assert!(state.drop_corrupt_piece(PieceIndex(0)));
         assert!(!state.drop_corrupt_piece(PieceIndex(0)));
         assert!(!state.can_hash());
-        state.end_hash_step(stale.generation, stale.hasher, true);
+        state.end_hash_step(outdated.generation, outdated.hasher, true);
         assert!(!state.can_hash(), "piece 0 is missing");
         arrive(&mut state, 0);
         assert_eq!(state.begin_hash_step().unwrap().piece, Some(PieceIndex(0)));

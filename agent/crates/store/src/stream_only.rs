@@ -22,7 +22,6 @@ use crate::context::Store;
 use crate::partial::BlobFiles;
 use crate::state::{BlobState, BlobStatus};
 use crate::verify::BlobHasher;
-use crate::writeback::POLL_INTERVAL;
 
 /// Limit on a transient blob's window, which is the bytes that may arrive ahead of its reader.
 const WINDOW_BYTES_MAX: u64 = 256 << 20;
@@ -39,11 +38,15 @@ const HASH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// After this many checks, the reader stops waiting for the digest and reads its next chunk.
 const HASH_POLLS_MAX: u32 = 100;
 
+/// How often [`Store::wait_until_behind`] checks the disk and the write buffer.
+const BEHIND_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// How long peers get to fill a blob's *gaps*, which are the missing pieces between its stored
 /// ones. It covers one write that waits for the disk, and then the transfer of the peers' pieces.
 const GAP_FILLING_TIME: Duration = Duration::from_secs(2);
 
-/// Sets [`BlobState::fills_gaps`] until it is dropped.
+/// Sets [`BlobState::fills_gaps`], which holds back the pieces from the upstream, until this guard
+/// is dropped. It has no effect on a blob that may not become stream-only.
 struct GapFilling<'a>(&'a Blob);
 
 impl<'a> GapFilling<'a> {
@@ -74,8 +77,8 @@ impl BlobState {
         self.is_truncated && !self.must_keep && self.status() == BlobStatus::Incomplete
     }
 
-    /// Returns whether the blob may become stream-only: it is incomplete, is not written yet, and
-    /// no caller needs the cached copy.
+    /// Returns whether the blob may become stream-only: it is incomplete and not stream-only
+    /// already, `writeback` has not written it yet, and no caller needs the cached copy.
     fn may_become_stream_only(&self) -> bool {
         !(self.is_transient || self.is_truncated || self.must_keep)
             && self.awaits_writeback
@@ -97,7 +100,8 @@ impl Blob {
     }
 
     /// Returns whether the disk is slowing down a reader of this blob, and the blob may become
-    /// stream-only to avoid that.
+    /// stream-only to avoid that. Among other things, its write buffer must still accept pieces,
+    /// because they would otherwise go to the disk anyway.
     #[must_use]
     pub fn is_slowed_by_disk(&self) -> bool {
         let context = &self.context;
@@ -127,8 +131,8 @@ impl Blob {
             .then_some(window as u32)
     }
 
-    /// Pauses the writing of pieces from the upstream for a moment, so that peers can fill the gaps
-    /// between the stored pieces. This precedes a truncation, after which everything after the
+    /// Holds back the writing of pieces from the upstream for a moment, so that peers can fill the
+    /// gaps between the stored pieces. This precedes a truncation, after which everything after the
     /// first gap is fetched again.
     pub async fn fill_gaps(&self) {
         let _filling = GapFilling::begin(self);
@@ -141,20 +145,20 @@ impl Blob {
         self.make_stream_only(|state| state.is_truncated = true)
     }
 
-    /// Applies `mark` and counts the blob in `not_kept`, if the blob may become stream-only.
-    /// Returns whether it did.
-    fn make_stream_only(&self, mark: impl FnOnce(&mut BlobState)) -> bool {
-        let is_marked = self.with_state(|state| {
+    /// If the blob may become stream-only, applies `set_kind`, which makes it transient or
+    /// truncated, and counts it among the blobs that were not kept. Returns whether it did.
+    fn make_stream_only(&self, set_kind: impl FnOnce(&mut BlobState)) -> bool {
+        let has_changed = self.with_state(|state| {
             let is_allowed = state.may_become_stream_only();
             if is_allowed {
-                mark(state);
+                set_kind(state);
             }
             is_allowed
         });
-        if is_marked {
+        if has_changed {
             self.context.not_kept.fetch_add(1, Ordering::Relaxed);
         }
-        is_marked
+        has_changed
     }
 
     /// Waits until the digest of a truncated blob has reached `offset`, and returns the position
@@ -212,7 +216,7 @@ impl Store {
             .buffer_size_if_disk_is_behind()
             .is_none_or(|bytes_max| self.buffered_bytes() <= bytes_max / 2)
         {
-            sleep(POLL_INTERVAL).await;
+            sleep(BEHIND_POLL_INTERVAL).await;
         }
     }
 

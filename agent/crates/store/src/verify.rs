@@ -2,7 +2,8 @@
 //!
 //! No other module can construct a `VerifiedPiece` or a `VerifiedRange`. The write path requires
 //! the first and the read path the second, so unverified bytes cannot reach the disk, a peer or a
-//! client of the cache.
+//! client of the cache. The exception is bytes that a reader passes on straight from the upstream,
+//! which are compared with their piece afterwards (see `read`).
 //!
 //! A piece's *proof* has its BLAKE3 digest, signed by the member that fetched it from the upstream.
 //! A piece is checked against that digest on arrival, and again when it is read from the disk,
@@ -95,6 +96,8 @@ impl HashedBytes {
         guarantor: impl Fn(Option<[StateBytes; 2]>) -> Option<NodeId>,
     ) -> Self {
         let states = starts.and_then(|starts| Midstates::check(starts, &bytes));
+        // A task without a digest has midstates only as a part. They are then states of the whole
+        // file's SHA-256.
         let midstates = states.map(|states| match task.content() {
             Some(_) => PieceMidstates::for_blob(states),
             None => PieceMidstates::for_part(states, std::slice::from_ref(&bytes)),
@@ -102,6 +105,8 @@ impl HashedBytes {
         let digest_guarantor = midstates
             .as_ref()
             .and_then(|midstates| guarantor(Some(midstates.boundary_states())));
+        // A member that vouches for the midstates thereby vouches that the bytes match the proof's
+        // digest. Any other guarantor vouches only for the proof's signature.
         let covers_digest = digest_guarantor.is_some();
         let guarantee = digest_guarantor
             .or_else(|| guarantor(None))
@@ -218,7 +223,8 @@ pub(super) fn check_received(
 }
 
 /// Reads a whole piece, for a peer or for the digest of the blob. Skips verification if the piece
-/// was verified recently, because the peer or the digest checks it again anyway.
+/// was verified recently, because the peer or the digest checks it again anyway. [`read_range`]
+/// uses it too, for a piece that needs verifying.
 pub(super) fn read_piece(
     files: &BlobFiles,
     piece: PieceIndex,
@@ -329,8 +335,9 @@ pub(super) fn read_range(
     Ok(read_piece(files, piece)?.range(&files.geometry, offset, length as u64))
 }
 
-/// Reads part of a piece inline, which is faster than waking a thread. Returns `None` if that would
-/// wait for the disk or process more than one chunk.
+/// Reads a range of a piece on the calling thread, which is faster than waking a thread. Returns
+/// `None` if that would wait for the disk or process more than one chunk, or if the bytes cannot be
+/// shown to be intact.
 pub(super) fn try_read_range(
     files: &BlobFiles,
     buffers: &Arc<BufferPool>,
@@ -338,6 +345,8 @@ pub(super) fn try_read_range(
     offset: u64,
     length: u64,
 ) -> Option<VerifiedRange> {
+    // `was_checked` saves a system call by not looking whether the file has changed. `is_checked`
+    // does look, after the read.
     if !files.was_checked(piece) {
         return Some(try_read_piece(files, buffers, piece)?.range(&files.geometry, offset, length));
     }
@@ -405,12 +414,15 @@ pub struct BlobHasher(Option<Algorithm>);
 
 #[derive(Clone)]
 enum Algorithm {
+    /// A SHA-256 that yields midstates.
     Sha256(Sha256),
+    /// SHA-512, or SHA-256 on a processor on which midstates cost more than they save.
     Other(DigestHasher),
 }
 
 impl BlobHasher {
-    /// Creates a hasher for the algorithm of `digest`.
+    /// Creates a hasher for the task whose id is `digest` (`TaskId::digest`). It uses the algorithm
+    /// of the task's expected digest, if there is one.
     pub fn new(digest: &Digest) -> Self {
         let algorithm = TaskId::blob(*digest)
             .content()
@@ -461,7 +473,8 @@ impl BlobHasher {
         }
     }
 
-    /// Returns whether the hashed bytes match `digest`.
+    /// Returns whether the hashed bytes match the expected digest of the task whose id is `digest`.
+    /// Any bytes match a task that has no expected digest.
     pub fn matches(self, digest: &Digest) -> bool {
         let hashed = self.0.map(|algorithm| match algorithm {
             Algorithm::Sha256(hasher) => Digest::Sha256(hasher.finish()),

@@ -8,6 +8,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::clock;
@@ -24,6 +25,9 @@ use crate::verify::{HashedBytes, VerifiedPiece};
 use crate::write_buffer::BufferShare;
 use crate::{publish, verify, writeback};
 
+/// How often a write that waits for peers to supply missing pieces checks whether it may go on.
+const GAP_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 impl Blob {
     /// Like [`Self::write`] for several pieces, in order. The iterator runs on the writing thread,
     /// so it may hash them. Returns whether any was new.
@@ -39,14 +43,16 @@ impl Blob {
         // rest from other tasks (see `stream_only`). Just before that, pieces from the upstream
         // wait, so that peers can supply the missing pieces between the stored ones.
         while matches!(origin, PieceOrigin::Registry) && self.with_state(|state| state.fills_gaps) {
-            tokio::time::sleep(writeback::POLL_INTERVAL).await;
+            tokio::time::sleep(GAP_POLL_INTERVAL).await;
         }
         let blob = Arc::clone(self);
         let (done, written) = oneshot::channel();
         let context = &self.context;
         let disk_latency = &self.context.disk_latency;
+        // The write is timed until `operation` is dropped, so that a hanging disk is noticed.
         let operation = disk_latency.begin().ok_or_else(|| context.hang_error())?;
         drop(self.context.jobs.spawn_blocking(move || {
+            // This stays `None` unless a piece is new.
             let mut files = None;
             let result = pieces.into_iter().try_for_each(|(piece, proof, bytes)| {
                 if !blob.geometry.contains(piece) {
@@ -89,10 +95,12 @@ impl Blob {
         let length = bytes.length();
         let midstates = bytes.midstates.take();
         let guarantee = bytes.guarantee;
+        // `covers_digest` means that the bytes were checked only against vouched midstates.
         let is_unconfirmed = guarantee.is_some_and(|guarantee| guarantee.covers_digest);
         let verified = verify::check_received(&self.geometry, piece, proof, bytes)?;
         // `dropped` has the pieces that were stored once and then removed. If one comes back with
-        // bytes that may differ, the blob gets a new `BlobVersion`.
+        // bytes that may differ, the blob gets a new `BlobVersion`, of which `revision` is the
+        // counter.
         if let Some(former_digest) = dropped.get(&piece)
             && (is_unconfirmed || *former_digest != Some(proof.digest))
         {
@@ -133,10 +141,11 @@ impl Blob {
         Ok(Some(files))
     }
 
-    /// Puts a piece into the write buffer, or on the disk if the buffer is full. While the disk is
-    /// *behind*, which means that writes wait for it most of the time, unused blobs are dropped
-    /// from the buffer to make room, unless a caller needs this blob in the cache, so that it has
-    /// to be written anyway.
+    /// Puts a piece into the write buffer, or on the disk if the buffer is full. Unused blobs are
+    /// dropped from the buffer to make room in two cases. In the first, this blob is stream-only or
+    /// about to be, and may then also exceed the buffer's budget by an *overdraft*. In the second,
+    /// the disk is *behind*: writes wait for it most of the time. The second case does not apply if
+    /// a caller needs this blob in the cache, because the blob then has to be written anyway.
     fn buffer_or_write(&self, files: &BlobFiles, piece: VerifiedPiece) -> io::Result<()> {
         let disk_latency = &self.context.disk_latency;
         let store = self.context.store.upgrade();
@@ -166,6 +175,7 @@ impl Blob {
             let began = clock::now();
             files.write(&piece)?;
             disk_latency.record_write(piece.bytes().len(), began, clock::now());
+            // If its readers wait too long for such writes, the blob may become stream-only.
             if may_drop_others {
                 self.with_state(|state| state.record_overflow(began, clock::now()));
             }
@@ -179,7 +189,8 @@ impl Blob {
     /// unconfirmed.
     ///
     /// # Errors
-    /// [`StoreError::NotHeld`] if they differ. The piece is then dropped.
+    /// [`StoreError::NotHeld`] if they differ. The piece is then dropped. The call may also fail as
+    /// [`Self::read_piece`] does.
     pub async fn confirm(
         self: &Arc<Self>,
         piece: PieceIndex,
@@ -209,7 +220,7 @@ impl Blob {
         Err(StoreError::NotHeld { piece })
     }
 
-    /// Reads a piece from disk on a blocking thread.
+    /// Reads a piece from disk on a blocking thread, and drops it from the blob if it is corrupt.
     pub(crate) async fn read_from_disk(
         self: &Arc<Self>,
         piece: PieceIndex,

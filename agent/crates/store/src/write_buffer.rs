@@ -6,10 +6,11 @@
 //! A piece stays in the memory in which it has arrived. All blobs share one budget. A piece that
 //! does not fit goes to its blob's file, so nothing ever waits for memory.
 //!
-//! Only stream-only blobs, which the cache does not keep because its disk is too slow, may exceed
-//! the budget, by an amount that is called the *overdraft*. There are two kinds (see
-//! `stream_only`). A *transient* blob frees each piece once it is read and hashed. A *truncated*
-//! blob ends its readers early, and they read the rest from other tasks.
+//! Only stream-only blobs, which the cache does not keep because its disk is too slow, and blobs
+//! that are about to become so, may exceed the budget. The excess is called the *overdraft*. There
+//! are two kinds of stream-only blobs (see `stream_only`). A *transient* blob frees each piece once
+//! it is read and hashed. A *truncated* blob ends its readers early, and they read the rest from
+//! other tasks.
 //!
 //! The disk is *behind* while writes wait for it most of the time (see `disk_latency`). Otherwise
 //! it *keeps up*.
@@ -35,7 +36,7 @@ const AVAILABLE_DIVISOR: u64 = 8;
 /// The usage of the buffer up to which it accepts pieces of tasks without a digest, while the disk
 /// keeps up. Such a task is a file whose digest is unknown, or a *part*: a slice of a large file or
 /// layer.
-const FILES_BYTES_MAX: u64 = 256 << 20;
+const WITHOUT_DIGEST_BYTES_MAX: u64 = 256 << 20;
 
 /// Limit on the bytes by which all stream-only blobs together may exceed the budget.
 const OVERDRAFT_BYTES_MAX: u64 = 64 << 20;
@@ -76,7 +77,8 @@ impl BufferUsage {
 /// How full the buffer may be after a piece is added.
 #[derive(Clone, Copy)]
 pub(super) enum BufferShare {
-    /// Half of the budget, for a blob that must be kept and so cannot be dropped to make room.
+    /// At most half of the budget, for a blob that must stay in the cache and so cannot be dropped
+    /// to make room.
     Half,
     /// The blob's normal limit, `WriteBuffer::usual_bytes_max`.
     Usual,
@@ -103,7 +105,7 @@ pub(super) struct WriteBuffer {
 struct BufferedPieces {
     /// Whether the buffer takes more pieces.
     is_open: bool,
-    held: BTreeMap<PieceIndex, BufferedPiece>,
+    buffered: BTreeMap<PieceIndex, BufferedPiece>,
     /// The proofs of the pieces that a transient blob has freed. They show who is to blame if the
     /// blob does not match its digest.
     freed: BTreeMap<PieceIndex, PieceProof>,
@@ -126,7 +128,7 @@ impl WriteBuffer {
         // the buffer and stay there.
         let usual_bytes_max = match task.content() {
             Some(_) => bytes_max,
-            None => FILES_BYTES_MAX.min(bytes_max / 2),
+            None => WITHOUT_DIGEST_BYTES_MAX.min(bytes_max / 2),
         };
         (usual_bytes_max > 0).then(|| Self {
             usual_bytes_max,
@@ -134,7 +136,7 @@ impl WriteBuffer {
             usage: usage.clone(),
             pieces: Mutex::new(BufferedPieces {
                 is_open: true,
-                held: BTreeMap::new(),
+                buffered: BTreeMap::new(),
                 freed: BTreeMap::new(),
             }),
         })
@@ -156,46 +158,47 @@ impl WriteBuffer {
             let piece = piece.clone();
             let usage = self.usage.clone();
             pieces
-                .held
+                .buffered
                 .insert(piece.piece(), BufferedPiece { piece, usage });
         }
         fits
     }
 
     pub(super) fn get(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
-        Some(lock(&self.pieces).held.get(&piece)?.piece.clone())
+        Some(lock(&self.pieces).buffered.get(&piece)?.piece.clone())
     }
 
     pub(super) fn proofs(&self) -> BTreeMap<PieceIndex, PieceProof> {
         let pieces = lock(&self.pieces);
         let proofs = pieces
-            .held
+            .buffered
             .iter()
-            .map(|(index, held)| (*index, *held.piece.proof()));
+            .map(|(index, buffered)| (*index, *buffered.piece.proof()));
         proofs.chain(pieces.freed.clone()).collect()
     }
 
     pub(super) fn proof(&self, piece: PieceIndex) -> Option<PieceProof> {
         let pieces = lock(&self.pieces);
-        let held = pieces.held.get(&piece).map(|held| held.piece.proof());
-        held.or_else(|| pieces.freed.get(&piece)).copied()
+        let entry = pieces.buffered.get(&piece);
+        let proof = entry.map(|buffered| buffered.piece.proof());
+        proof.or_else(|| pieces.freed.get(&piece)).copied()
     }
 
     /// Drops the bytes of the pieces before `end`.
     pub(super) fn free_before(&self, end: PieceIndex) {
         let mut pieces = lock(&self.pieces);
-        let rest = pieces.held.split_off(&end);
-        let freed = std::mem::replace(&mut pieces.held, rest);
+        let rest = pieces.buffered.split_off(&end);
+        let freed = std::mem::replace(&mut pieces.buffered, rest);
         let proofs = freed
             .iter()
-            .map(|(index, held)| (*index, *held.piece.proof()));
+            .map(|(index, buffered)| (*index, *buffered.piece.proof()));
         pieces.freed.extend(proofs);
         // The lock is released before `freed` returns its memory.
         drop(pieces);
     }
 
     pub(super) fn remove(&self, piece: PieceIndex) {
-        let removed = lock(&self.pieces).held.remove(&piece);
+        let removed = lock(&self.pieces).buffered.remove(&piece);
         drop(removed);
     }
 
@@ -203,7 +206,7 @@ impl WriteBuffer {
     pub(super) fn close(&self) -> Vec<PieceIndex> {
         let mut pieces = lock(&self.pieces);
         pieces.is_open = false;
-        pieces.held.keys().copied().collect()
+        pieces.buffered.keys().copied().collect()
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -211,13 +214,13 @@ impl WriteBuffer {
     }
 
     pub(super) fn count(&self) -> u32 {
-        lock(&self.pieces).held.len() as u32
+        lock(&self.pieces).buffered.len() as u32
     }
 
     /// Returns whether the buffer is closed and empty.
     pub(super) fn is_flushed(&self) -> bool {
         let pieces = lock(&self.pieces);
-        !pieces.is_open && pieces.held.is_empty()
+        !pieces.is_open && pieces.buffered.is_empty()
     }
 }
 
@@ -282,8 +285,9 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Returns the budget in MiB of a machine with 16 GiB available, these groups and these limits.
-    fn spare(groups: &str, limits: &[(&str, &str)]) -> u64 {
+    /// Returns the budget in MiB of a machine with 16 GiB available, for a process with these lines
+    /// in `/proc/self/cgroup` and these files of memory limits.
+    fn budget_mib(groups: &str, limits: &[(&str, &str)]) -> u64 {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);
@@ -301,18 +305,18 @@ mod tests {
     #[test]
     fn the_buffer_fits_the_lowest_memory_limit() {
         let gib = "1073741824";
-        let quarter = "268435456";
-        assert_eq!(spare("0::/", &[("memory.max", "max")]), 2048);
-        assert_eq!(spare("0::/", &[("memory.max", gib)]), 512);
-        assert_eq!(spare("0::/", &[("memory.max", quarter)]), 0);
+        let quarter_gib = "268435456";
+        assert_eq!(budget_mib("0::/", &[("memory.max", "max")]), 2048);
+        assert_eq!(budget_mib("0::/", &[("memory.max", gib)]), 512);
+        assert_eq!(budget_mib("0::/", &[("memory.max", quarter_gib)]), 0);
         let nested = [("a/b/memory.max", "max"), ("a/memory.high", gib)];
-        assert_eq!(spare("0::/a/b", &nested), 512);
-        let first_version = [("memory/memory.limit_in_bytes", gib)];
-        assert_eq!(spare("5:cpu:/\n4:memory:/pod/x", &first_version), 512);
+        assert_eq!(budget_mib("0::/a/b", &nested), 512);
+        let cgroup_v1 = [("memory/memory.limit_in_bytes", gib)];
+        assert_eq!(budget_mib("5:cpu:/\n4:memory:/pod/x", &cgroup_v1), 512);
     }
 
     #[test]
-    fn an_unknown_machine_has_no_memory_to_spare() {
+    fn the_budget_is_zero_if_the_available_memory_is_unknown() {
         assert_eq!(memory_budget(tempfile::tempdir().unwrap().path(), 0), 0);
     }
 }

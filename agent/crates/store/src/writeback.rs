@@ -5,7 +5,7 @@
 //! the memory with the pieces that are not on disk yet:
 //!
 //! - Once the container runtime has stored the blob, the job *offloads* it: the blob is served from
-//!   the runtime's file from then on (see `runtime_blobs`), and the cache never writes it.
+//!   the runtime's file from then on (see `runtime_blobs`), and the cache need not write it.
 //! - If the runtime deletes its file soon after, the job's open descriptor still reaches the bytes.
 //!   The blob is then treated like one that no runtime has.
 //! - Any other blob waits until the store is *quiet*: it has received no piece for `write_delay`,
@@ -34,9 +34,10 @@ use super::write_buffer::WriteBuffer;
 use crate::context::{Store, StoreContext};
 
 /// How often a job checks its blob.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// If the store never becomes quiet, a blob is written after this many times `write_delay`.
+/// If the store never becomes quiet, a blob's wait ends when the blob has stored no piece for this
+/// many times `write_delay`.
 const DELAYS_MAX: u32 = 4;
 
 /// How long a runtime's file stays open after the offload. With `discard_unpacked_layers`,
@@ -58,12 +59,12 @@ const CLOSE_TIME_MAX: Duration = Duration::from_secs(5);
 /// time. Another program's sync waits behind at most this much.
 const BURST_BYTES: u64 = 8 << 20;
 
-/// The pause after a burst, as a multiple of the time that its sync took. A busy disk syncs slowly,
-/// and so gets longer pauses.
-const PAUSE_FACTOR: u32 = 3;
+/// The sleep after a burst, as a multiple of the time that its sync took. A busy disk syncs slowly,
+/// and so is left alone for longer.
+const SLEEP_FACTOR: u32 = 3;
 
-/// The longest pause after a burst.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The longest sleep after a burst.
+const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Gives a blob a write buffer before its first piece, unless buffering is disabled, the blob is
 /// small, or the store is stopping. Blocking.
@@ -134,7 +135,7 @@ struct WritebackJob {
     /// uses it.
     has_write_failed: bool,
     /// The bytes that [`WritebackStep::ReleaseSpace`] has given back to the file system. `None`
-    /// before that step.
+    /// until that step or an offload has run.
     released_bytes: Option<u64>,
 }
 
@@ -148,6 +149,8 @@ impl WritebackJob {
                 let gone = progress.wait_for(|progress| progress.status == BlobStatus::Gone);
                 drop(timeout(POLL_INTERVAL, gone).await);
             }
+            // Reads skip the verification of recently verified pieces. Verifications normally
+            // expire only while the files are closed, and this job keeps the files open.
             if self.offloaded_at.is_some() {
                 self.files.expire_checks();
             }
@@ -204,14 +207,15 @@ impl WritebackJob {
             let since_last_piece = clock::since(state.written_at);
             (state.status(), state.area, idle, since_last_piece)
         });
-        let is_stored = area == CacheArea::Blobs || blob.is_in_held_file();
-        if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || is_stored {
+        let is_on_disk = area == CacheArea::Blobs || blob.is_in_held_file();
+        if matches!(status, BlobStatus::Poisoned | BlobStatus::Gone) || is_on_disk {
             return WritebackStep::End;
         }
         let is_stopping = context.stopping.load(Ordering::Relaxed);
         let jobs = context.writeback_jobs.load(Ordering::Relaxed);
-        let open_files = context.open_runtime_files.load(Ordering::Relaxed);
+        let open_runtime_files = context.open_runtime_files.load(Ordering::Relaxed);
         let is_pinned = store.is_pinned(blob.task());
+        // An incomplete, pinned or small blob is neither offloaded nor dropped as redundant.
         let may_skip_write = status == BlobStatus::Complete
             && !is_pinned
             && blob.geometry().length() >= context.settings.buffered_bytes_min;
@@ -226,8 +230,8 @@ impl WritebackJob {
             if let Some(offloaded_at) = self.offloaded_at {
                 // The job keeps the runtime's file open for a while. Otherwise the blob would
                 // vanish under its readers if the runtime deleted the file.
-                let may_keep_open =
-                    clock::since(offloaded_at) < KEEP_OPEN_TIME && open_files <= WAITING_MAX / 2;
+                let may_keep_open = clock::since(offloaded_at) < KEEP_OPEN_TIME
+                    && open_runtime_files <= WAITING_MAX / 2;
                 return if is_used || may_keep_open {
                     WritebackStep::Wait
                 } else {
@@ -337,7 +341,7 @@ impl WritebackJob {
         // The runtime has deleted an offloaded blob, so it is copied back from the open file.
         if self.offloaded_at.is_some() {
             let blob = self.blob.upgrade().ok_or(StoreError::Gone)?;
-            return store.copy(&blob, &mut pace).map(|()| true);
+            return store.copy_into_cache(&blob, &mut pace).map(|()| true);
         }
         // The flush stops early if the blob is evicted meanwhile.
         let flushed = self.files.flush(|bytes| match self.blob.strong_count() {
@@ -400,19 +404,20 @@ impl<'a> WritePace<'a> {
         }
     }
 
-    /// Syncs and pauses after each burst, unless the store is closing or too many blobs wait.
+    /// Syncs and sleeps after each burst, unless the pace is full speed, the store is closing or
+    /// too many blobs wait.
     pub(super) fn after_write(&mut self, files: &BlobFiles, bytes: u64) -> io::Result<()> {
         self.unsynced_bytes += bytes;
-        let may_pause = self.context.is_some_and(|context| {
+        let may_sleep = self.context.is_some_and(|context| {
             !context.stopping.load(Ordering::Relaxed)
                 && context.writeback_jobs.load(Ordering::Relaxed) <= WAITING_MAX
         });
-        if may_pause && self.unsynced_bytes >= BURST_BYTES {
+        if may_sleep && self.unsynced_bytes >= BURST_BYTES {
             self.unsynced_bytes = 0;
             let started_at = Instant::now();
             files.sync_data_file()?;
             #[allow(clippy::disallowed_methods, reason = "writes run on a blocking thread")]
-            std::thread::sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+            std::thread::sleep((started_at.elapsed() * SLEEP_FACTOR).min(SLEEP_MAX));
         }
         Ok(())
     }
@@ -451,7 +456,7 @@ impl Store {
         let blob = self.find(task).ok_or(StoreError::Gone)?;
         let store = Arc::clone(self);
         let persist = move || {
-            store.copy(&blob, &mut { WritePace::FULL_SPEED })?;
+            store.copy_into_cache(&blob, &mut { WritePace::FULL_SPEED })?;
             if blob.with_state(|state| state.area) == CacheArea::Partial {
                 let files = blob.files()?;
                 let flushed = files.flush(|_| Ok(()));
@@ -467,8 +472,8 @@ impl Store {
         self.context.blocking(persist).await?
     }
 
-    /// Makes the store keep every blob, even if its readers have to wait for a slow disk. No blob
-    /// is then streamed without being kept (see `stream_only`), or dropped from the write buffer.
+    /// Makes readers wait for a slow disk, so that no blob is given up because of it. No blob is
+    /// then streamed without being kept (see `stream_only`), or dropped from the write buffer.
     pub fn keep_everything(&self) {
         self.context.keeps_everything.store(true, Ordering::Relaxed);
     }
@@ -478,6 +483,8 @@ impl Store {
     /// room.
     pub fn require_cached(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
+            // A store that keeps everything needs no such flag, which would only limit the blob to
+            // half of the write buffer.
             blob.with_state(|state| state.must_keep = !self.context.keeps_everything());
         }
     }
@@ -540,6 +547,7 @@ impl Store {
         let removed = {
             let mut index = lock(&self.index);
             match index.get(task) {
+                // This blob is gone already, and the task has a new one.
                 Some(known) if Arc::as_ptr(known) != blob.as_ptr() => None,
                 Some(known) if in_use(known) => return false,
                 _ => index.remove(task),

@@ -75,10 +75,11 @@ impl AdminArgs {
     }
 
     /// Sends a request with a JSON body, unless that is null, and returns the status and the JSON
-    /// of the response.
+    /// of the response. A 404 without JSON, as for a path that the agent does not know, gives null.
     ///
     /// # Errors
-    /// Fails if the agent is unreachable or requires a token, or if the response is not JSON.
+    /// Fails if the agent is unreachable or requires a token, or if any response other than a 404
+    /// is not JSON.
     pub async fn call(
         &self,
         method: Method,
@@ -94,7 +95,7 @@ impl AdminArgs {
         Ok((status, response))
     }
 
-    /// Fetches a path of the admin port as text.
+    /// Fetches a path of the admin port as text. The body is returned for any status except 401.
     pub async fn text(&self, path: &str) -> anyhow::Result<String> {
         let (_, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
@@ -127,9 +128,9 @@ impl AdminArgs {
         let mut response = self.send(&method, path, body, token.as_deref()).await?;
         if response.headers().contains_key(WWW_AUTHENTICATE)
             && token.is_none()
-            && let Some(own) = local_token::token(self.admin)
+            && let Some(configured) = local_token::token(self.admin)
         {
-            response = self.send(&method, path, body, Some(&own)).await?;
+            response = self.send(&method, path, body, Some(&configured)).await?;
         }
         let status = response.status();
         let response = response.into_body();

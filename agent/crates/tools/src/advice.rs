@@ -13,8 +13,9 @@ fn is_in_pod() -> bool {
     std::env::var_os(IN_KUBERNETES).is_some()
 }
 
-/// Returns instructions for making the container runtime pull `image` through the agent. Without a
-/// valid `image`, they make containerd pull all images through it.
+/// Returns instructions for making the container runtime pull `image` through the agent. In a pod,
+/// or without a valid `image`, they make containerd pull all images through the agent. The text
+/// follows a sentence about the runtime.
 pub fn use_the_agent(image: Option<&str>) -> String {
     if is_in_pod() {
         let namespace = std::fs::read_to_string(NAMESPACE_FILE);
@@ -38,7 +39,8 @@ pub fn use_the_agent(image: Option<&str>) -> String {
     )
 }
 
-/// Returns advice on making a node's container runtime use the agent for the first time.
+/// Returns advice on making a node's container runtime use the agent for the first time. The text
+/// follows a sentence which says that no runtime has used the agent.
 pub fn connect_a_runtime() -> &'static str {
     if is_in_pod() {
         "The chart's value `containerd` or `crio` connects one"

@@ -16,7 +16,8 @@ pub const PUBLIC_MODE: u32 = 0o644;
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::AlreadyExists`] if the file exists and `overwrite` is false, or any
-/// other I/O error. An existing file is left intact.
+/// other I/O error. An existing file is then left intact, unless only the final sync of the
+/// directory has failed.
 pub fn write(path: &Path, text: &str, mode: u32, overwrite: bool) -> io::Result<()> {
     persist(stage(path, text, mode)?, path, overwrite)
 }
@@ -51,7 +52,8 @@ fn directory(path: &Path) -> &Path {
     parent.unwrap_or(Path::new("."))
 }
 
-/// Writes a file that the user requested. If it exists, the error suggests `--overwrite`.
+/// Writes a file that the user requested. If it exists and `overwrite` is false, the error suggests
+/// `--overwrite`.
 pub fn create(path: &Path, text: &str, mode: u32, overwrite: bool) -> anyhow::Result<()> {
     match write(path, text, mode, overwrite) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

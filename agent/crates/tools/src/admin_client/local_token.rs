@@ -9,7 +9,8 @@ use darter_config::{CONFIG_FILE, Config, host, variables};
 
 use crate::listening;
 
-/// Returns the configured token if `admin` is the admin port of the local agent.
+/// Returns the configured token if `admin` is the admin port of the local agent, and only root or
+/// the agent's user listens there.
 pub(super) fn token(admin: SocketAddr) -> Option<String> {
     let file =
         env::var_os("DARTER_CONFIG").map_or_else(|| PathBuf::from(CONFIG_FILE), PathBuf::from);
@@ -21,9 +22,9 @@ pub(super) fn token(admin: SocketAddr) -> Option<String> {
     // Another user could listen on the port while the agent is down, and must not get the token.
     // The agent's user is the owner of the cache.
     let agent_uid = fs::metadata(&config.cache.dir).ok()?.uid();
-    let trusted = listening::users(admin)
+    let are_listeners_trusted = listening::users(admin)
         .into_iter()
         .all(|owner| owner == 0 || owner == agent_uid);
     let token = config.admin.token?;
-    (is_local && trusted).then(|| token.expose().clone())
+    (is_local && are_listeners_trusted).then(|| token.expose().clone())
 }
