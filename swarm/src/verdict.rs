@@ -383,12 +383,12 @@ impl Attempts {
         self.grace = self.timeout / STALE_GRACE_DIVISOR;
     }
 
-    /// Returns whether a single failure has ended the attempts, by asking for a long pause.
+    /// Returns whether the attempts have failed only once, and no earlier limit of this client
+    /// explains that. Such a failure leads to a final verdict if it asks for a long pause, or if
+    /// probes show an outage. But the outage may have ended since the last probe.
     #[must_use]
-    pub fn ended_after_one_failure(&self) -> bool {
-        self.streak.failures == 1
-            && self.streak.confirmed_at.is_some()
-            && self.earlier_limit.is_none()
+    pub fn has_single_failure(&self) -> bool {
+        self.streak.failures == 1 && self.earlier_limit.is_none()
     }
 
     /// Returns the record to keep if the verdict is [`Verdict::Limiting`].

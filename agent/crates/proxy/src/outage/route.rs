@@ -396,7 +396,7 @@ impl Route {
     /// on a single failure.
     fn has_little_evidence(&self) -> bool {
         self.config.info.mutable_ref.is_some()
-            && (!self.has_failure() || self.attempts.ended_after_one_failure())
+            && (!self.has_failure() || self.attempts.has_single_failure())
     }
 
     /// Returns whether an upstream has responded to anybody since this route was started.

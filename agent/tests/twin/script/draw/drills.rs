@@ -270,7 +270,7 @@ impl Author<'_> {
     }
 
     fn with_hiccups(&mut self, episode: &Episode, mut talk: TwinConversation) -> Vec<Step> {
-        // A hiccup right after an outage would be a part of it.
+        // The wait lets the agents notice that an earlier outage has ended.
         let mut steps = vec![Step::Wait(Duration::from_secs(6)), step(&talk)];
         for _ in 0..HICCUPS_PER_DRILL {
             talk.node = self.node(episode);

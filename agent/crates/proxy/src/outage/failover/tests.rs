@@ -74,6 +74,8 @@ struct Case {
     has_node_identity: bool,
     /// Whether the client's previous request has ended with the verdict `Limiting`.
     was_limited: bool,
+    /// Whether probes have shown an outage before the request begins.
+    was_down: bool,
     policy: WhenRegistryDown,
     stale: Stale,
     is_up_for_members: bool,
@@ -90,6 +92,7 @@ const BLOB: Case = Case {
     is_root: false,
     has_node_identity: false,
     was_limited: false,
+    was_down: false,
     policy: Seen,
     stale: Stale::Granted,
     is_up_for_members: false,
@@ -236,6 +239,19 @@ impl World {
         }
     }
 
+    /// Probes the upstream of the own route, as for an earlier request.
+    fn probe_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        self.suspect(Suspicion {
+            upstream: target("own", ProbeRole::Content),
+            is_shown: true,
+            asks_members: false,
+        });
+        while self.now < end {
+            self.wait(Some(end));
+        }
+    }
+
     /// Advances to the next thing that happens, and returns the attempt that ends then, if any.
     fn wait(&mut self, deadline: Option<Instant>) -> Option<(RouteId, Reaction)> {
         let probes = self
@@ -269,15 +285,18 @@ impl World {
 /// Plays a case. Returns its end, its milliseconds, and the phases in which the machine has
 /// returned actions, apart from `Waiting`.
 fn play(case: Case) -> (End, u128, Vec<Phase>) {
-    let start = Instant::now();
     let mut world = World {
         case,
-        now: start,
+        now: Instant::now(),
         statuses: HashMap::new(),
         members_asked_at: None,
         attempts: Vec::new(),
         sent: Vec::new(),
     };
+    if case.was_down {
+        world.probe_for(Duration::from_secs(5));
+    }
+    let start = world.now;
     let via = case.via.map(|_| case.route(Via));
     let mut failover = Failover::new(case.route(Own), via, &world, start);
     let mut phases = Vec::new();
@@ -484,6 +503,13 @@ fn a_tag_is_revalidated_if_its_verdict_rests_on_little() {
             Authoritative(Own), 0, &[CheckingAge, Revalidating]),
         ("two 429s", Case { own: Script(&[RateLimits], RateLimits), ..TAG },
             ServedStale(Limiting, Seen), 0, &[CheckingAge, Revalidating, ServingStale]),
+        ("one failure as an outage ends",
+            Case { own: Script(&[Fails, Responds(0)], Fails), was_down: true, ..TAG },
+            Authoritative(Own), 0, &[CheckingAge, Revalidating]),
+        ("two failures in an outage", Case { own: FAILING, was_down: true, ..TAG },
+            ServedStale(Down, Seen), 0, &[CheckingAge, Revalidating, ServingStale]),
+        ("a blob has no age", Case { own: FAILING, was_down: true, ..BLOB },
+            ServedStale(Down, Seen), 0, &[ServingStale]),
         ("a token has no age",
             Case { own: Script(&[RateLimits], Hangs), stale: Stale::Token, ..TAG },
             ServedStale(Limiting, Seen), 0, &[CheckingAge, ServingStale]),
