@@ -94,6 +94,8 @@ pub(super) async fn find_or_pull(
         // The client can no longer be sent an error status, so failing early would gain nothing.
         if request.is_committed {
             reader.disable_early_failure();
+        } else if request.is_withheld_entirely {
+            reader.extend_early_failure_to_all_reads();
         }
         // A runtime repeats a request after a 429, but curl and wget do not. So the reader of a
         // file waits for a short rate limit to end, instead of failing.

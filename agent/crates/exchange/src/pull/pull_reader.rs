@@ -67,6 +67,9 @@ pub(super) struct PullReader {
     /// Whether the upstream's rate limit fails the first read even before `early_failure_at`. The
     /// client then gets the 429.
     fails_at_rate_limit: bool,
+    /// Whether the two fields above apply to every read until `early_failure_at`, and not only to
+    /// the first.
+    may_every_read_fail_early: bool,
     /// If this is set, the stream ends early when the cache truncates the blob, which means that a
     /// slow disk stops it from storing further pieces. The channel then receives the offset.
     early_end: Option<oneshot::Sender<EarlyEnd>>,
@@ -80,6 +83,7 @@ impl PullReader {
             registration: None,
             early_failure_at: None,
             fails_at_rate_limit: false,
+            may_every_read_fail_early: false,
             early_end: None,
         }
     }
@@ -101,6 +105,7 @@ impl PullReader {
             }),
             early_failure_at: Some(Instant::now() + FIRST_BYTES_TIMEOUT - EARLY_FAILURE_MARGIN),
             fails_at_rate_limit: true,
+            may_every_read_fail_early: false,
             early_end: None,
         }
     }
@@ -108,6 +113,11 @@ impl PullReader {
     /// Makes the reader wait for a failing upstream as long as the pull does.
     pub(super) fn disable_early_failure(&mut self) {
         self.early_failure_at = None;
+    }
+
+    /// Lets later reads fail early too, because the first one does not begin the client's response.
+    pub(super) fn extend_early_failure_to_all_reads(&mut self) {
+        self.may_every_read_fail_early = true;
     }
 
     /// Makes the reader wait out the upstream's rate limit, if the limit ends before the response's
@@ -168,6 +178,9 @@ impl PullReader {
         let offset_in_piece = || offset - handle.blob.geometry().offset(piece);
         let may_stream = self.reader.may_stream_unverified();
         let early_failure_at = self.early_failure_at.take();
+        if self.may_every_read_fail_early {
+            self.early_failure_at = early_failure_at.filter(|at| Instant::now() < *at);
+        }
         let fails_at_rate_limit = self.fails_at_rate_limit;
         let early_failure = async {
             if let Some(at) = early_failure_at {

@@ -30,7 +30,7 @@ use super::range_reader::{Consumer, RangeReader};
 use super::request::{BlobRequest, BlobStream, Intent};
 use super::running::{self, Demand, PULLS_MAX};
 use super::task_read::TaskRead;
-use super::withhold::withhold_end;
+use super::withhold::{withhold_end, withholds_all};
 use super::{audit, excerpt};
 
 /// The ranges of one request that are planned at a time. Planning a range of a large file may ask
@@ -180,11 +180,16 @@ async fn fetch_ahead(
 
 /// Opens a range, and adds the check that its plan demands. The future is boxed because a check
 /// may open further ranges.
-fn open_checked(range: PlannedRange) -> BoxFuture<'static, Result<BlobStream, PullError>> {
+fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream, PullError>> {
     Box::pin(async move {
-        let blob = range.blob.clone();
         let check = range.check;
         let byte_range = range.read.range.clone();
+        let length = byte_range.end - byte_range.start;
+        let withheld_bytes = range.blob.sizes().withheld_bytes;
+        if matches!(check, Check::BeforeEnd(_)) && withholds_all(length, withheld_bytes) {
+            Arc::make_mut(&mut range.blob.request).is_withheld_entirely = true;
+        }
+        let blob = range.blob.clone();
         let is_verified = range.read.has_digest && range.known.is_complete;
         let bytes = RangeReader::open_range(range).await?;
         match check {
@@ -199,8 +204,6 @@ fn open_checked(range: PlannedRange) -> BoxFuture<'static, Result<BlobStream, Pu
                 Ok(other.compare_with(bytes))
             }
             Check::BeforeEnd(reread) => {
-                let length = byte_range.end - byte_range.start;
-                let withheld_bytes = blob.sizes().withheld_bytes;
                 let check =
                     stream::once(check_earlier_bytes(blob, reread)).map_ok(|()| Bytes::new());
                 Ok(withhold_end(
@@ -302,10 +305,10 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
     if rereads {
         // Only a read of all bytes compares the cluster's copy with the digest.
         let mut whole = blob.request_for(Form::Whole, 0..length);
-        // The client's headers, such as `no-cache`, do not apply to the agent's own read. The
-        // client's response has begun, so this read waits for a failing upstream.
+        // The client's headers, such as `no-cache`, do not apply to the agent's own read. Once
+        // the client's response has begun, this read waits for a failing upstream.
         whole.intent = Intent::default();
-        whole.is_committed = true;
+        whole.is_committed |= !whole.is_withheld_entirely;
         let whole = RequestedBlob::new(pulls.clone(), whole);
         let mut bytes = open_checked(PlannedRange::new(whole, 0..length, None).await).await?;
         while bytes.try_next().await?.is_some() {}

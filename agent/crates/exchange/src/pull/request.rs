@@ -41,6 +41,10 @@ pub struct BlobRequest {
     /// has to send the response's headers.
     #[serde(rename = "holds_out")]
     pub is_committed: bool,
+    /// Whether the client gets no byte until the whole range has been read and checked. Reading the
+    /// first bytes then does not begin the response, so the read can still give up in time.
+    #[serde(skip)]
+    pub is_withheld_entirely: bool,
     /// The client, if it can be identified. Layers of manifests that it received may be prefetched.
     #[serde(skip)]
     pub client: Option<ClientIdentity>,
@@ -62,6 +66,7 @@ impl BlobRequest {
             is_file: false,
             intent: Intent::default(),
             is_committed: false,
+            is_withheld_entirely: false,
             client: None,
             takeover: None,
         }
