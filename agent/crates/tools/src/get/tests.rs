@@ -162,6 +162,31 @@ async fn a_source_that_breaks_off_is_asked_for_the_rest() {
     );
 }
 
+#[tokio::test]
+async fn a_resumed_response_that_ends_early_is_resumed_again() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("f");
+    let file = file(1000);
+    let body = file.clone();
+    let upstream = ScriptedServer::start(move |seen| {
+        let whole = answer(&body, "\"1\"", seen);
+        match from(seen) {
+            None => ScriptedReply::Close(whole[..whole.len() - 600].to_vec()),
+            Some(400) => {
+                let head = "HTTP/1.1 206 Partial Content\r\netag: \"1\"\r\n\
+                            content-range: bytes 400-999/1000\r\n\r\n";
+                ScriptedReply::Close([head.as_bytes(), &body[400..700]].concat())
+            }
+            Some(_) => ScriptedReply::Say(whole),
+        }
+    })
+    .await;
+    fetch(&upstream.url("/f"), &path, "").await.got.unwrap();
+    assert!(std::fs::read(&path).unwrap() == *file);
+    let starts: Vec<_> = upstream.seen().iter().map(from).collect();
+    assert_eq!(starts, [None, Some(400), Some(700)]);
+}
+
 /// Drops a call midway, as Ctrl-C would, then runs another against an upstream that now has `tag`.
 /// Returns the requested ranges.
 async fn interrupted(

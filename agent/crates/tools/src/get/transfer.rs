@@ -324,8 +324,11 @@ impl Transfer<'_> {
             let frame = timeout(stall_timeout, response.body_mut().frame()).await;
             let frame = match frame {
                 Err(_) => return Err(AttemptError::stalled(&server_name(), stall_timeout)),
-                Ok(None) => return Ok(()),
-                Ok(Some(Err(_))) => {
+                Ok(None) if sink.length().is_none_or(|length| sink.position() >= length) => {
+                    return Ok(());
+                }
+                // A resumed response without `Content-Length` can end early without an error.
+                Ok(None | Some(Err(_))) => {
                     return Err(AttemptError::Broken(format!(
                         "the response from {} broke off",
                         server_name()
