@@ -193,7 +193,14 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let (bytes, _) = read(path, PEM_FILE_BYTES_MAX)?;
     let found: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(text::decode_lossy(&bytes).as_bytes()).collect();
-    let found = found.map_err(|error| format!("{} is not PEM: {error}", path.display()))?;
+    // The parser's error quotes a line. In a file that has lost its line breaks, that line may
+    // include a private key.
+    let found = found.map_err(|_| {
+        format!(
+            "{} is not PEM: check its line breaks, and its BEGIN and END lines",
+            path.display()
+        )
+    })?;
     if found.is_empty() {
         Err(missing_pem_message(path, "certificate", &bytes))
     } else {
@@ -267,4 +274,21 @@ pub(super) fn unreadable(path: &Path, error: &io::Error) -> String {
 pub(super) fn text(path: &Path, max: u64) -> Result<String, String> {
     let (bytes, _) = read(path, max)?;
     text::decode(&bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_malformed_pem_file_is_not_quoted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let one_line = "-----BEGIN PRIVATE KEY----- c2VjcmV0 -----END PRIVATE KEY-----";
+        std::fs::write(&file, one_line).unwrap();
+        let message = certificates(file.path()).unwrap_err();
+        assert_eq!(
+            message.replace(&file.path().display().to_string(), "FILE"),
+            "FILE is not PEM: check its line breaks, and its BEGIN and END lines"
+        );
+    }
 }
