@@ -97,12 +97,14 @@ fn lookup_for_version(
         lookup.list_as_path = list_as_path(DEFAULT_CONFIG_PATH);
     }
     if config_path_to_be_set {
-        let (major, minor, _) = default_since;
+        let release = match default_since {
+            (major, minor, 0) => format!("{major}.{minor}"),
+            (major, minor, patch) => format!("{major}.{minor}.{patch}"),
+        };
         let reason = match version {
             Some(_) => "containerd does not read these files yet".to_owned(),
             None => format!(
-                "if containerd is older than version {major}.{minor}, it does not read these files \
-                 yet"
+                "if containerd is older than version {release}, it does not read these files yet"
             ),
         };
         let change = settings.change(Path::new(CONFIG), CERTS);
