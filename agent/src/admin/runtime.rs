@@ -24,7 +24,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// than this.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The variables that give the agent a proxy for registries.
+/// The variables that make the agent reach registries through an outbound HTTP proxy.
 const PROXY_VARIABLES: [&str; 4] = ["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"];
 
 /// What is known about the runtime's configuration.
@@ -32,7 +32,7 @@ const PROXY_VARIABLES: [&str; 4] = ["https_proxy", "HTTPS_PROXY", "all_proxy", "
 pub(super) enum RuntimeStatus {
     /// No runtime has been configured, or the file with its problems is unreadable.
     Unknown,
-    /// The runtime has had no problem since this time.
+    /// No problem remains. The time is when the file with the problems was last written.
     Configured(SystemTime),
     /// Each cause with its remedy.
     Problems(String),
@@ -49,10 +49,13 @@ impl AdminState {
         let Some(mut saved) = lock(&self.runtime_problems.0).clone() else {
             return RuntimeStatus::Unknown;
         };
+        // A runtime counts as connected for a registry once its requests have reached this agent.
         saved.drop_connected(&self.metrics.runtime_requests.latest(), &self.registries);
         let mut variables = PROXY_VARIABLES.into_iter();
-        let has_proxy = variables.any(|name| std::env::var_os(name).is_some());
-        if has_proxy || !has_failures {
+        let has_outbound_proxy = variables.any(|name| std::env::var_os(name).is_some());
+        // `AgentLacksProxy` says that the runtime has an outbound proxy and the agent has none.
+        // That matters only while a registry does not respond to the agent.
+        if has_outbound_proxy || !has_failures {
             let problems = &mut saved.problems;
             problems.retain(|problem| problem.condition != Condition::AgentLacksProxy);
         }
@@ -83,10 +86,10 @@ impl AdminState {
     async fn read_runtime_problems(&self) {
         let cache = self.store.path().to_owned();
         let requests = self.metrics.runtime_requests.latest();
-        let named = self.registries.clone();
+        let trusted = self.registries.clone();
         let refresh = move || {
             let mut saved = problem::load(&cache)?;
-            if saved.drop_connected(&requests, &named)
+            if saved.drop_connected(&requests, &trusted)
                 && let Err(error) = problem::save(&cache, &saved.problems)
             {
                 tracing::debug!(%error, "cannot save that the runtime is connected");

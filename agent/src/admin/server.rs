@@ -91,12 +91,12 @@ impl AdminState {
         stream: WatchedConnection<TcpStream>,
         address: SocketAddr,
     ) {
-        let Ok(own) = stream.get_ref().local_addr() else {
+        let Ok(local_address) = stream.get_ref().local_addr() else {
             return;
         };
         let client = AdminClient {
             address,
-            local_ip: own.ip(),
+            local_ip: local_address.ip(),
         };
         let service = service_fn(|request| async {
             Ok::<_, Infallible>(self.respond(request, client).await)
@@ -148,6 +148,7 @@ impl AdminState {
         }
     }
 
+    /// Makes the cluster forget the digest of an image's tag, so that the registry is asked again.
     async fn forget_tag(&self, image: &str) -> AdminResponse {
         if self.proxy.forget_tag(image).await {
             json(&serde_json::json!({"forgotten": image}))
@@ -229,6 +230,8 @@ impl AdminState {
             .gossip
             .as_ref()
             .and_then(|gossip| gossip.alone_status());
+        // Being alone is no problem for a node without bootstrap addresses, such as the first node
+        // of a cluster.
         self.metrics
             .alone
             .set(i64::from(alone.is_some_and(|alone| alone.is_problem())));
@@ -310,6 +313,8 @@ impl AdminState {
             (StatusCode::SERVICE_UNAVAILABLE, "starting")
         };
         if !request.uri().query().is_some_and(is_verbose) {
+            // On a full node, the old pod of a rollout fails this probe on purpose, so that
+            // Kubernetes deletes it and the new pod gets its place.
             if self.is_making_room.load(Ordering::Relaxed) {
                 let text = "making room for the new pod\n";
                 return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, text);

@@ -28,12 +28,12 @@ use super::runtime::RuntimeProblems;
 use crate::hold::HoldStatus;
 use crate::preheat::Preheats;
 
-/// The most web pages that can be open at once. Further ones are refused, because each update of
-/// each page takes a snapshot of the agent's state.
+/// The most browsers that can have the agent's web page open at once. Further ones are refused,
+/// because each update of each page takes a snapshot of the agent's state.
 const PAGES_MAX: usize = 8;
 
-/// Whether the agent is ready: the proxy listens, and discovery has finished its first round or had
-/// three seconds.
+/// Whether the agent is ready: each discovery source has answered once, and the agent has learnt
+/// the members. Both waits end after a few seconds. Without the cluster's secret, they are skipped.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(CancellationToken);
 
@@ -108,9 +108,9 @@ pub struct AdminState {
     pub certificates: Certificates,
     /// The access rules.
     pub access: AdminAccess,
-    /// The slots for open web pages.
+    /// The slots for open web pages. Each page takes one for its *feed*, the stream of its updates.
     pub feed_permits: FeedPermits,
-    /// Cancelled when the agent begins to stop.
+    /// Cancelled when the agent stops accepting clients, because it is stopping or being replaced.
     pub leaving: CancellationToken,
     /// The name of the cluster.
     pub cluster: String,

@@ -28,7 +28,7 @@ pub(crate) struct TaskView {
     pub(crate) name: Option<String>,
     /// The length, or 0 if unknown.
     pub(crate) bytes: u64,
-    /// The bytes held here, in whole pieces.
+    /// The bytes in this node's cache, in whole pieces. It is 0 for a task that is stored as parts.
     pub(crate) held: u64,
     /// The bytes that the last pull received from other members.
     pub(crate) from_peers: u64,
@@ -65,7 +65,8 @@ impl TaskView {
     }
 }
 
-/// Removes a task from this node's cache. The eviction is announced to the other members.
+/// Removes a task from this node's cache. `name` is the text of its ID or of a digest. The removal
+/// is announced to the other members.
 pub(super) async fn remove(name: &str, pulls: &Arc<Pulls>) -> AdminResponse {
     let removed = match name.parse() {
         Ok(task) => command::remove(task, pulls).await,
@@ -78,6 +79,8 @@ pub(super) async fn remove(name: &str, pulls: &Arc<Pulls>) -> AdminResponse {
             "the task is being pulled or read, so it was not removed: try again later\n",
         ),
         CommandReply::NotHeld => (StatusCode::NOT_FOUND, "no such task in the cache\n"),
+        // A removal on this node fails only when the agent is stopping, and never replies
+        // `Working`.
         CommandReply::Failed | CommandReply::Working => {
             (StatusCode::SERVICE_UNAVAILABLE, "the agent is stopping\n")
         }
@@ -178,8 +181,10 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     if let Some((geometry, held)) = store.peek(&task) {
         return Some(view(&(task, geometry, held), pulls));
     }
-    let split = || Some((pulls.split_length(&task)?, ReceivedBytes::default()));
-    let Some((bytes, received)) = pulls.large_file(&task).or_else(split) else {
+    // The received bytes are known only for a recent read in parts. For an older one, the cache
+    // still knows the length.
+    let cached_in_parts = || Some((pulls.split_length(&task)?, ReceivedBytes::default()));
+    let Some((bytes, received)) = pulls.large_file(&task).or_else(cached_in_parts) else {
         let (geometry, held) = pulls.peek_excerpt(&task)?;
         return Some(view(&(task, geometry, held), pulls));
     };

@@ -13,7 +13,8 @@ use std::net::{SocketAddr, TcpListener};
 use listenfd::ListenFd;
 use rustix::net::sockopt::socket_acceptconn;
 
-/// The most sockets to examine, more than a node has registries.
+/// The most sockets to examine. Each registry may have a mirror port of its own, but a node has
+/// fewer registries than this.
 const SOCKETS_MAX: usize = 64;
 
 /// The listeners passed to this process, by address.
@@ -79,7 +80,8 @@ pub fn take() -> Result<InheritedListeners, ActivationError> {
     (0..count).map(take).collect()
 }
 
-/// Returns the number of passed sockets. Variables inherited from another process are ignored.
+/// Returns the number of passed sockets, or 0 if `LISTEN_PID` says that they are meant for another
+/// process.
 fn count(listen_pid: Option<&str>, listen_fds: Option<&str>, process: u32) -> usize {
     let is_for_this_process = listen_pid.and_then(|pid| pid.parse().ok()) == Some(process);
     let count = listen_fds.and_then(|count| count.parse().ok()).unwrap_or(0);

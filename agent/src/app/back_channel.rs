@@ -33,11 +33,11 @@ const FACT: u8 = b'f';
 /// The size limit for a fact, which no real one reaches.
 const FACT_BYTES_MAX: u64 = 1 << 20;
 
-/// A connection that stays open while a retired agent has clients. The current agent writes one
-/// byte to it when it is told to stop.
+/// A connection that stays open while a retired agent has clients. When the current agent is told
+/// to stop, it writes one byte to this connection.
 const PRESENCE: u8 = b'p';
 
-/// The pause after a failure to accept a connection, so that the loop does not spin.
+/// The delay after a failure to accept a connection, so that the loop does not spin.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Both ends of the channel.
@@ -88,6 +88,7 @@ impl BackChannel {
                 Ok((FACT, connection)) => {
                     _ = connections.spawn(receive_fact(connection, facts.clone()))
                 }
+                // This is `PRESENCE`. An unknown kind is treated like it.
                 Ok((_, connection)) => {
                     _ = connections.spawn(count_as_transfer(connection, transfers.clone()))
                 }

@@ -2,9 +2,9 @@
 //! this node was isolated (cut off from its peers), and when a home broadcasts a query for a blob's
 //! holders (`EventBody::Recover`).
 //!
-//! Homes of earlier releases do not search for holders, and learn of blobs only this way. The
-//! reports also refresh what this node announces in gossip. Running pulls report to their homes
-//! themselves.
+//! Only homes of earlier releases broadcast that query. They do not search for holders, and learn
+//! of stored blobs only from these reports. The reports also refresh what this node announces in
+//! gossip. Running pulls report to their homes themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 /// The number of blobs to report.
 const REPORTED_BLOBS_MAX: usize = 1000;
 
-/// The pause between two reports, each of which registers a blob with its home, so that a restart
+/// The delay between two reports, each of which registers a blob with its home, so that a restart
 /// does not overload the homes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -35,7 +35,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(5);
 /// thousand members reply.
 const REPLY_JITTER_PER_MEMBER: Duration = Duration::from_millis(10);
 
-/// The limit for that delay in a large cluster.
+/// The limit for the random delay of a reply in a large cluster.
 const REPLY_JITTER_MAX: Duration = Duration::from_secs(5);
 
 /// The most queries that can wait for their delay. Further ones are ignored.
@@ -73,26 +73,27 @@ impl BlobReporter {
         wait_for_members(roster.clone()).await;
         let mut reported_to = BTreeSet::new();
         let mut queries = Vec::new();
-        let mut isolations = self.tracker.isolations();
+        let mut isolations_seen = self.tracker.isolations();
         loop {
             let members: BTreeSet<NodeId> =
                 roster.borrow_and_update().members.keys().copied().collect();
             let is_first_report = reported_to.is_empty();
             let joined: BTreeSet<NodeId> = members.difference(&reported_to).copied().collect();
-            let has_left = !reported_to.is_subset(&members);
+            let has_member_left = !reported_to.is_subset(&members);
             reported_to = members;
-            if is_first_report || has_left || !joined.is_empty() {
+            if is_first_report || has_member_left || !joined.is_empty() {
                 // No home searches for a large file, because members ask for its parts instead,
                 // each of which is a task of its own. So large files are also reported when a
                 // member has left, which may have been their home.
                 let is_selected = |home, is_large_file| {
-                    is_first_report || joined.contains(&home) || has_left && is_large_file
+                    is_first_report || joined.contains(&home) || has_member_left && is_large_file
                 };
                 self.report_blobs(is_selected).await;
             }
-            // An isolation may have started and ended in the meantime.
-            if self.tracker.isolations() != isolations && !self.tracker.is_isolated() {
-                isolations = self.tracker.isolations();
+            // An isolation may have started and ended during the reports. With an empty
+            // `reported_to`, the next round reports everything again.
+            if self.tracker.isolations() != isolations_seen && !self.tracker.is_isolated() {
+                isolations_seen = self.tracker.isolations();
                 reported_to.clear();
                 continue;
             }
@@ -106,7 +107,7 @@ impl BlobReporter {
                     },
                     () = &mut isolation_over => {
                         // The homes do not know about blobs fetched during the isolation.
-                        isolations = self.tracker.isolations();
+                        isolations_seen = self.tracker.isolations();
                         reported_to.clear();
                         break;
                     }
@@ -126,7 +127,8 @@ impl BlobReporter {
     }
 
     /// Reports the local blobs for which `is_selected` is true. It receives the home, and whether
-    /// the blob is a large file that is stored whole.
+    /// the blob is a *large file*: one without a digest that is stored whole, but normally shared
+    /// in parts.
     async fn report_blobs(&self, is_selected: impl Fn(NodeId, bool) -> bool) {
         for (task, geometry) in self.store.recent_tasks(REPORTED_BLOBS_MAX) {
             let Some(home) = self.tracker.home(&task) else {
@@ -168,6 +170,7 @@ impl BlobReporter {
     }
 
     /// Reports a blob to the home that asked, unless enough complete holders are known by now.
+    /// `ADVERTISERS` are enough, because a home has only that many announce a blob in gossip.
     async fn reply(&self, task: TaskId, home: NodeId) {
         let holders = self
             .gossip

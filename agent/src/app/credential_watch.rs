@@ -88,16 +88,16 @@ impl WatchedFile {
     fn hash(&mut self, now: SystemTime) -> Option<blake3::Hash> {
         let file = fs::metadata(&self.path).ok()?;
         let times = [file.mtime(), file.ctime(), file.ctime_nsec()];
-        let stamp = (file.ino(), file.len(), times);
+        let version = (file.ino(), file.len(), times);
         let hash = match self.last {
-            Some((last, hash)) if last == stamp => hash,
+            Some((last, hash)) if last == version => hash,
             _ => hash_content(&self.path, &file).ok()?,
         };
-        let changed = Duration::from_secs(file.ctime().unsigned_abs());
+        let changed_at = Duration::from_secs(file.ctime().unsigned_abs());
         let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         // A recent change may be followed by another with the same timestamps, so its hash is not
         // cached yet.
-        self.last = (now > changed + TIMESTAMP_STEP_MAX).then_some((stamp, hash));
+        self.last = (now > changed_at + TIMESTAMP_STEP_MAX).then_some((version, hash));
         Some(hash)
     }
 }
@@ -124,12 +124,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_change_is_due_once_when_the_files_have_settled() {
+    async fn a_change_is_reported_once_when_the_files_have_settled() {
         let dir = tempfile::tempdir().unwrap();
         let [cert, key] = ["cert", "key"].map(|name| dir.path().join(name));
         fs::write(&cert, "old").unwrap();
         let mut watch = CredentialWatch::new(vec![cert.clone(), key.clone()]).await;
-        for (file, text, is_due) in [
+        for (file, text, is_reported) in [
             (&cert, "old", false),
             (&cert, "old", false),
             (&cert, "new", false),
@@ -138,12 +138,12 @@ mod tests {
             (&key, "new", false),
         ] {
             fs::write(file, text).unwrap();
-            assert_eq!(watch.has_changed().await, is_due);
+            assert_eq!(watch.has_changed().await, is_reported);
         }
     }
 
     #[test]
-    fn a_settled_file_is_read_again_only_when_its_stamp_changes() {
+    fn a_settled_file_is_read_again_only_when_its_version_changes() {
         let dir = tempfile::tempdir().unwrap();
         let [path, next] = ["cert", "next"].map(|name| dir.path().join(name));
         fs::write(&path, "old").unwrap();
@@ -151,10 +151,10 @@ mod tests {
         let mut file = WatchedFile { path, last: None };
         let later = SystemTime::now() + 2 * TIMESTAMP_STEP_MAX;
         let old = file.hash(later).unwrap();
-        let mark = blake3::hash(b"not read");
-        file.last.as_mut().unwrap().1 = mark;
-        assert_eq!(file.hash(later), Some(mark));
+        let planted_hash = blake3::hash(b"not read");
+        file.last.as_mut().unwrap().1 = planted_hash;
+        assert_eq!(file.hash(later), Some(planted_hash));
         fs::rename(next, &file.path).unwrap();
-        assert!(![old, mark].contains(&file.hash(later).unwrap()));
+        assert!(![old, planted_hash].contains(&file.hash(later).unwrap()));
     }
 }

@@ -16,10 +16,11 @@ use darter_config::variables;
 /// The configuration file of an agent in a pod.
 pub(super) struct HoldWatch {
     file: PathBuf,
-    /// The file as it was when the agent started.
+    /// The file as it was when the agent started, or `None` if it could not be read or parsed.
     at_start: Option<FileWithoutHold>,
-    /// The checksum of this pod's environment variables. The Helm chart writes such a checksum into
-    /// the file too. A file with another checksum is meant for another pod.
+    /// The checksum of the environment variables and the extra files that the Helm chart has given
+    /// this pod. The chart writes such a checksum into the configuration file too. A file with
+    /// another checksum is meant for another pod.
     checksum: Option<String>,
     /// The text at the last check.
     seen: Option<String>,
@@ -27,8 +28,8 @@ pub(super) struct HoldWatch {
 
 /// A configuration file without its section `hold`.
 struct FileWithoutHold {
-    /// The last word of a comment in the first line. The chart puts the checksum of the pod's
-    /// variables there.
+    /// The last word of a comment in the first line. There the chart puts the checksum that says
+    /// for which pod the file is meant.
     checksum: Option<String>,
     sections: Value,
 }
@@ -54,7 +55,7 @@ impl HoldWatch {
 
     /// Returns whether the agent has started with a file for the next pod. That happens when its
     /// container restarts during a rollout.
-    pub(super) fn has_started_with_foreign_file(&self) -> bool {
+    pub(super) fn has_started_with_file_for_next_pod(&self) -> bool {
         let at_start = self.at_start.as_ref();
         at_start.is_some_and(|at_start| at_start.checksum != self.checksum)
     }
@@ -132,12 +133,12 @@ mod tests {
 
     #[test]
     fn only_a_file_for_this_pod_with_the_same_other_sections_is_followed() {
-        for (original, is_foreign) in [
+        for (original, is_for_next_pod) in [
             ("# sum: 1\ndrain: 5s", false),
             ("# sum: 2\ndrain: 5s", true),
         ] {
             let watch = watch(original);
-            assert_eq!(watch.has_started_with_foreign_file(), is_foreign);
+            assert_eq!(watch.has_started_with_file_for_next_pod(), is_for_next_pod);
             for (text, is_followed) in [
                 ("# sum: 1\nhold: {a: {source: alpine}}\ndrain: 5s", true),
                 ("# sum: 2\ndrain: 5s", false),

@@ -157,8 +157,9 @@ impl HotRestart {
     }
 
     /// Waits briefly for a failed successor to exit, and otherwise kills it, because it may hold
-    /// the lock on the cache.
+    /// the lock on the cache. A successor in another container cannot be killed.
     pub(super) async fn kill_if_stuck(mut self) {
+        // The successor's exit closes the connection, which ends the read.
         let ended = timeout(EXIT_TIMEOUT, self.stream.read_u8()).await;
         if let (Err(_), Some(process)) = (ended, self.process) {
             // It may have ended just now.
@@ -180,6 +181,7 @@ impl HotRestart {
             cache_dir: inheritance.cache_dir.clone(),
         };
         self.send(&message).await?;
+        // The byte that travels with each descriptor has no meaning here.
         for (_, listener) in &inheritance.listeners {
             fd_passing::send(&self.stream, 0, listener.as_fd()).await?;
         }

@@ -78,6 +78,7 @@ async fn report_eviction(tracker: Arc<GossipTracker>, task: TaskId) {
     let Some(home) = tracker.home(&task) else {
         return;
     };
+    // Despite its name, this call withdraws the node from only this one task.
     if let Err(error) = tracker
         .service_down(home, ServiceDownRequest { task })
         .await

@@ -33,6 +33,7 @@ pub(super) struct Inheritance {
     /// The ports for gossip and peers. Their sockets are not inherited but closed and bound again,
     /// because no client waits at them.
     pub(super) member_ports: Vec<u16>,
+    /// The running agent's cache directory. The path is empty until `adapt` has set it.
     pub(super) cache_dir: PathBuf,
 }
 
@@ -102,13 +103,14 @@ impl Inheritance {
                 })?;
         }
         wanted.push(config.admin.listen);
-        let members = if config.secrets.is_empty() {
+        let member_addresses = if config.secrets.is_empty() {
             Vec::new()
         } else {
             vec![config.peer.listen, config.gossip.listen]
         };
-        // The running agent still has its ports, so only the other addresses can be tested.
-        let all = wanted.iter().chain(&members).copied();
+        // The running agent still has its ports, so they are passed as the addresses that
+        // `try_listeners` skips. It binds all others as a test.
+        let all = wanted.iter().chain(&member_addresses).copied();
         config.try_listeners(&Vec::from_iter(
             all.filter(|address| self.has_port(address.port())),
         ))?;
@@ -134,7 +136,7 @@ impl Inheritance {
         }
         Ok(Self {
             listeners,
-            member_ports: members.iter().map(SocketAddr::port).collect(),
+            member_ports: member_addresses.iter().map(SocketAddr::port).collect(),
             cache_dir: config.cache.dir.clone(),
             ..self.clone()
         })

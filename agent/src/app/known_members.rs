@@ -77,8 +77,8 @@ pub(super) async fn run(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) 
             }
         }
         let next = async {
-            let pause = tokio::time::sleep(SAVE_INTERVAL_MIN);
-            let (changed, ()) = tokio::join!(roster.changed(), pause);
+            let delay = tokio::time::sleep(SAVE_INTERVAL_MIN);
+            let (changed, ()) = tokio::join!(roster.changed(), delay);
             changed
         };
         tokio::select! {
@@ -144,6 +144,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_epoch_known_to_the_cluster_is_saved() {
+        // The epoch that the other members know for this node, far ahead of the clock.
         const BELIEVED: u64 = 9_000_000_000_000_000_000;
         let dir = tempfile::tempdir().unwrap();
         let at: SocketAddr = "10.0.0.1:8002".parse().unwrap();
@@ -162,7 +163,7 @@ mod tests {
             })
         };
         let (sender, receiver) = watch::channel(roster(me));
-        let keeping = tokio::spawn(run(dir.path().to_owned(), receiver));
+        let saving = tokio::spawn(run(dir.path().to_owned(), receiver));
         me.epoch = BELIEVED;
         sender.send_replace(roster(me));
         let saved = || {
@@ -177,7 +178,7 @@ mod tests {
         waited.await.unwrap();
         assert_eq!(epoch::next(dir.path()), BELIEVED + 1);
         drop(sender);
-        keeping.await.unwrap();
+        saving.await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -200,7 +201,7 @@ mod tests {
             me,
             members: [(other.id, other)].into(),
         }));
-        let keeping = tokio::spawn(run(dir.path().to_owned(), receiver));
+        let saving = tokio::spawn(run(dir.path().to_owned(), receiver));
         for _ in 0..2 {
             for file in [FILE.name, epoch::FILE.name] {
                 let waited = tokio::time::timeout(3 * CHECK_INTERVAL, async {
@@ -212,6 +213,6 @@ mod tests {
             }
         }
         drop(sender);
-        keeping.await.unwrap();
+        saving.await.unwrap();
     }
 }

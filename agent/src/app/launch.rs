@@ -56,9 +56,11 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
         pod: args.pod.clone(),
         withholds_credentials: hold_watch
             .as_ref()
-            .is_some_and(HoldWatch::has_started_with_foreign_file),
+            .is_some_and(HoldWatch::has_started_with_file_for_next_pod),
         ..setup
     });
+    // A fresh inheritance has only the listeners from systemd. It is used if there is no
+    // predecessor.
     let fresh = Inheritance::new(activated)?;
     let (agent, has_taken_over) = match directory.as_ref().filter(|_| args.take_over) {
         Some(directory) => tokio::select! {
@@ -81,7 +83,7 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
         socket,
         credential_watch,
         hold_watch,
-        stop_by: None,
+        stop_deadline: None,
     };
     service.run().await
 }
@@ -126,14 +128,14 @@ async fn start_as_successor(
     fresh: Inheritance,
 ) -> anyhow::Result<(RunningAgent, bool)> {
     let mut has_waited = false;
-    let mut running = loop {
-        if let Some(running) = HotRestart::connect(directory).await? {
-            break running;
+    let mut predecessor = loop {
+        if let Some(predecessor) = HotRestart::connect(directory).await? {
+            break predecessor;
         }
         let valid = setup?;
         match fresh.adapt(&valid.config) {
-            Ok(own) => return Ok((start_when_free(&valid, &own).await?, false)),
-            Err(problems) if !has_waited && has_foreign_port(&valid.config) => {
+            Ok(adapted) => return Ok((start_when_free(&valid, &adapted).await?, false)),
+            Err(problems) if !has_waited && is_port_taken_by_other_user(&valid.config) => {
                 return Err(problems.into());
             }
             Err(_) if has_waited => {}
@@ -147,9 +149,9 @@ async fn start_as_successor(
         setup = Ok(valid);
         sleep(PORT_RETRY_INTERVAL).await;
     };
-    let agent = take_over(&mut running, setup).await;
+    let agent = take_over(&mut predecessor, setup).await;
     if let Err(error) = &agent {
-        running.fail(&format!("{error:#}")).await;
+        predecessor.fail(&format!("{error:#}")).await;
         _ = print(GAVE_UP);
     }
     Ok((agent?, true))
@@ -157,7 +159,7 @@ async fn start_as_successor(
 
 /// Returns whether another user's program listens on a port of `config`. That program cannot be an
 /// agent that is about to end, so waiting for it is pointless.
-fn has_foreign_port(config: &Config) -> bool {
+fn is_port_taken_by_other_user(config: &Config) -> bool {
     let others = [
         config.admin.listen,
         config.peer.listen,
@@ -170,18 +172,21 @@ fn has_foreign_port(config: &Config) -> bool {
 
 /// Runs the successor's side of the protocol in [`super::hot_restart`].
 async fn take_over(
-    running: &mut HotRestart,
+    predecessor: &mut HotRestart,
     setup: anyhow::Result<Setup>,
 ) -> anyhow::Result<RunningAgent> {
     let setup = setup?;
-    running.send_step(Step::Ask).await?;
-    let inheritance = running.receive_inheritance().await?.adapt(&setup.config)?;
-    running.send_step(Step::Prepared).await?;
-    running.expect_step(Step::Released).await?;
+    predecessor.send_step(Step::Ask).await?;
+    let inheritance = predecessor
+        .receive_inheritance()
+        .await?
+        .adapt(&setup.config)?;
+    predecessor.send_step(Step::Prepared).await?;
+    predecessor.expect_step(Step::Released).await?;
     let agent = start(&setup, &inheritance).await?;
     agent.joined().await;
-    running.send_step(Step::Started).await?;
-    running.expect_step(Step::Retired).await?;
-    running.send_listening(&inheritance).await;
+    predecessor.send_step(Step::Started).await?;
+    predecessor.expect_step(Step::Retired).await?;
+    predecessor.send_listening(&inheritance).await;
     Ok(agent)
 }

@@ -30,8 +30,8 @@ pub(super) fn config(file: &Path, activated: &[SocketAddr]) -> anyhow::Result<Co
         config.proxy = valid.proxy;
     }
     if let Some(valid) = section(file, "registries") {
-        // Listing a registry allows connections to it even on this host, and its CAs are needed to
-        // verify it.
+        // The agent may connect to a trusted registry even if that runs on this host. It also needs
+        // the registry's CAs to verify it.
         config.registries = valid.registries;
     }
     if let Some(valid) = section(file, "admin") {
@@ -59,7 +59,8 @@ pub(super) fn config(file: &Path, activated: &[SocketAddr]) -> anyhow::Result<Co
     Ok(config)
 }
 
-/// Reads one section of a file that has problems elsewhere.
+/// Reads the section `key` of a file that has problems elsewhere. All other sections of the result
+/// have their defaults. Returns `None` if the file is not YAML, or that section is invalid.
 pub(super) fn section(file: &Path, key: &str) -> Option<Config> {
     let whole: Value = serde_saphyr::from_str(&darter_config::read_text(file).ok()?).ok()?;
     let text = json!({key: whole.get(key).unwrap_or(&json!({}))}).to_string();

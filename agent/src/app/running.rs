@@ -62,8 +62,9 @@ pub(super) const STOP_MAX: Duration = Duration::from_secs(10);
 /// A reserve for the steps without a timeout: ending loops and closing files.
 const STOP_RESERVE: Duration = Duration::from_millis(500);
 
-/// How long new clients wait for a successor, before the old agent accepts them again.
-/// huggingface_hub gives up after ten seconds.
+/// How long new clients are left waiting in the kernel's backlog, before this agent accepts them
+/// again. They wait there for a successor, or while a stopping agent looks for a moment without
+/// transfers. huggingface_hub gives up after ten seconds.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The length of the last phase of `drain`. In that phase, the agent waits only for single
@@ -109,7 +110,8 @@ pub(super) struct Setup {
     pub(super) retired: TaskTracker,
     pub(super) pod: PodEnvironment,
     /// The hash of the mounted file that the entries of `hold` come from. `hold` is the
-    /// configuration's list of images and models that nodes must always have.
+    /// configuration's list of images and models that nodes must always have. The hash is `None`
+    /// until `HoldWatch` has loaded a file.
     pub(super) hold_hash: Option<blake3::Hash>,
     /// Whether those entries are used without their credentials. This is set if Kubernetes has
     /// already updated the file for the next agent pod. That pod's environment may name another
@@ -132,7 +134,7 @@ impl Setup {
     }
 
     /// Takes the entries of `hold` from a changed file.
-    pub(super) fn follow(&mut self, file: ChangedFile) {
+    pub(super) fn take_hold_entries(&mut self, file: ChangedFile) {
         self.config = file.config.into();
         self.hold_hash = Some(file.hash);
         self.withholds_credentials = false;
@@ -179,7 +181,7 @@ pub(super) struct Backend {
     pub(super) tasks: AgentTasks,
 }
 
-/// The agent's background tasks and their cancellation tokens.
+/// The agent's background tokio tasks and their cancellation tokens.
 #[derive(Default)]
 pub(super) struct AgentTasks {
     /// Stops the tasks that accept work from clients.
@@ -216,7 +218,8 @@ impl AgentTasks {
 }
 
 impl RunningAgent {
-    /// Starts an agent on the current runtime, without signal handlers. One process can run many.
+    /// Starts an agent on the current tokio runtime, without signal handlers. One process can run
+    /// many.
     ///
     /// # Errors
     /// Fails if a component cannot start.
@@ -280,11 +283,11 @@ impl RunningAgent {
 
     /// Returns a future for each client listener, which serves it until `stop`.
     fn client_servers(&self, stop: &CancellationToken) -> Vec<BoxFuture<'static, ()>> {
-        let server = |(index, role): (usize, &ListenerKind)| {
+        let server = |(index, kind): (usize, &ListenerKind)| {
             Some(
                 self.proxy
                     .clone()
-                    .serve(self.listener(index)?, role.clone(), stop.clone()),
+                    .serve(self.listener(index)?, kind.clone(), stop.clone()),
             )
         };
         self.roles.iter().enumerate().filter_map(server).collect()
@@ -359,6 +362,7 @@ impl RunningAgent {
     /// kubelet's probes wait in the kernel for the successor. If it takes longer than
     /// [`QUEUE_TIME_MAX`], this agent accepts them again until `start` has finished.
     pub(super) async fn release_and_start<T>(&mut self, start: impl Future<Output = T>) -> T {
+        // A stop that was under way may have paused the listeners.
         self.proxy.transfers.resume();
         let started = CancellationToken::new();
         for serve in self
@@ -414,7 +418,8 @@ impl RunningAgent {
         let finished = async {
             loop {
                 tasks.finish_clients(&self.proxy).await;
-                // Buffers are flushed meanwhile, and a new connection may send its first request.
+                // The connections get a few more seconds to flush their buffers. A new one may send
+                // its first request in that time, and the loop then waits for that transfer too.
                 let _ = timeout(DRAIN_MIN, tasks.client_tasks.wait()).await;
                 if self.proxy.transfers.running() == 0 {
                     break;
@@ -438,9 +443,13 @@ impl RunningAgent {
         let transfers = self.proxy.transfers.clone();
         let can_clients_queue = self.inheritance.activated().len() == self.roles.len();
         let final_phase_start = deadline - FINAL_PHASE_MAX.min(self.setup.config.drain / 2);
+        // This announces the stop, so that idle tunnels are closed. It cancels no transfer.
         transfers.stopping.cancel();
+        // The future of an earlier call may have been dropped while it had the listeners paused.
         transfers.resume();
         let ended = async move {
+            // The last `DRAIN_MIN` before the deadline is reserved for `stop_by`, which leaves the
+            // cluster in that time.
             if Instant::now() + DRAIN_MIN >= deadline {
                 return;
             }
@@ -461,8 +470,8 @@ impl RunningAgent {
         self.stop_by(Instant::now() + DRAIN_MIN).await;
     }
 
-    /// Serves until the running pulls and pushes have ended, for at most the time `drain`. Then
-    /// leaves the cluster, and closes everything.
+    /// Serves until the clients' running image pulls and pushes have ended, for at most the time
+    /// `drain`. Then leaves the cluster, and closes everything.
     pub async fn stop(self) {
         let deadline = Instant::now() + self.setup.config.drain;
         self.transfers_ended(deadline).await;

@@ -1,6 +1,6 @@
 //! The background downloads of a seed. A *seed* is an agent that ranks before ordinary nodes when a
-//! blob's home is chosen. It stores each blob that it is home of, so that it can serve other
-//! members. It downloads the blob from its peers as soon as one of them has all of it.
+//! blob's home is chosen. It stores each blob with a digest that it is home of, so that it can
+//! serve other members. It downloads the blob from its peers as soon as one of them has all of it.
 //!
 //! A seed's background download never uses the registry, because it has no client's credentials.
 
@@ -27,6 +27,7 @@ pub(super) async fn run(
     pulls: Arc<Pulls>,
     store: Arc<Store>,
 ) {
+    // A seed exists to store blobs, so it waits for a slow disk instead of dropping them.
     store.keep_everything();
     let mut waiting = BTreeMap::new();
     let mut jobs = JoinSet::new();
@@ -39,6 +40,7 @@ pub(super) async fn run(
         }
         tokio::select! {
             next = completed.recv() => match next {
+                // `content` is the digest, which a file that is named by its version lacks.
                 Ok((task, geometry)) if task.content().is_some() && waiting.len() < WAITING_MAX => {
                     waiting.insert(task, geometry.length());
                 }

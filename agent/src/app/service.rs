@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An attempt to leave pass-through mode delays clients. After a failed attempt, the next one waits
 /// this many times as long as the attempt took.
-const RETRY_PAUSE_FACTOR: u32 = 10;
+const RETRY_DELAY_FACTOR: u32 = 10;
 
 /// How long the health checks show the failure of a successor in another container. The kubelet
 /// restarts that container within five minutes, unless its rollout was undone.
@@ -83,7 +83,7 @@ pub(super) struct Service {
     /// `None` unless the configuration file is a mounted ConfigMap.
     pub(super) hold_watch: Option<HoldWatch>,
     /// The end of the drain, after a stop signal.
-    pub(super) stop_by: Option<Instant>,
+    pub(super) stop_deadline: Option<Instant>,
 }
 
 impl Service {
@@ -93,7 +93,7 @@ impl Service {
         let mut next_poll = Instant::now() + POLL_INTERVAL;
         loop {
             let drained = self
-                .stop_by
+                .stop_deadline
                 .map(|deadline| self.agent.transfers_ended(deadline).map(move |()| deadline));
             tokio::select! {
                 Some(deadline) = OptionFuture::from(drained) => {
@@ -102,23 +102,24 @@ impl Service {
                     return Ok(());
                 }
                 _ = self.signals.terminate.recv() => self.begin_stop("told to stop"),
-                _ = self.signals.interrupt.recv() => match &mut self.stop_by {
+                _ = self.signals.interrupt.recv() => match &mut self.stop_deadline {
                     // A second interrupt shortens the drain to its minimum.
                     Some(deadline) => *deadline = Instant::now() + DRAIN_MIN,
                     None => self.begin_stop("interrupted; do that again to cut transfers"),
                 },
-                _ = self.signals.hang_up.recv(), if self.stop_by.is_none() => {
+                _ = self.signals.hang_up.recv(), if self.stop_deadline.is_none() => {
+                    // SIGHUP asks for a reload. The argument says how a failure would be recorded.
                     self.replace(Degradation::Successor).await?;
                 }
-                () = sleep_until(next_poll), if self.stop_by.is_none() => {
+                () = sleep_until(next_poll), if self.stop_deadline.is_none() => {
                     let began = Instant::now();
-                    let has_failed = self.poll_files().await?;
-                    let pause = if has_failed {
-                        began.elapsed() * RETRY_PAUSE_FACTOR
+                    let still_passes_through = self.poll_files().await?;
+                    let delay = if still_passes_through {
+                        began.elapsed() * RETRY_DELAY_FACTOR
                     } else {
                         Duration::ZERO
                     };
-                    next_poll = Instant::now() + POLL_INTERVAL.max(pause);
+                    next_poll = Instant::now() + POLL_INTERVAL.max(delay);
                 }
                 stream = self.socket.accept() => {
                     if let Some(successor) = self.serve_hot_restart(stream).await? {
@@ -144,7 +145,7 @@ impl Service {
     fn begin_stop(&mut self, cause: &str) {
         tracing::info!(transfers = self.agent.proxy.transfers.running(), "{cause}");
         notify::report(ServiceState::Stopping);
-        self.stop_by
+        self.stop_deadline
             .get_or_insert(Instant::now() + self.agent.setup.config.drain);
     }
 
@@ -171,7 +172,7 @@ impl Service {
         match watch.changed().await {
             Some(Ok(file)) => {
                 // An agent that this process starts later must not go back to the earlier entries.
-                self.agent.setup.follow(file);
+                self.agent.setup.take_hold_entries(file);
                 status.request_list(self.agent.setup.hold_list());
             }
             Some(Err(problems)) => status.reject_list(&problems),
@@ -180,8 +181,8 @@ impl Service {
     }
 
     /// Replaces the agent within this process. A failure is recorded as a degradation of this
-    /// `kind`, which the health checks then show. Returns an error only if the old agent cannot be
-    /// restarted either.
+    /// `kind`, which the health checks then show. `kind` also decides which files are read again.
+    /// Returns an error only if the old agent cannot be restarted either.
     async fn replace(&mut self, kind: Degradation) -> anyhow::Result<()> {
         let running = self.agent.setup.config.clone();
         let file = self.file.clone();
@@ -236,6 +237,7 @@ impl Service {
         let Err(error) = started.await else {
             return Ok(Some(successor));
         };
+        // Without a known process, the successor is in another container.
         let ttl = successor.process.is_none().then_some(CONTAINER_FAILURE_TTL);
         self.agent
             .setup
@@ -259,7 +261,7 @@ impl Service {
         let retired = self.agent.setup.retired.clone();
         retired.spawn(self.agent.retire());
         retired.close();
-        if self.stop_by.is_none() {
+        if self.stop_deadline.is_none() {
             tokio::select! {
                 () = self.signals.stop() => stopping.cancel(),
                 () = retired.wait() => {}
@@ -278,12 +280,12 @@ impl Service {
         let stopping = self.agent.proxy.transfers.stopping.clone();
         let retired = self.agent.setup.retired.clone();
         retired.spawn(self.agent.retire());
-        let is_stopped = self.stop_by.is_some()
+        let is_told_to_stop = self.stop_deadline.is_some()
             || tokio::select! {
                 () = self.signals.stop() => true,
                 () = standby.wait() => false,
             };
-        if is_stopped {
+        if is_told_to_stop {
             drop(standby);
             stopping.cancel();
             retired.close();
@@ -294,8 +296,10 @@ impl Service {
         // The successor may have applied changes of `hold`, which the new agent must keep.
         if let Some(watch) = &mut self.hold_watch {
             if let Some(Ok(file)) = watch.changed().await {
-                standby.setup.follow(file);
+                standby.setup.take_hold_entries(file);
             }
+            // The next poll loads the file again, so that the new agent also learns of an invalid
+            // list.
             watch.reset();
         }
         self.agent = standby.take_back().await?;

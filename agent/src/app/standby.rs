@@ -56,7 +56,8 @@ impl Standby {
         }
     }
 
-    /// Waits until no successor is left.
+    /// Waits until no successor is left. Meanwhile, it serves the admin port if the successor
+    /// hangs.
     pub(super) async fn wait(&self) {
         tokio::select! {
             () = self.successor.closed() => {}
@@ -73,7 +74,8 @@ impl Standby {
             member_ports: Vec::new(),
             cache_dir: self.setup.config.cache.dir.clone(),
         };
-        // This opens the missing listeners at once, even if the cache is still locked.
+        // This opens the missing listeners at once, even if the cache is still locked. After a
+        // failure, `start_when_free` tries that again.
         let inheritance = inheritance.adapt(&self.setup.config).unwrap_or(inheritance);
         let agent = start_when_free(&self.setup, &inheritance).await?;
         agent.joined().await;

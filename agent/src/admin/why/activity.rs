@@ -29,7 +29,7 @@ const SHARING_CHECKS: [&str; 9] = [
     "tunnels",
 ];
 
-/// What a node knows about a name. Every list has its newest entry first.
+/// What a node knows about a name. Entries that have a time are listed newest first.
 ///
 /// Members of different releases send this to each other, so fields can only be added.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub(crate) struct NodeActivity {
     /// The bytes in the cache. They are only counted if the node has no pull to show.
     pub(crate) cached_bytes: u64,
     /// The hosts that may have served the name through a `CONNECT` tunnel whose TLS the agent does
-    /// not intercept.
+    /// not intercept. They are only listed if the node has no pull to show.
     pub(crate) tunnelled_hosts: Vec<String>,
     /// Those of [`SHARING_CHECKS`] that fail.
     pub(crate) problems: Vec<FailedCheck>,
@@ -73,7 +73,7 @@ pub(crate) struct Miss {
 #[serde(default)]
 pub(crate) struct OpenChallenge {
     pub(crate) host: String,
-    /// Whether the request has named the image. Otherwise it may have been for any other.
+    /// Whether the request has named the image. Otherwise it may have been for any image at `host`.
     pub(crate) names_image: bool,
     /// The time of the request (RFC 3339).
     pub(crate) last: String,
@@ -117,7 +117,7 @@ impl NodeActivity {
         }
     }
 
-    /// Returns the activity as JSON, without as many of its oldest records as exceed `bytes_max`.
+    /// Returns the activity as JSON. Its oldest records are dropped until it fits in `bytes_max`.
     pub(super) fn into_json(mut self, bytes_max: usize) -> String {
         loop {
             // Numbers, strings and lists always serialise.
@@ -128,7 +128,7 @@ impl NodeActivity {
         }
     }
 
-    /// Drops the older half of the longest list. Returns `false` if all lists are empty.
+    /// Cuts every list to half the length of the longest one. Returns `false` if all are empty.
     fn halve_longest_list(&mut self) -> bool {
         let lengths = [
             self.pulls.len(),
@@ -196,7 +196,8 @@ fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
     let mut selected = Vec::new();
     for record in records {
         for (name, misses) in &record.by_name {
-            // A failure of the whole host says nothing about an image once the host works again.
+            // An empty name stands for the whole host. Such a failure says nothing about an image
+            // once the host works again.
             let is_over = name.is_empty() && record.is_resolved;
             if is_over || !query.matches_request(&record.item.host, name) {
                 continue;

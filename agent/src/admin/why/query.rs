@@ -52,7 +52,8 @@ impl<'a> WhyQuery<'a> {
         matches!(self, Self::Item(_)) && !self.is_digest()
     }
 
-    /// Returns whether the query is the name of an image or a file, without its host.
+    /// Returns whether the query is a digest alone, or the name of an image or a file without its
+    /// host.
     pub(crate) fn lacks_host(&self) -> bool {
         matches!(self, Self::Item(item) if item.host.is_none())
     }
@@ -122,10 +123,10 @@ impl<'a> WhyQuery<'a> {
 #[derive(Debug)]
 pub(crate) struct ItemName<'a> {
     host: Option<String>,
-    /// The name without host, tag and digest.
+    /// The name without host, tag and digest. It is empty if the name is only a digest.
     path: String,
     tag: Option<String>,
-    /// The digest, which may be abbreviated.
+    /// The digest. An abbreviated one matches the ID of a task, but not the digest in a name.
     digest: Option<&'a str>,
 }
 
@@ -175,19 +176,20 @@ impl<'a> ItemName<'a> {
             && is_compatible(self.digest, other.digest)
     }
 
-    /// Returns whether `host` matches. Docker Hub has several names, and the port is optional.
+    /// Returns whether `host` matches. Any host does if this name has none. Docker Hub has several
+    /// names, and either side may omit the port.
     fn matches_host(&self, host: &str) -> bool {
-        let Some(own) = self.host.as_deref() else {
+        let Some(queried) = self.host.as_deref() else {
             return true;
         };
-        let with_port = |host: &str, other: &str| {
+        let adds_port_to = |host: &str, other: &str| {
             host.strip_prefix(other)
                 .is_some_and(|rest| rest.starts_with(':'))
         };
-        own == host
-            || DOCKER_HUB.contains(&own) && DOCKER_HUB.contains(&host)
-            || with_port(own, host)
-            || with_port(host, own)
+        queried == host
+            || DOCKER_HUB.contains(&queried) && DOCKER_HUB.contains(&host)
+            || adds_port_to(queried, host)
+            || adds_port_to(host, queried)
     }
 }
 
