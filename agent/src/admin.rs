@@ -1,11 +1,11 @@
 //! The admin port: the web page, health checks, metrics, traffic figures and process information.
 //!
 //! It listens on loopback by default (security rule S19). It is read-only except for four actions.
-//! A *preheat* downloads content to chosen nodes before any client asks for it. The others remove a
-//! task from the cache, forget a cached tag, and *release* an image, so that nodes no longer keep
-//! it. `access` decides which clients may use it.
+//! A *preheat* downloads content to chosen nodes before any client asks for it, and can be
+//! cancelled. The other three remove a task from the cache, forget a cached tag, and *release* an
+//! image, so that nodes no longer keep it. `access` decides which clients may use it.
 //!
-//! `server` has the table of routes, except those of `page` and of the preheats (`preheats`,
+//! `server` has the table of paths, except those of `page` and of the preheats (`preheats`,
 //! `jobs`). `state` holds the parts of the agent that they use, and `response` builds responses.
 //! Each other module provides the data of one subject.
 

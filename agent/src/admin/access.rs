@@ -7,7 +7,7 @@
 //! | everything else | local clients | clients with the token |
 //!
 //! A web page that uses DNS rebinding to point its own name at this host is not a local client (see
-//! [`HostNames`]).
+//! [`HostNames`]). On the loopback address, "any client" of `/metrics` excludes such a page too.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,8 +20,9 @@ use darter_proxy::clients::is_loopback;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, StatusCode};
 
-/// The health checks whose response reveals nothing. The kubelet's probes send no credentials, and
-/// the kubelet kills an agent that refuses them.
+/// The paths that the kubelet and the Harbor registry probe. Without authorization, they reveal no
+/// details. The kubelet's probes send no credentials, and the kubelet kills an agent that refuses
+/// them.
 const PUBLIC_PATHS: [&str; 4] = ["/livez", "/readyz", "/_ping", super::jobs::HEALTH];
 
 const METRICS: &str = "/metrics";
@@ -101,6 +102,8 @@ impl AdminAccess {
         // A local client that uses an unknown host name may be a browser, in a DNS rebinding
         // attack.
         let is_rebound = is_same_host && !self.names.accept_host_header(headers);
+        // On any other address than loopback, remote clients may read public metrics under any host
+        // name, so a check of the name would protect nothing there.
         if path == METRICS && self.public_metrics && !(is_loopback_client && is_rebound) {
             return Ok(());
         }
@@ -181,13 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn one_rule_covers_all_routes() {
-        let here = ("127.0.0.1", "127.0.0.1:15003");
-        let same = ("10.0.0.1", "node-7:15003");
-        let there = ("10.0.0.9", "10.0.0.1:15003");
-        let named = ("10.0.0.9", "darter.kube-system.svc:15003");
-        let page = ("127.0.0.1", "rebound.example:15003");
-        let page_there = ("10.0.0.1", "rebound.example:15003");
+    fn one_rule_covers_all_paths() {
+        // Each pair has a client's address, and the `Host` header that the client sends.
+        let loopback = ("127.0.0.1", "127.0.0.1:15003");
+        let same_host = ("10.0.0.1", "node-7:15003");
+        let remote = ("10.0.0.9", "10.0.0.1:15003");
+        let remote_by_name = ("10.0.0.9", "darter.kube-system.svc:15003");
+        let rebound = ("127.0.0.1", "rebound.example:15003");
+        let rebound_on_lan = ("10.0.0.1", "rebound.example:15003");
         for path in [
             "/",
             "/api/v1/tasks",
@@ -198,14 +202,14 @@ mod tests {
             "/nothing",
         ] {
             for (client, expected) in [
-                (here, [200, 401]),
+                (loopback, [200, 401]),
                 (("::1", "localhost:15003"), [200, 401]),
                 (("::ffff:127.0.0.1", "localhost"), [200, 401]),
-                (same, [200, 401]),
-                (there, [403, 401]),
-                (named, [403, 401]),
-                (page, [403, 401]),
-                (page_there, [403, 401]),
+                (same_host, [200, 401]),
+                (remote, [403, 401]),
+                (remote_by_name, [403, 401]),
+                (rebound, [403, 401]),
+                (rebound_on_lan, [403, 401]),
             ] {
                 assert_eq!(
                     statuses(true, path, client, ""),
@@ -215,10 +219,10 @@ mod tests {
             }
         }
         for (client, expected) in [
-            (here, [200; 2]),
-            (there, [200; 2]),
-            (named, [200; 2]),
-            (page, [403, 401]),
+            (loopback, [200; 2]),
+            (remote, [200; 2]),
+            (remote_by_name, [200; 2]),
+            (rebound, [403, 401]),
         ] {
             assert_eq!(
                 statuses(true, "/metrics", client, ""),
@@ -228,16 +232,16 @@ mod tests {
         }
         assert_eq!(
             (
-                statuses(false, "/metrics", here, ""),
-                statuses(false, "/metrics", there, "")
+                statuses(false, "/metrics", loopback, ""),
+                statuses(false, "/metrics", remote, "")
             ),
             ([200, 401], [403, 401])
         );
         for path in PUBLIC_PATHS {
             assert_eq!(
                 (
-                    statuses(true, path, page, ""),
-                    statuses(false, path, named, "")
+                    statuses(true, path, rebound, ""),
+                    statuses(false, path, remote_by_name, "")
                 ),
                 ([200; 2], [200; 2]),
                 "{path}"

@@ -14,10 +14,10 @@ pub struct Certificates {
     periods: Vec<Validity>,
     /// The validity periods of the container runtimes' copies of the agent's CA, where they differ
     /// from the current CA. The agent uses that CA (`hijack.cert`) to intercept its clients' TLS.
-    outdated: Vec<Validity>,
+    outdated_ca_copies: Vec<Validity>,
     /// The cause and the remedy, if the agent's CA may not sign for some hosts whose TLS is to be
     /// intercepted.
-    uncovered: Option<String>,
+    unsignable_hosts_problem: Option<String>,
 }
 
 impl Certificates {
@@ -38,27 +38,29 @@ impl Certificates {
         });
         Self {
             periods,
-            outdated: outdated.collect(),
-            uncovered: config.hijack.uncovered_problem(),
+            outdated_ca_copies: outdated.collect(),
+            unsignable_hosts_problem: config.hijack.uncovered_problem(),
         }
     }
 
-    /// Returns the check's result, or `None` if all certificates are in order.
+    /// Returns the check's result, or `None` if all certificates are in order. `Ok` has a warning,
+    /// with which the check still passes.
     pub(super) fn check(&self) -> Option<Result<String, String>> {
         let expiry = self.check_expiry();
-        match (&self.uncovered, expiry) {
+        match (&self.unsignable_hosts_problem, expiry) {
             (Some(problem), None | Some(Ok(_))) => Some(Err(problem.clone())),
             (_, expiry) => expiry,
         }
     }
 
-    /// Returns `None` if no certificate expires soon.
+    /// Returns `None` if all certificates are valid and none expires soon. Fails if one is not
+    /// valid now, or its replacement is overdue.
     fn check_expiry(&self) -> Option<Result<String, String>> {
         let now = validity::now();
         let is_due = |period: &Validity| period.warning(now).is_some();
         // The copies are read again, because `darter node configure` replaces them without a
         // restart of the agent.
-        let copies = self.outdated.iter().filter(|copy| is_due(copy));
+        let copies = self.outdated_ca_copies.iter().filter(|copy| is_due(copy));
         let copies = copies.filter_map(|copy| {
             Validity::of_bundle(
                 &copy.setting,

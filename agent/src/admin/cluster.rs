@@ -33,7 +33,7 @@ pub(crate) enum NodeCondition {
     Healthy,
 }
 
-/// One node. Without a report, it has at most a name.
+/// One node. If it has sent no report, `report` has at most its name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct NodeView {
     pub(crate) state: NodeCondition,
@@ -117,9 +117,9 @@ impl AdminState {
     }
 
     /// Returns the bytes that this node has received from peers beyond what its own clients needed.
-    /// Only two kinds of node download such copies: a seed, which stores blobs for the other
-    /// members, and a node with blobs that are pinned against eviction. Without darter, no registry
-    /// would have sent them, so they do not count as saved traffic.
+    /// They are counted on two kinds of node, and are 0 on any other: a seed, which stores blobs
+    /// for the other members, and a node with blobs that are pinned against eviction. Without
+    /// darter, no registry would have sent these bytes, so they do not count as saved traffic.
     pub(super) fn bytes_for_other_nodes(&self) -> u64 {
         let role = self
             .gossip
@@ -129,11 +129,15 @@ impl AdminState {
             return 0;
         }
         let metrics = &self.metrics;
-        let used = metrics
+        // What clients got beyond the bytes from upstreams is taken to have come from peers.
+        let used_by_clients = metrics
             .client_bytes
             .get()
             .saturating_sub(metrics.registry_bytes.get());
-        metrics.peer_received_bytes.get().saturating_sub(used)
+        metrics
+            .peer_received_bytes
+            .get()
+            .saturating_sub(used_by_clients)
     }
 
     /// Asks all members about the entries of `hold`, the configuration's list of images and models
@@ -151,12 +155,12 @@ impl AdminState {
             matching.map(|(_, value)| value)
         };
         let millis = values("age_max_ms").find_map(|value| value.parse().ok());
-        let is_named = |name: &str| {
+        let is_selected = |name: &str| {
             values("name").next().is_none() || values("name").any(|value| value == name)
         };
         let age_max = |name: &str| {
             millis
-                .filter(|_| is_named(name))
+                .filter(|_| is_selected(name))
                 .map(std::time::Duration::from_millis)
         };
         let is_hot_restart_in_progress = self
@@ -169,9 +173,9 @@ impl AdminState {
             && !self.leaving.is_cancelled()
             && !is_hot_restart_in_progress
             && !self.tracker.is_isolated();
-        let is_current = values("config").all(|hash| self.hold.follows(hash));
+        let is_config_applied = values("config").all(|hash| self.hold.follows(hash));
         let mut views = hold::views(&self.hold, self.commander.as_ref(), is_settled, age_max).await;
-        if !is_current {
+        if !is_config_applied {
             views.iter_mut().for_each(EntryView::mark_outdated);
         }
         views
@@ -182,19 +186,21 @@ impl AdminState {
         self.member_names.as_ref()?.last_at(gossip)
     }
 
-    /// Asks all members, and lists the nodes that need attention first.
+    /// Asks all members for their reports, and lists all nodes. Those that need attention come
+    /// first.
     pub(super) async fn nodes(&self) -> Vec<NodeView> {
         self.refresh_runtime_problems().await;
-        let own = |gossip| {
+        let own_view = |gossip| {
             let down = self.metrics.outages.down_upstreams();
             NodeView::reported(gossip, self.report(), down, Some(self.cross_zone_bytes()))
         };
+        // An agent without the cluster's secret has neither, and knows only itself.
         let Some((gossip, reports)) = self.gossip.as_ref().zip(self.reports.as_ref()) else {
-            return vec![own(None)];
+            return vec![own_view(None)];
         };
         // An agent that has just started does not know the members yet.
         self.readiness.wait().await;
-        // The names are needed for members that send no report.
+        // `fetch_member_names` gets the names that are shown for members that send no report.
         let (replies, mut down, cross_zone, ..) = tokio::join!(
             reports.collect(),
             self.images.upstreams_down(),
@@ -205,7 +211,7 @@ impl AdminState {
         let roster = gossip.roster().borrow().clone();
         let mut discovered = self.bootstrap_addresses();
         discovered.retain(|address| replies.iter().all(|(member, _)| member.gossip != *address));
-        let mut nodes = vec![own(Some(roster.me.gossip))];
+        let mut nodes = vec![own_view(Some(roster.me.gossip))];
         nodes.extend(replies.iter().map(|(member, reply)| {
             let state = match reply {
                 MemberResponse::Replied(report) => {

@@ -60,7 +60,8 @@ struct DegradationRecord {
 }
 
 impl Degradations {
-    /// Records a degradation for `ttl`, or until it is cleared.
+    /// Records a degradation for `ttl`, or until it is cleared. Only the failure of a successor in
+    /// another container may have a `ttl`, because such a failure is recognised by its expiry.
     pub fn record(&self, degradation: Degradation, cause: &anyhow::Error, ttl: Option<Duration>) {
         let cause = Vec::from_iter(format!("{cause:#}").lines().map(str::trim)).join("; ");
         let message = format!("{}: {cause}", degradation.consequence());
@@ -82,7 +83,8 @@ impl Degradations {
         );
     }
 
-    /// Clears the degradations that a successful change of this kind resolves.
+    /// Clears the degradations that a successful change resolves. `change` is the degradation that
+    /// would have been recorded if the change had failed.
     pub fn clear(&self, change: Degradation) {
         let mut records = lock(&self.0);
         if change == Degradation::CredentialReload {

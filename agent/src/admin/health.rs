@@ -40,7 +40,8 @@ pub(crate) const CLIENTS_NOTE: &str = "not connected yet";
 /// notice.
 const MISS_WINDOW: Duration = Duration::from_secs(60 * 60);
 
-/// How long the runtime may take to pull a layer from a registry on this host.
+/// How long the runtime may take to pull a layer from a registry on this host. A layer that it gets
+/// within this time after the agent has refused such a registry is taken to come from there.
 const LOCAL_PULL_MAX: Duration = Duration::from_secs(60);
 
 /// The most entries that the check `requests` lists. Each stands for the requests to one host that
@@ -94,9 +95,10 @@ pub(super) struct NodeHealth {
     pub(super) mirrors_with_credentials: Vec<SocketAddr>,
     /// A sentence that names the runtimes that have used this agent, or `None` if none has.
     pub(super) runtime_summary: Option<String>,
-    /// Whether `darter node configure` has left no problem with a runtime.
+    /// Whether `darter node configure` has run, and has left no problem with a runtime.
     pub(super) is_runtime_configured: bool,
-    /// Whether the container runtime has recently got layers without this agent.
+    /// Whether the container runtime has got layers without this agent: recently, or at any time if
+    /// no client has used the agent.
     pub(super) is_bypassed: bool,
     /// The registry that has last asked a client for credentials, unless it has accepted a client
     /// since.
@@ -144,11 +146,15 @@ impl NodeHealth {
             let foreign_at = admin.metrics.foreign_gossip_at();
             PeerHealth {
                 members: roster.members.len(),
+                // This counts only if the node expected to find members, and the gossip has arrived
+                // since it became alone.
                 receives_foreign_gossip: alone
                     .as_ref()
                     .is_some_and(|alone| alone.is_problem() && Some(alone.since) <= foreign_at),
                 alone,
                 silent: members::silent_addresses(&roster, &admin.bootstrap_addresses()).collect(),
+                // The tracker's judgement changes only during pulls. That of `reports` comes from
+                // probes of members, and stays valid between pulls.
                 isolated: admin.tracker.is_isolated()
                     || admin
                         .reports
@@ -167,12 +173,14 @@ impl NodeHealth {
             }
         });
         let misses = &admin.metrics.misses;
-        let is_stale = |at: SystemTime| at.elapsed().is_ok_and(|ago| ago > MISS_WINDOW);
+        let is_too_old = |at: SystemTime| at.elapsed().is_ok_and(|ago| ago > MISS_WINDOW);
         // An image that was imported into the runtime from a file looks like one that was pulled
-        // without the agent.
+        // without the agent. So where images are expected to be imported, such layers are no
+        // problem once any client has used the agent.
         let may_be_import = admin.expects_imports && misses.has_requests();
+        // The argument of `is_problem` only matters for a bypass, which a failure is not.
         let has_failures = misses.records().iter().any(|miss| {
-            miss.reason == MissReason::Failed && miss.is_problem(true) && !is_stale(miss.last_at)
+            miss.reason == MissReason::Failed && miss.is_problem(true) && !is_too_old(miss.last_at)
         });
         let (runtime, configured_at) = match admin.runtime_status(has_failures) {
             RuntimeStatus::Unknown => (None, None),
@@ -206,7 +214,7 @@ impl NodeHealth {
             .filter(|at| {
                 Some(*at) > configured_at && !is_from_local_registry(*at) && !were_tunnelled
             })
-            .filter(|at| !may_be_import && (!is_stale(*at) || !misses.has_requests()));
+            .filter(|at| !may_be_import && (!is_too_old(*at) || !misses.has_requests()));
         // A pull from a mistyped registry fails without the agent too, so it is not the agent's
         // problem. If the registry is real, the runtime gets its layers directly, which sets
         // `bypassed_at`.
@@ -215,7 +223,8 @@ impl NodeHealth {
                 && miss.reason == MissReason::Failed
                 && bypassed_at.is_none()
         };
-        // A blob that exceeds the cache can still pass through it if it is split into parts.
+        // A blob that exceeds the cache can still pass through it if it is split into parts. If the
+        // smallest such blob can be split, all can.
         let oversize = admin.store.max_bytes().saturating_add(1);
         let fits_any_blob = admin.sizes.is_splittable(oversize);
         let transfers = &admin.proxy.transfers;
@@ -248,7 +257,7 @@ impl NodeHealth {
                 .into_iter()
                 .filter(|record| {
                     record.is_problem(fits_any_blob)
-                        && !is_stale(record.last_at)
+                        && !is_too_old(record.last_at)
                         && !may_be_typo(record)
                 })
                 .collect(),
@@ -354,14 +363,14 @@ impl NodeHealth {
     /// Sets the gauge of each check.
     pub(super) fn update(&self, metrics: &Metrics) {
         // A check that is not listed any more must have its gauge reset.
-        let unlisted = [
+        let not_always_listed = [
             RUNTIME_CHECK,
             IMAGES_CHECK,
             HOLD_CHECK,
             CREDENTIAL_PROVIDER_CHECK,
             CERTIFICATES_CHECK,
         ];
-        let mut failing = BTreeMap::from(unlisted.map(|name| (name, false)));
+        let mut failing = BTreeMap::from(not_always_listed.map(|name| (name, false)));
         failing.extend(Degradation::ALL.map(|kind| (kind.check_name(), false)));
         failing.extend(
             self.lines()
@@ -481,10 +490,10 @@ impl NodeHealth {
     fn cache(&self) -> CheckResult {
         let store::CacheHealth {
             fault,
-            held_bytes,
+            held_bytes: used_bytes,
             max_bytes,
             free_bytes,
-            not_kept,
+            not_kept: stream_only_count,
         } = &self.cache;
         if let Some(fault) = fault {
             return Err(fault.clone());
@@ -493,7 +502,7 @@ impl NodeHealth {
             || "an unknown amount".to_owned(),
             |free| ByteSize(free).to_string(),
         );
-        let slow = match not_kept {
+        let slow = match stream_only_count {
             0 => String::new(),
             count => format!(
                 ", which was too slow to keep {count} of the downloads: use a faster disk, or \
@@ -502,7 +511,7 @@ impl NodeHealth {
         };
         Ok(format!(
             "{} of {}, {free} free on the disk{slow}",
-            ByteSize(*held_bytes),
+            ByteSize(*used_bytes),
             ByteSize(*max_bytes)
         ))
     }
@@ -593,25 +602,25 @@ impl NodeHealth {
     /// Checks that no trusted registry's layers pass through tunnels, where the agent cannot share
     /// them.
     fn tunnels(&self) -> CheckResult {
-        let mut bypassed: Vec<_> = self
+        let mut busy_hosts: Vec<_> = self
             .tunnels
             .iter()
             .filter(|(_, bytes)| **bytes >= LAYER_TRAFFIC_BYTES_MIN)
             .collect();
-        if bypassed.is_empty() {
+        if busy_hosts.is_empty() {
             return Ok(format!(
                 "no host has sent {} or more through the proxy without being shared",
                 ByteSize(LAYER_TRAFFIC_BYTES_MIN)
             ));
         }
-        bypassed.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
+        busy_hosts.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
         let describe = |(host, bytes): &(&String, &u64)| format!("{host} ({})", ByteSize(**bytes));
-        let mut registries = bypassed.clone();
+        let mut registries = busy_hosts.clone();
         registries.retain(|(host, _)| self.should_be_shared(host));
         if registries.is_empty() {
             return Ok(format!(
                 "{TUNNELS_NOTE} {} are not shared, because hijack.hosts does not name them",
-                abbreviated_list(bypassed.iter().map(describe))
+                abbreviated_list(busy_hosts.iter().map(describe))
             ));
         }
         Err(format!(

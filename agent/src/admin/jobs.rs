@@ -35,6 +35,7 @@ struct JobArgs {
     #[serde(rename = "type")]
     kind: preheat::PreheatKind,
     url: String,
+    /// Dragonfly's label that tells files with the same URL apart. It is not an image's tag.
     #[serde(default)]
     tag: Option<String>,
     #[serde(default)]
@@ -43,6 +44,7 @@ struct JobArgs {
     headers: Option<std::collections::BTreeMap<String, Value>>,
     #[serde(default)]
     platform: Option<String>,
+    /// The nodes to preheat: all of them for `all_peers`, and otherwise only this one.
     #[serde(default)]
     scope: Option<String>,
     #[serde(default)]
@@ -117,11 +119,11 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
             Err(refused) => refused,
         },
         (Method::GET, Some(id)) => {
-            let name = id
+            let preheat_id = id
                 .parse()
                 .ok()
                 .and_then(|number: u64| preheats.find(&format!("{number:0DIGITS$x}")));
-            match name.and_then(|name| preheats.status_of(&name)) {
+            match preheat_id.and_then(|id| preheats.status_of(&id)) {
                 Some(status) => reply(StatusCode::OK, &job_reply(&status)),
                 None => error_response(StatusCode::NOT_FOUND, "there is no such job"),
             }
@@ -142,8 +144,8 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
         );
     }
     match preheats.start(job.args.into()) {
-        Ok(PreheatOutcome::Started(name) | PreheatOutcome::Done(name)) => {
-            match preheats.status_of(&name) {
+        Ok(PreheatOutcome::Started(id) | PreheatOutcome::Done(id)) => {
+            match preheats.status_of(&id) {
                 Some(status) => reply(StatusCode::OK, &job_reply(&status)),
                 None => error_response(
                     StatusCode::NOT_FOUND,

@@ -26,6 +26,7 @@ pub(crate) struct MemberView {
     pub(crate) state: MemberStatus,
     /// The gossip address.
     pub(crate) gossip: SocketAddr,
+    /// `None` for a silent entry.
     #[serde(flatten)]
     pub(crate) known: Option<MemberDetails>,
 }
@@ -35,8 +36,8 @@ pub(crate) struct MemberDetails {
     /// The member's `node.name`. Omitted if it has not sent one, as with an earlier release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) name: Option<String>,
-    /// The address at which the member serves pieces. It identifies the member in other routes and
-    /// in the log.
+    /// The address at which the member serves pieces. It identifies the member in the admin port's
+    /// other responses and in the log.
     pub(crate) peer: SocketAddr,
     /// The node ID, as in the log.
     node: String,
@@ -134,6 +135,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    /// Returns the member whose IP address ends in the octet `last`.
     fn member(last: u8) -> Member {
         let at = |port| SocketAddr::from(([10, 0, 0, last], port));
         let id = NodeId::from_bytes([last; 16]);

@@ -12,6 +12,7 @@ pub(crate) struct MissView {
     pub(crate) host: String,
     /// Whether they were for images.
     pub(crate) image: bool,
+    /// The name of the `MissReason` variant, such as `Failed`.
     pub(crate) reason: String,
     /// The reason as a sentence, with details of the latest request.
     #[serde(rename = "says")]
@@ -19,6 +20,7 @@ pub(crate) struct MissView {
     /// Whether the clients were still served, directly from the upstream.
     pub(crate) passed: bool,
     pub(crate) requests: u64,
+    /// The bytes that clients got without the swarm.
     pub(crate) bytes: u64,
     /// The time of the latest request (RFC 3339).
     pub(crate) last: String,

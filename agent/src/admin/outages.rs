@@ -40,7 +40,8 @@ pub(crate) struct StaleResponseView {
     requests: u64,
     /// The time of the latest request (RFC 3339).
     last: String,
-    /// The greatest age that a response had when it was served.
+    /// The greatest age that a response had when it was served, counted from the upstream's last
+    /// confirmation. It is `None` for challenges and tokens.
     oldest_seconds: Option<u64>,
 }
 
@@ -140,7 +141,7 @@ pub(super) fn down_views(upstreams: Vec<DownUpstream>) -> Vec<DownView> {
     upstreams.into_iter().map(view).collect()
 }
 
-/// Formats a time in the past. A later one is capped at now, because a member may send a time that
+/// Formats a time. One in the future is capped at now, because a member may send a time that
 /// is too far in the future to be formatted.
 fn timestamp(time: WallTime) -> String {
     humantime::format_rfc3339_seconds(time.min(WallTime::now()).into()).to_string()
@@ -153,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sign_in_alone_is_not_reported_as_an_answer() {
+    fn a_stale_challenge_or_token_gets_no_line() {
         let metrics = Metrics::default();
         let log = &metrics.outages;
         for (age, line_count) in [(None, 0), (Some(Duration::ZERO), 1)] {

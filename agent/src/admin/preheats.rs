@@ -48,6 +48,7 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
             }
             None => not_found(id),
         },
+        // `forget` also cancels a running preheat. It returns whether the preheat existed.
         (Method::DELETE, Some(id)) if preheats.forget(id) => reply(StatusCode::OK, &true),
         (Method::DELETE, Some(id)) => not_found(id),
         _ => error_response(
@@ -63,11 +64,11 @@ pub(super) async fn read_json<T: DeserializeOwned>(
 ) -> Result<T, AdminResponse> {
     // Requiring JSON keeps web pages from starting a preheat. A browser lets any page send a form
     // or plain text to this host, but sends JSON only after a CORS preflight.
-    let json = request
+    let content_type = request
         .headers()
         .get(CONTENT_TYPE)
         .and_then(|value| value.to_str().ok());
-    if json.is_none_or(|value| {
+    if content_type.is_none_or(|value| {
         value.split(';').next().unwrap_or_default().trim() != "application/json"
     }) {
         return Err(error_response(
@@ -102,6 +103,8 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
             };
             reply(StatusCode::CREATED, &started)
         }
+        // The same preheat has finished recently. The status and the message are Dragonfly v1's,
+        // and Harbor takes the status for a success.
         Ok(PreheatOutcome::Done(id)) => {
             let status = StatusCode::ALREADY_REPORTED;
             let done = PreheatReply {

@@ -1,8 +1,8 @@
 //! The process's arguments, environment and version, at the same paths as in Dragonfly v1, another
 //! peer-to-peer distributor.
 //!
-//! An environment can contain anything, so values are only shown for variables that cannot hold a
-//! secret. Other variables are listed by name (security rule S16). There is no profiler:
+//! An environment can contain anything, so values are only shown for variables that are not meant
+//! to hold a secret. Other variables are listed by name (security rule S16). There is no profiler:
 //! Dragonfly's `/debug/pprof` came with Go's standard library.
 
 use std::ffi::OsString;
@@ -10,8 +10,9 @@ use std::ffi::OsString;
 use darter_common::url::{REDACTED, redact};
 use serde::Serialize;
 
-/// The prefix of darter's own variables. None is a secret: secrets and keys come from files, and an
-/// unknown variable stops the agent from starting.
+/// The prefix of darter's own variables. No setting among them is a secret, because secrets and
+/// keys come from files. A URL among them is shown without its credentials. An unknown variable
+/// with this prefix makes the configuration unusable.
 const OWN_PREFIX: &str = "DARTER_";
 
 /// Other variables that are safe to show. Proxy variables are excluded, because their URLs can

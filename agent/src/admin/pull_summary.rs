@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// Pulls of one name belong together unless this much time lies between them. A runtime may unpack
 /// one layer before it asks for the next.
-const PAUSE_MAX_MS: u64 = 30_000;
+const GAP_MAX_MS: u64 = 30_000;
 
 /// A running pull is sampled at intervals, to record what it is waiting for. A pull that takes less
 /// than this has too few samples to name its main wait.
@@ -35,6 +35,7 @@ pub(crate) struct PullSummary {
     /// The bytes that were downloaded, without pieces that have arrived twice.
     pub(crate) bytes: u64,
     pub(crate) from_peers: u64,
+    /// The bytes from the upstream.
     pub(crate) from_source: u64,
     /// The reason that the upstream was used although peers may have had the bytes.
     pub(crate) reason: Option<String>,
@@ -54,15 +55,15 @@ struct Group<'a> {
 }
 
 impl PullSummary {
-    /// Sums up pulls that are `running` and pulls that have `ended`. `ended` and the result have
-    /// the newest first.
+    /// Sums up pulls that are `running` and pulls that have `ended`. A running pull is given as the
+    /// record that it would have if it ended now. `ended` and the result have the newest first.
     pub(crate) fn group(running: &[EndedPull], ended: &[EndedPull]) -> Vec<Self> {
         let mut groups: Vec<Group<'_>> = Vec::new();
         for (index, pull) in running.iter().chain(ended).enumerate() {
             let name = model_name(pull).unwrap_or_else(|| pull_name(pull).to_owned());
             let span = span(pull);
             let belongs_to = |group: &&mut Group<'_>| {
-                group.name == name && group.span.start.saturating_sub(span.end) < PAUSE_MAX_MS
+                group.name == name && group.span.start.saturating_sub(span.end) < GAP_MAX_MS
             };
             match groups.iter_mut().find(belongs_to) {
                 Some(group) => {
@@ -115,7 +116,7 @@ impl PullSummary {
     }
 
     /// Returns what the pull has waited for longest, unless it has spent most of its time on
-    /// something that is not sampled, such as a client's pauses.
+    /// something that is not sampled, such as the time in which its client does not read.
     pub(crate) fn main_wait(&self) -> Option<Wait> {
         let (wait, _) = *self.waited_ms.longest_first().first()?;
         (self.ms >= SAMPLED_MS_MIN && self.waited_ms.total_ms() >= self.ms / 2).then_some(wait)
@@ -180,7 +181,7 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
 }
 
 /// Returns the name of a pull's image or file. An agent of an earlier release sends only the
-/// repository.
+/// repository, in `what`.
 pub(crate) fn pull_name(pull: &EndedPull) -> &str {
     if pull.name.is_empty() {
         &pull.what
@@ -191,6 +192,7 @@ pub(crate) fn pull_name(pull: &EndedPull) -> &str {
 
 /// Returns `hf://ORG/MODEL` if the pull is of a file at a hub.
 fn model_name(pull: &EndedPull) -> Option<String> {
+    // `what` and `name` are the same for a file, and differ for an image.
     if pull.what != pull.name {
         return None;
     }
@@ -221,6 +223,7 @@ fn upstream_name(pull: &EndedPull) -> String {
 
 /// Returns the time in which a pull was at work, in milliseconds since 1970.
 fn span(pull: &EndedPull) -> Range<u64> {
+    // The records of release 0.4.0 and before have their end only as text, in whole seconds.
     if pull.ended_unix_ms == 0 {
         let ended = humantime::parse_rfc3339(&pull.ended).unwrap_or(SystemTime::UNIX_EPOCH);
         let since_1970 = ended.duration_since(SystemTime::UNIX_EPOCH);
@@ -240,7 +243,7 @@ fn is_abandoned(pull: &EndedPull) -> bool {
     pull.error == Some(PullError::Abandoned.to_string())
 }
 
-/// Returns the error of a layer or file that no later pull has finished.
+/// Returns the error of a layer or file whose latest pull has failed.
 fn lasting_error(newest_first: &[&EndedPull]) -> Option<String> {
     // Even an image pull that succeeds abandons some downloads. For example, the agent starts a
     // layer when the manifest is requested, and the runtime turns out to have that layer already.
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layers_of_an_image_are_one_pull_unless_a_pause_lies_between_them() {
+    fn the_layers_of_an_image_are_one_pull_unless_a_gap_lies_between_them() {
         let running = [layer("r/app:1", "c", 105)];
         let ended = [
             layer("r/app:2", "x", 104),

@@ -1,4 +1,4 @@
-//! Reads an error response into memory, so that a client can be given it.
+//! Reads an upstream's error response, a *refusal*, into memory, so that a client can get it.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 /// Timeout for reading a refusal's body, which matters less than its status and headers.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Buffers a small response for the client.
+/// Buffers a refusal for the client. A body that is too long, too slow or broken is cut short.
 pub(crate) async fn buffer_response(response: Response<Incoming>) -> Response<Bytes> {
     let (mut head, mut body) = response.into_parts();
     strip_hop_by_hop(&mut head.headers);

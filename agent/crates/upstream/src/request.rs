@@ -25,13 +25,15 @@ pub struct UpstreamRequest {
     pub headers: HeaderMap,
     /// The credentials that the agent adds, and who answers challenges.
     pub auth: Auth,
-    /// The required version, or `None` for content named by digest, which never changes.
+    /// The version that a response must have. With `None`, any will do, as for content named by
+    /// digest, which never changes.
     pub version: Option<FileVersion>,
     /// The URL to which the file's redirects must lead, without its scheme and its signature. Two
     /// files may have the same validator (`ETag` or `Last-Modified`), so the validator alone does
-    /// not identify a version behind a redirect.
+    /// not identify a version behind a redirect. With `None`, any URL will do.
     pub destination: Option<String>,
-    /// The part of a large file that is fetched as a task of its own, or `None` for the whole file.
+    /// The slice of the file that is fetched as a task of its own, such as a part of a large file
+    /// or the range that a client has signed. `None` stands for the whole file.
     pub part: Option<FilePart>,
     /// Set if a signature covers the headers, so that the agent may not choose its own.
     pub verbatim: Option<Verbatim>,
@@ -61,7 +63,8 @@ pub struct FilePart {
 }
 
 /// Says which headers of a request must reach the upstream unchanged, because a signature covers
-/// them, as in S3. `Host` is among them, so the caller must have checked it.
+/// them, as in S3. `Host` is among them, so the caller must have checked that it cannot select
+/// another virtual host than the authorized one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Verbatim {
     /// All headers but `Range`.
@@ -91,7 +94,7 @@ impl UpstreamRequest {
         }
     }
 
-    /// Returns the hash of all its credentials.
+    /// Returns the hash of all credentials of the request.
     #[must_use]
     pub fn credential_hash(&self) -> CredentialHash {
         CredentialHash::new(&self.headers, &self.auth)

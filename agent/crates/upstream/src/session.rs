@@ -29,7 +29,8 @@ pub(crate) enum Accepted {
     },
 }
 
-/// When the last request of a pull ended. Each open request holds a reference to it.
+/// When the last request of a pull ended, or `None` if none has ended yet. Each open request holds
+/// a reference to it, so the reference count shows whether any is open.
 type LastRequestEnd = Arc<Mutex<Option<Instant>>>;
 
 #[derive(Default)]
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_token_ends_with_its_pull() {
+    async fn a_token_is_forgotten_after_its_pull_but_a_password_is_not() {
         let now = Instant::now();
         let secret = Secret::new(HeaderValue::from_static("s"));
         let password = Accepted::Password(secret.clone());

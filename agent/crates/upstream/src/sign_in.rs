@@ -12,7 +12,8 @@
 //! repository has last accepted for one set of credentials.
 //!
 //! A password goes only to the registry, and to the token service (the *realm*) that the registry
-//! names in its challenge to that very request.
+//! names in its challenge to that very read, or to a request for the API root (`/v2/`) that the
+//! agent sends for that read.
 
 mod steps;
 
@@ -99,11 +100,14 @@ impl Upstream {
     pub fn join_image_pull(&self, request: &UpstreamRequest) -> Option<ImagePullGuard> {
         let target = self.target(&request.url).ok()?;
         let UpstreamRequest { headers, auth, .. } = request;
+        // This read only names the session. It is never sent, so its purpose and method do not
+        // matter.
         let read = self.signed_in_read(Purpose::Pass, &target, &Method::GET, headers, auth)?;
         Some(self.accounts.join_image_pull(&read.session))
     }
 
     /// Returns when the agent requested the token that it holds for the delegation of `request`.
+    /// Returns `None` if the request has no delegation, or its session has no token.
     #[must_use]
     pub fn signed_in_at(
         &self,
@@ -151,6 +155,7 @@ impl Upstream {
     }
 
     /// Returns the password with which the agent signs in at `target`, and the repository's name.
+    /// Returns `None` if the agent does not sign in there.
     fn choose_password<'a>(
         &'a self,
         target: &UpstreamTarget,
@@ -239,7 +244,8 @@ impl SignedInRead<'_> {
     async fn send(self) -> Result<Response<Incoming>, UpstreamError> {
         match self.password {
             PasswordSource::File(file) => self.send_with_file(file).await,
-            // Only a registry's challenges are answered.
+            // The path is not one of the registry API, and only a registry's challenges are
+            // answered.
             _ if self.path().is_none() => self.send_with(None).await,
             PasswordSource::Delegation(delegation) if delegation.owner.is_node() => {
                 self.send_for_node().await
@@ -333,7 +339,8 @@ impl SignedInRead<'_> {
         Ok(response)
     }
 
-    /// Carries out one step. `previous` are the headers of the last response.
+    /// Carries out one step. `previous` are the headers of the last response. Returns `None` if the
+    /// step has not sent its request.
     async fn take_step(
         &self,
         step: Step,
@@ -384,6 +391,8 @@ impl SignedInRead<'_> {
             .upstream
             .accounts
             .lockout(&self.target.server, password, duration);
+        // One request of a burst tries the password, as a *trial*, while the others wait. So a
+        // wrong password causes few failed sign-ins.
         let _trial = lockout.wait_for_trial().await;
         if lockout.applies_to(&self.session.repository) {
             return Ok(None);
@@ -396,6 +405,8 @@ impl SignedInRead<'_> {
             lockout.record_acceptance();
             return Ok(response);
         }
+        // Other reads wait while this one finds out whether the password is refused for one
+        // repository or for all.
         let _scope_check = lockout.begin_scope_check();
         if let Some(scope) = self.scope_of_refusal(challenge, password, &lockout).await {
             lockout.record_refusal(scope);
@@ -404,7 +415,7 @@ impl SignedInRead<'_> {
     }
 
     /// Returns the repository that a refused password is locked out of, or [`ROOT`] for all.
-    /// Returns `None` if the password is right.
+    /// Returns `None` if it is locked out of none, as when the API root accepts it.
     ///
     /// Registries also refuse a right password for a repository that is missing or that the user
     /// may not read, and any client can name such a repository. So the API root (`/v2/`) decides,
@@ -443,10 +454,12 @@ impl SignedInRead<'_> {
         if is_wrong {
             return Some(ROOT);
         }
+        // Nothing shows that the password is wrong everywhere. A path without a repository has the
+        // same empty name as `ROOT`, and must not lock it out of all.
         Some(self.session.repository.as_str()).filter(|repository| *repository != ROOT)
     }
 
-    /// Signs in and sends the read again. Returns `None` if the token service refuses.
+    /// Signs in and sends the read again. Returns `None` if the sign-in yields no `Authorization`.
     async fn answer_challenge(
         &self,
         challenge: &HeaderMap,
@@ -473,7 +486,8 @@ impl SignedInRead<'_> {
         Ok(Some(response))
     }
 
-    /// Returns a token for a Bearer challenge, and the password itself for any other.
+    /// Returns a token for a Bearer challenge, and the password itself for any other. Returns
+    /// `None` if the token service refuses, or if the challenge needs a password and there is none.
     async fn authorization_for(
         &self,
         challenge: &HeaderMap,
@@ -540,6 +554,7 @@ impl SignedInRead<'_> {
         self.upstream.accounts.forget_accepted(&self.session);
     }
 
+    /// Returns whether `secret` is a password that is locked out of the whole registry.
     fn is_locked_out(&self, secret: &Secret) -> bool {
         self.upstream
             .accounts

@@ -8,6 +8,8 @@
 //! |---|---|
 //! | a delegation | `Authorization`: the owner's prefix, followed by the password |
 //! | a client certificate | `darter-client-certificate`: its ID in hexadecimal |
+//!
+//! The *owner* of a delegation is the party on whose behalf the agent signs in.
 
 use std::borrow::Cow;
 

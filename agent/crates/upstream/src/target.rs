@@ -19,7 +19,7 @@ const URL_BYTES_MAX: usize = 16 * 1024;
 /// An unusable URL. Nothing was sent, and a retry will not help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
-    /// It is not absolute.
+    /// It is not absolute, or its host or port is invalid.
     #[error("the URL names no host")]
     NoHost,
     /// It is neither http nor https.
@@ -42,9 +42,11 @@ pub(super) struct UpstreamTarget {
     pub(super) server: Server,
     /// Whether the host is configured for plain HTTP.
     pub(super) insecure: bool,
-    /// The CA of the registry that redirected here, which is trusted for this host too.
+    /// The CA of the registry that redirected here, which is trusted for this host too. It is
+    /// `None` without a redirect, or if that registry has no private CA.
     pub(super) ca: Option<PrivateCa>,
-    /// Whether the request is [`Verbatim`](crate::Verbatim).
+    /// Whether a signature covers the request's headers, so that they are sent unchanged (see
+    /// [`Verbatim`](crate::Verbatim)).
     pub(super) is_verbatim: bool,
 }
 
@@ -148,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_decides_scheme_and_port() {
+    fn insecure_http_decides_the_scheme_and_the_port() {
         let insecure: Vec<HostPattern> =
             ["10.0.0.1:5000", "lan.example.org", "odd.example.org:443"]
                 .map(|host| host.parse().unwrap())

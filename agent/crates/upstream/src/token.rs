@@ -21,14 +21,16 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of a token service's response.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-/// Returns the URL of a token without a scope, which only proves the credentials, if a response has
-/// a Bearer challenge.
+/// Returns the URL at which to request a token without a scope, if the response has a Bearer
+/// challenge. Such a token gives access to no repository, and only proves the credentials.
 #[must_use]
 pub fn url_without_scope(response: &HeaderMap) -> Option<Uri> {
     realm_url(&challenge_parameters(response)?, &["service"])
 }
 
-/// Like [`url_without_scope`], for a pull from `repository` unless the challenge has a scope.
+/// Returns the URL at which to request a token for the scope of the response's Bearer challenge. If
+/// the challenge has no scope, the URL asks to pull from `repository`, or has no scope either if
+/// `repository` is empty.
 pub(crate) fn url_for_pull(response: &HeaderMap, repository: &str) -> Option<Uri> {
     let mut parameters = challenge_parameters(response)?;
     if !repository.is_empty() {
@@ -66,6 +68,7 @@ pub(crate) async fn from_response(
     if matches!(status.as_u16(), 401 | 403) {
         return Ok(None);
     }
+    // The token service is down, or asks for a pause.
     if let Some(error_class) = error_class_of(&response).filter(|class| class.is_outage()) {
         let Some(retry_after) = error_class.pause() else {
             return Err(UpstreamError::Failed(status));

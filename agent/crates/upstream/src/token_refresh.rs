@@ -1,7 +1,8 @@
 //! Signs in on behalf of a client whose token has expired during its download.
 //!
 //! Without the agent, the download would be one request, which goes on after the token has expired.
-//! The agent sends many requests for ranges, so it needs a new token.
+//! The agent sends many requests for ranges, so it needs a new token. It signs in with the
+//! credentials behind the client's token, which the proxy has put in the request's `Auth`.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -47,6 +48,8 @@ impl Upstream {
         range: &Range<u64>,
     ) -> Result<FollowedResponse, UpstreamError> {
         let ranges = std::slice::from_ref(range);
+        // A *cached target* is the URL to which the registry has recently redirected this request.
+        // Without one, the registry itself is asked.
         let response = self.get_ranges_from_cached_target(request, ranges).await?;
         if !is_refused_by_registry(&response) {
             return Ok(response);
@@ -63,6 +66,7 @@ impl Upstream {
         ranges: &[Range<u64>],
     ) -> Option<Result<FollowedResponse, UpstreamError>> {
         let delegation = request.auth.token_refresh()?;
+        // The hash covers the expired token, so all requests with that token share one record.
         let refresh = self.accounts.token_refresh(AccountKey {
             registry: self.server_of(&request.url).ok()?,
             credentials: request.credential_hash(),
@@ -82,6 +86,8 @@ impl Upstream {
         attempt.take_output()?
     }
 
+    /// Repeats the request as `delegated`, for which the agent signs in. Returns `None` if the
+    /// registry has already refused a refresh of this token.
     async fn attempt_refresh(
         &self,
         refresh: &TokenRefresh,

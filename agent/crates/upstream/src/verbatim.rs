@@ -15,7 +15,10 @@ use super::request::{UpstreamRequest, Verbatim};
 
 impl Upstream {
     /// Repeats a client's request for `bytes` of its file. No redirect is followed, because the
-    /// signature holds for one URL.
+    /// signature holds for one URL. `length` is the length of the whole file.
+    ///
+    /// With `Verbatim::WithRange`, the client's `Range` header is sent as it is, so the caller must
+    /// have checked that `bytes` is that range.
     pub(crate) async fn send_verbatim(
         &self,
         request: &UpstreamRequest,
@@ -41,6 +44,7 @@ impl Upstream {
             target: &target,
             method: &Method::GET,
             headers: &headers,
+            // The agent adds none. The client's own `Authorization`, if any, is among `headers`.
             authorization: None,
             certificate: request.auth.certificate,
         };

@@ -14,7 +14,7 @@ pub enum FileVersion {
     Tag(#[serde(with = "crate::serialized::value")] HeaderValue),
     /// The modification date, used if there is no strong entity tag.
     Modified(#[serde(with = "crate::serialized::value")] HeaderValue),
-    /// The entity tag of a file whose URL is immutable, such as one pinned to a commit. Every
+    /// The entity tag of a file whose URL is immutable, such as a URL that names a commit. Every
     /// response for that URL has this version, whatever its own entity tag.
     Fixed(#[serde(with = "crate::serialized::value")] HeaderValue),
 }

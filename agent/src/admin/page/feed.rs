@@ -1,5 +1,5 @@
 //! The server-sent events of the admin port's web page. Each carries the full state of one subject
-//! and is only sent on a change.
+//! and is only sent on a change, except that `live`, the running pulls, also serves as a heartbeat.
 //!
 //! Events are built per open page, so they cost nothing while no page is open.
 
@@ -30,10 +30,10 @@ use crate::admin::state::AdminState;
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The most members to list; the rest are only counted. This keeps a large cluster's events below
-/// 200 KB.
+/// 200 KB. The same limit applies to the peers whose bytes are listed.
 const MEMBERS_MAX: usize = 1000;
 
-/// The most finished pulls to list.
+/// The most finished pulls to list, and the most summaries of images or files.
 const PULLS_MAX: usize = 30;
 
 /// The event stream of one open page.
@@ -68,6 +68,7 @@ pub(super) fn events(admin: &Arc<AdminState>) -> Option<impl Stream<Item = Bytes
 impl PageFeed {
     /// Returns the next events. There is always at least one, which serves as a heartbeat.
     async fn next(&mut self) -> Bytes {
+        // `leaving` is cancelled when the agent begins to stop.
         let leaving = self.admin.leaving.clone();
         tokio::select! {
             _ = self.tick.tick() => {}
@@ -92,6 +93,8 @@ impl PageFeed {
         self.push_if_changed(&mut text, "recent", &recent_rows(&ended));
         ended.truncate(PULLS_MAX);
         self.push_if_changed(&mut text, "pulls", &ended);
+        // `pulls` has the figures of finished pulls. `ended` has their final maps of pieces, in the
+        // form that `live` has for running pulls.
         self.push_if_changed(&mut text, "ended", &self.admin.pulls.ended_snapshots());
         // This forces an event for `live`, which is the heartbeat.
         self.last_sent.remove("live");
@@ -147,7 +150,8 @@ impl PageFeed {
             .collect()
     }
 
-    /// Returns the byte counts, including those of the top senders.
+    /// Returns the node's byte counts, including the bytes from each of the peers that have sent it
+    /// most.
     fn traffic_totals(&self) -> serde_json::Value {
         let traffic = self.admin.traffic();
         let mut peers: Vec<_> = traffic.by_peer.into_iter().collect();

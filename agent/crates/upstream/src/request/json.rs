@@ -2,7 +2,7 @@
 //! restart.
 //!
 //! The other agent may be of release 0.4.0, in an upgrade or a rollback, so the form must not
-//! change. `tests/registry/stored.rs` pins it.
+//! change. `tests/registry/stored.rs` fails if it does.
 
 use http::{HeaderMap, Uri};
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,8 @@ pub(super) struct RequestJson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
     part: Option<FilePart>,
+    /// `None` if the agent may use neither the `credentials_file` nor an anonymous token in place
+    /// of withheld credentials. A delegation applies regardless.
     may_log_in: Option<MayLogIn>,
     verbatim: Option<Verbatim>,
     /// The delegation for a token refresh in its `stored_form`, or no header.

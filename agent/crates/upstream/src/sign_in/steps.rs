@@ -33,9 +33,9 @@ const MANIFEST_TOKEN_AGE_MAX: Duration = Duration::from_secs(10);
 /// does not send it. The error message for a refusal names this time.
 const FILE_LOCKOUT: Duration = Duration::from_secs(300);
 
-/// How long the node's password is locked out after a refusal. The time is short, because a
-/// registry may refuse everybody for a moment, and the node has no other credentials for its
-/// images.
+/// How long the password that is configured for the node's runtime is locked out after a refusal.
+/// The time is short, because a registry may refuse everybody for a moment, and the node has no
+/// other credentials for its images.
 const NODE_LOCKOUT: Duration = Duration::from_secs(30);
 
 /// The kind of credentials with which the agent signs in.
@@ -77,9 +77,10 @@ pub(super) enum Step {
     Send(Sent),
     /// Forget the token, and send the read without it.
     RetryWithoutToken,
-    /// Request the API root without `Authorization`, to get its challenge.
+    /// Request the API root (`/v2/`) without `Authorization`, to get its challenge.
     AskRoot,
-    /// Forget what was `rejected`, answer the challenge, and send the read again.
+    /// Forget the cached `Authorization` if the registry has `rejected` it, answer the challenge,
+    /// and send the read again. `Sent::Nothing` means that the challenged request had none.
     SignIn { rejected: Sent },
     /// Send the read without `Authorization`, to get a challenge for the client.
     FetchChallenge,
@@ -159,16 +160,17 @@ pub(super) fn next_step(signer: Signer, step: Step, outcome: Outcome) -> Next {
         (Step::RetryWithoutToken, Status(status)) if !is_unavailable(status) => {
             after_response(signer, Sent::Nothing, status)
         }
-        // A failure of the retry must not hide the refusal. It would look like an outage, in which
-        // the refused client could get a stale response.
+        // A failure of the retry must not hide the refusal. The failure would look like an outage,
+        // in which the refused client could get a stale response.
         (Step::RetryWithoutToken, _) => Next::ReturnPrevious,
 
         (Step::AskRoot, Status(StatusCode::UNAUTHORIZED)) => Next::Take(Step::SignIn {
             rejected: Sent::Nothing,
         }),
         (Step::AskRoot, Status(_) | NotSent) => Next::ReturnPrevious,
-        // The previous response was to a request without the password. As the result, it could
-        // revoke the grants of credentials that the registry has not judged.
+        // The previous response was to a request without the password. If the read ended with that
+        // response, the proxy could revoke the grants of credentials that the registry has not
+        // judged. So the read ends with the error.
         (Step::AskRoot, Failed) => Next::Return,
 
         // The sign-in has failed, so the client gets a 401. The challenge that the registry sent
@@ -191,7 +193,8 @@ fn after_response(signer: Signer, sent: Sent, status: StatusCode) -> Next {
         return Next::Take(Step::SignIn { rejected: sent });
     }
     // Some registries challenge only at their root, and give an anonymous client another response
-    // than a user. So a password that has not been asked for is still offered there.
+    // than a user. So if the read was not challenged and the password is still unused, the agent
+    // looks for a challenge at the root.
     let has_unused_password = match signer {
         Signer::Delegated {
             owner,
