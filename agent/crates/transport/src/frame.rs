@@ -24,8 +24,8 @@ use super::tcp::half::{TcpRecvHalf, TcpSendHalf};
 pub struct IncomingStream {
     /// The member that opened the stream.
     pub peer: NodeId,
-    /// Its address. An IPv4 address is never in mapped form, even on an IPv6 socket. Over TCP the
-    /// port is meaningless.
+    /// Its address. An IPv4 address is never in mapped form, even on an IPv6 socket. If the peer
+    /// has dialled over TCP, the port is an ephemeral one, on which the peer does not listen.
     pub remote: SocketAddr,
     /// The stream.
     pub stream: PeerStream,
@@ -46,7 +46,7 @@ pub struct PeerStream {
 #[derive(Debug)]
 pub struct FrameSender {
     half: SendHalf,
-    /// The unsent remainder of a cancelled call: the frame, and the raw bytes after it.
+    /// The unsent remainder of a cancelled send: the frame, and the raw bytes after it.
     pending: [Bytes; 2],
     /// Whether the stream has not been split. No other task can be reading then, so over TCP the
     /// sender processes the peer's keep-alives itself.
@@ -72,7 +72,7 @@ pub struct FrameReceiver {
     /// The bytes received so far of the current header, body or piece.
     partial: BytesMut,
     /// The length of the frame's body, once its header has arrived.
-    body: Option<usize>,
+    body_len: Option<usize>,
 }
 
 /// The receiving direction on either transport.
@@ -111,7 +111,7 @@ impl PeerStream {
             receiver: FrameReceiver {
                 half: receive,
                 partial: BytesMut::new(),
-                body: None,
+                body_len: None,
             },
         }
     }
@@ -163,12 +163,14 @@ impl PeerStream {
         self.sender.finish();
     }
 
-    /// Like [`Self::finish`], but waits until the peer has acknowledged or declined every byte.
-    /// Until then, sent bytes may still be in this node's buffers.
+    /// Like [`Self::finish`], but waits until the peer has acknowledged every byte, or has asked
+    /// this side to stop sending. Until then, sent bytes may still be in this node's buffers. Over
+    /// TCP, the wait also ends if the peer has sent data that this side has not read.
     pub async fn finish_and_wait(&mut self) -> Result<(), NetError> {
         self.finish();
         match &mut self.sender.half {
             SendHalf::Quic(stream, _) => match stream.stopped().await {
+                // `ZeroRttRejected` cannot occur, because early data is disabled.
                 Ok(_) | Err(quinn::StoppedError::ZeroRttRejected) => Ok(()),
                 Err(quinn::StoppedError::ConnectionLost(error)) => Err(error.into()),
             },
@@ -229,7 +231,8 @@ impl FrameSender {
     }
 
     /// Ends the sending direction. Data that was sent still arrives, and then the peer's `receive`
-    /// returns `None`. Later calls do nothing.
+    /// returns `None`. If a cancelled send has left bytes unsent, the peer may get an error
+    /// instead. Finishing again does nothing.
     pub fn finish(&mut self) {
         match &mut self.half {
             // This fails only if the direction has already ended.
@@ -238,7 +241,7 @@ impl FrameSender {
         }
     }
 
-    /// Sends the remainder of a cancelled call, and then `parts`. With `last`, also ends the
+    /// Sends the remainder of a cancelled send, and then `parts`. With `last`, also ends the
     /// direction.
     async fn push(&mut self, parts: [Bytes; 2], last: bool) -> Result<(), NetError> {
         self.flush(false).await?;
@@ -285,7 +288,7 @@ impl FrameReceiver {
     /// [`NetError::FrameTooLong`], [`NetError::Truncated`], [`NetError::Malformed`], or a
     /// connection error.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>, NetError> {
-        let len = match self.body {
+        let len = match self.body_len {
             Some(len) => len,
             None => match self.header().await? {
                 Some(len) => len,
@@ -293,12 +296,12 @@ impl FrameReceiver {
             },
         };
         self.fill(len).await?;
-        self.body = None;
+        self.body_len = None;
         decode(&self.partial.split()).map(Some)
     }
 
-    /// Receives exactly `len` raw bytes, at most one piece. A cancelled call must be repeated with
-    /// the same `len`.
+    /// Receives exactly `len` raw bytes. `len` may not exceed the largest piece size. A cancelled
+    /// call must be repeated with the same `len`.
     ///
     /// # Errors
     /// [`NetError::PieceTooLong`] with nothing read, [`NetError::Truncated`], or a connection
@@ -326,7 +329,7 @@ impl FrameReceiver {
             return Err(NetError::FrameTooLong { bytes: len });
         }
         self.partial.clear();
-        self.body = Some(len);
+        self.body_len = Some(len);
         Ok(Some(len))
     }
 

@@ -1,10 +1,10 @@
 //! Peer identity: creates this agent's certificate and parses those of peers.
 //!
 //! A certificate here is a container, not a chain of trust. Its subject key is the agent's Ed25519
-//! key. An extension holds the agent's epoch and its *membership tag*: a MAC over its key and
-//! epoch, keyed with the cluster's secret. The *epoch* is a number that grows with each start of an
-//! agent. Only the tag is checked; names, dates and the self-signature are ignored. The TLS
-//! handshake proves that the peer holds the private key.
+//! key. An extension holds the agent's epoch and its *membership tag*: a MAC over its key, its
+//! epoch and the cluster's name, keyed with the cluster's secret. The public key, the epoch and the
+//! tag together are a `Signer`. Only the tag is checked; names, dates and the self-signature are
+//! ignored. The TLS handshake proves that the peer holds the private key.
 
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::{NodeId, Signer};
@@ -36,11 +36,10 @@ pub(super) struct NodeCredentials {
 #[error("the node's key cannot be made into a certificate")]
 pub struct CertifyError;
 
-/// The reason a certificate was rejected. Its bearer is at fault, and a retry with the same
-/// certificate cannot help.
+/// The reason a certificate was rejected. A retry with the same certificate cannot help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateRefusal {
-    /// It is not an X.509 certificate, or it came with a chain.
+    /// It is missing, it is not an X.509 certificate, or it came with a chain.
     #[error("the certificate cannot be read")]
     Unreadable,
     /// Its key is not an Ed25519 key.
@@ -52,7 +51,8 @@ pub enum CertificateRefusal {
     /// Its membership tag was not made with a secret of this cluster for this key and epoch.
     #[error("the certificate's bearer is not a member of the cluster")]
     NotAMember,
-    /// The bearer is a member, but not the one that was dialled. The address has been reassigned.
+    /// The bearer is a member, but not the one that was dialled. Another agent has taken the
+    /// address, or the agent there has restarted, which gives it a new id.
     #[error("{found} answered where {expected} was expected")]
     Another {
         /// The member that was dialled.
@@ -219,7 +219,7 @@ mod tests {
             verify_member(&cluster_keys, &forged.certificate, &[]),
             Err(CertificateRefusal::NotAMember)
         );
-        let aged = forge::with_tag_of(
+        let wrong_epoch = forge::with_tag_of(
             &node,
             &Signer {
                 epoch: 78,
@@ -227,13 +227,13 @@ mod tests {
             },
         );
         assert_eq!(
-            verify_member(&cluster_keys, &aged.certificate, &[]),
+            verify_member(&cluster_keys, &wrong_epoch.certificate, &[]),
             Err(CertificateRefusal::NotAMember)
         );
     }
 
     #[test]
-    fn rejects_malformed_and_foreign_certificates() {
+    fn rejects_malformed_certificates_and_those_without_the_extension() {
         let cluster_keys = cluster_keys(1);
         let node = NodeKey::new(&cluster_keys, &[9; 32], 77).unwrap();
         let good = certify(&node).unwrap().certificate;
@@ -250,7 +250,7 @@ mod tests {
                 Err(CertificateRefusal::Unreadable)
             );
         }
-        let plain = |alg| {
+        let without_extension = |alg| {
             let pair = rcgen::KeyPair::generate_for(alg).unwrap();
             CertificateDer::from(
                 rcgen::CertificateParams::default()
@@ -258,12 +258,13 @@ mod tests {
                     .unwrap(),
             )
         };
+        let ecdsa = without_extension(&rcgen::PKCS_ECDSA_P256_SHA256);
         assert_eq!(
-            verify_member(&cluster_keys, &plain(&rcgen::PKCS_ECDSA_P256_SHA256), &[]),
+            verify_member(&cluster_keys, &ecdsa, &[]),
             Err(CertificateRefusal::KeyType)
         );
         assert_eq!(
-            verify_member(&cluster_keys, &plain(&rcgen::PKCS_ED25519), &[]),
+            verify_member(&cluster_keys, &without_extension(&rcgen::PKCS_ED25519), &[]),
             Err(CertificateRefusal::NoMembership)
         );
     }

@@ -4,8 +4,8 @@
 //!
 //! A [`Transport`] has one UDP socket and, except in QUIC-only mode, one TCP listener on the same
 //! port. [`Transport::open`] and [`Transport::open_bulk`] open a stream to a peer, dialling a
-//! connection if necessary. [`Transport::accept`] returns the streams that peers open. Each of them
-//! authenticates the peer before it returns.
+//! connection if necessary. [`Transport::accept`] returns the streams that peers open. All three
+//! methods return only streams whose peer is authenticated.
 //!
 //! Read the modules in this order:
 //!
@@ -184,8 +184,8 @@ impl Transport {
         let serving = pool.run(requests, closing.clone());
         pools.push(AbortOnDropHandle::new(tokio::spawn(async move {
             serving.await;
-            // This is the socket's only lasting reference, so the port is free as soon as the pool
-            // has closed.
+            // The endpoint has only a weak reference to the socket, so dropping this one frees the
+            // port as soon as the pool has closed.
             drop(socket);
         })));
         Ok(Self {
@@ -234,7 +234,9 @@ impl Transport {
     /// Opens a stream for messages to `peer`, and rejects any other member at that address. The
     /// peer sees the stream once the first bytes are sent.
     ///
-    /// Takes at most two handshakes of 3 s each, or one if the peer does not respond. Cancel safe.
+    /// A dial takes at most 3 s, and so does the wait while the peer's limit on streams is reached.
+    /// A connection that turns out to be dead is replaced once, but a failed dial is not repeated.
+    /// Cancel safe.
     ///
     /// # Errors
     /// Fails if no stream can be opened. Nothing has been sent to the peer.
@@ -257,7 +259,8 @@ impl Transport {
         if let Some(open_tx) = self.shared.tcp_open_tx.as_ref()
             && wanted
         {
-            // If the queue is full, the piece request dials instead.
+            // Without `reply`, the pool connects but opens no stream. If the queue is full, the
+            // piece request dials instead.
             let _ = open_tx.try_send(tcp::TcpOpenRequest { peer, reply: None });
         }
     }
@@ -267,7 +270,7 @@ impl Transport {
         if !selection::wants_tcp(self.shared.mode, class) {
             return self.open_quic(peer).await;
         }
-        // After the timeout, the dial continues for the next stream.
+        // If this times out, the pool still completes the dial, and a later stream can use it.
         let opened = tokio::time::timeout(selection::TCP_DIAL_WAIT, self.open_tcp(peer)).await;
         let failure = match opened.unwrap_or(Err(tcp::TcpOpenError::Slow)) {
             Ok(stream) => return Ok(stream),
@@ -319,7 +322,8 @@ impl Transport {
                 .await
                 .map_err(|_| NetError::Closed)?;
             let link = response.await.map_err(|_| NetError::Closed)??;
-            // This blocks only while the peer's stream limit is reached.
+            // This blocks only while the peer's stream limit is reached. The handshake timeout also
+            // limits that wait.
             match tokio::time::timeout(self.shared.timing.connect, link.connection().open_bi())
                 .await
             {

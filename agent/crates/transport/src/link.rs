@@ -56,7 +56,7 @@ impl LiveConnections {
         }
     }
 
-    pub(super) fn clear(&self) {
+    pub(super) fn clear_quic(&self) {
         lock(&self.quic).clear();
     }
 
@@ -94,7 +94,8 @@ impl LiveConnections {
         lock(&self.tcp).entry(peer).or_default().reachable = true;
     }
 
-    /// Returns whether `peer` was reached over TCP and still has connections.
+    /// Returns whether a TCP dial to `peer` has succeeded. That is forgotten once no TCP connection
+    /// with the peer is left.
     pub(super) fn is_reachable_over_tcp(&self, peer: NodeId) -> bool {
         lock(&self.tcp).get(&peer).is_some_and(|tcp| tcp.reachable)
     }
@@ -136,7 +137,7 @@ impl QuicLink {
 
     /// Marks the link as in use. It is not closed as idle until the guard and all its clones are
     /// dropped.
-    pub(super) fn hold(self: &Arc<Self>) -> LinkGuard {
+    pub(super) fn mark_in_use(self: &Arc<Self>) -> LinkGuard {
         lock(&self.usage).count += 1;
         LinkGuard(self.clone())
     }
@@ -164,7 +165,7 @@ impl LinkGuard {
 
 impl Clone for LinkGuard {
     fn clone(&self) -> Self {
-        self.0.hold()
+        self.0.mark_in_use()
     }
 }
 

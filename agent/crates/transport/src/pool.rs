@@ -1,5 +1,7 @@
 //! The QUIC connection pool. One tokio task owns all connections. It dials, accepts, provides
-//! connections for streams, closes idle ones, and removes dead ones.
+//! connections for streams, closes idle ones, and removes dead ones. A *link* is a connection with
+//! the count of its users. It is *idle* while it has no stream, and the *idle timeout* after which
+//! it is closed derives from `Timing::unused_timeout`.
 //!
 //! Two members that dial each other at the same time end up with two connections. Both stay usable,
 //! because either side may already have streams on either one. Each side opens new streams on the
@@ -58,7 +60,7 @@ type QuicOpenReply = oneshot::Sender<Result<LinkGuard, NetError>>;
 /// The state of one peer.
 #[derive(Default)]
 struct QuicPeerEntry {
-    /// Live connections. New streams use the first.
+    /// Live connections. New streams use the first that is usable.
     links: Vec<Arc<QuicLink>>,
     /// Callers that wait for a dial.
     waiting: Vec<QuicOpenReply>,
@@ -67,7 +69,8 @@ struct QuicPeerEntry {
 /// All QUIC connections of one agent, and the dials and handshakes in progress.
 pub(super) struct QuicPool {
     endpoint: Endpoint,
-    /// `None` if TCP is disabled.
+    /// A second endpoint, whose datagrams travel through *tunnels*: TCP connections that replace
+    /// UDP where the network drops it. `None` if TCP is disabled.
     tunnelled: Option<TunnelledEndpoint>,
     /// Whether the last successful dial, to any peer, connected through a TCP tunnel first, which
     /// suggests that the network drops UDP.
@@ -155,7 +158,7 @@ impl QuicPool {
     fn open(&mut self, QuicOpenRequest { peer, reply }: QuicOpenRequest) {
         if let Some(link) = self.usable_link(peer.id) {
             // The caller may be gone.
-            let _ = reply.send(Ok(link.hold()));
+            let _ = reply.send(Ok(link.mark_in_use()));
             return;
         }
         let dialling = self.dials.count(|other| other.id == peer.id) > 0;
@@ -232,6 +235,7 @@ impl QuicPool {
                     self.timing.unused_timeout + self.timing.unused_timeout / 4,
                 );
                 // An incoming connection also serves the callers that wait for a dial to this peer.
+                // They never get the error, because a usable connection exists.
                 if self.usable_link(peer).is_some() {
                     self.reply_to_waiters(peer, &NetError::Full);
                 }
@@ -323,7 +327,7 @@ impl QuicPool {
         for reply in waiting.into_iter().flatten() {
             let response = link
                 .as_ref()
-                .map(QuicLink::hold)
+                .map(QuicLink::mark_in_use)
                 .ok_or_else(|| fallback_error.clone());
             let _ = reply.send(response);
         }
@@ -409,7 +413,7 @@ impl QuicPool {
         // These tasks end because their connections are closed.
         self.serving.drain().await;
         self.peers.clear();
-        self.live_connections.clear();
+        self.live_connections.clear_quic();
         let notified = futures_util::future::join_all(endpoints.iter().map(Endpoint::wait_idle));
         if tokio::time::timeout(CLOSE_MAX, notified).await.is_err() {
             debug!("some peers may not have been notified that this agent is stopping");

@@ -26,7 +26,7 @@ pub(super) struct Timing {
     /// congested link or when fifty members start at once on one machine. No client waits for it,
     /// because the pull uses the upstream meanwhile.
     pub(super) connect: Duration,
-    /// The silence after which a connection is dead. Each request has its own, shorter deadline.
+    /// The silence after which a connection is dead. Callers set their own deadlines for requests.
     pub(super) idle: Duration,
     /// The keep-alive interval. Two consecutive keep-alives may be lost before `idle` expires.
     pub(super) keep_alive: Duration,
@@ -48,8 +48,8 @@ impl Timing {
 /// Concurrent streams that a peer may open on one connection: enough for the concurrent requests of
 /// several pulls. Further streams wait at the peer.
 const STREAMS_MAX: u32 = 256;
-/// The receive window of one stream: 30 ms at 1 Gb/s. Larger pieces do not stall, because they are
-/// read as they arrive.
+/// The receive window of one stream: 30 ms at 1 Gb/s. A piece that exceeds the window does not
+/// stall, because it is read as it arrives.
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The largest receive window of a connection. The connection pool (`pool`) gives each connection
 /// its share of [`RECEIVE_BUDGET_BYTES`].
@@ -57,8 +57,8 @@ const WINDOW_BYTES_MAX: u32 = 8 * 1024 * 1024;
 /// The smallest receive window, which a connection has until it is authenticated: 64 MB/s at a
 /// round trip of 1 ms.
 const WINDOW_BYTES_MIN: u32 = 64 * 1024;
-/// The *receive budget*, which limits the sum of all receive windows: half of the memory that an
-/// agent plans for buffers.
+/// The *receive budget*, which limits the sum of all receive windows, and so the memory for bytes
+/// that have arrived but have not been read.
 const RECEIVE_BUDGET_BYTES: u32 = 32 * 1024 * 1024;
 /// Concurrent connections, dialled and accepted. Beyond this, an idle one is closed or the new one
 /// is rejected.
@@ -71,7 +71,7 @@ const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// The estimate of the round-trip time until the first measurement. It also determines how soon a
 /// lost first packet is retransmitted.
 const INITIAL_RTT: Duration = Duration::from_millis(5);
-/// The largest UDP payload to probe. It fits in an Ethernet frame with IPv6.
+/// The largest UDP payload that path MTU discovery tries. It fits in an Ethernet frame with IPv6.
 const UDP_PAYLOAD_BYTES_MAX: u16 = 1452;
 /// The largest UDP payload that works with segmentation offload (GSO). quinn 0.11 sends up to ten
 /// payloads as one segmented datagram, which may have at most 64 KiB. Larger payloads are silently
@@ -83,7 +83,8 @@ const UDP_PAYLOAD_BYTES_GSO: u16 = 6550;
 const ACK_THRESHOLD: u32 = 10;
 /// The longest delay of an acknowledgement that [`ACK_THRESHOLD`] does not trigger. Most traffic is
 /// single small messages, whose acknowledgements can share a later packet. The acknowledgement of a
-/// piece's last packet is not delayed, because that packet also ends the piece's stream.
+/// piece's last packet is not delayed, because it travels in the packet with which the downloader
+/// then closes its side of the stream.
 ///
 /// A higher value would have no effect: quinn-proto 0.11 caps the delay at 25 ms unless the round
 /// trip takes longer. See `MIN_AUTOMATIC_ACK_DELAY` in
@@ -137,7 +138,7 @@ pub(super) fn server(
     ));
     // Disable migration: members keep their addresses, and a connection must not be redirected.
     server
-        .transport_config(transport(timing))
+        .transport_config(transport_config(timing))
         .max_incoming(HANDSHAKES_MAX)
         .migration(false);
     Ok(server)
@@ -151,14 +152,14 @@ pub(super) fn client(
     let mut client = ClientConfig::new(Arc::new(
         QuicClientConfig::try_from(tls).map_err(|_| CertifyError)?,
     ));
-    client.transport_config(transport(timing));
+    client.transport_config(transport_config(timing));
     Ok(client)
 }
 
 /// Returns the windows, limits and timers that both sides use.
-fn transport(timing: &Timing) -> Arc<TransportConfig> {
-    let mut discovery = MtuDiscoveryConfig::default();
-    discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
+fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
+    let mut mtu_discovery = MtuDiscoveryConfig::default();
+    mtu_discovery.upper_bound(UDP_PAYLOAD_BYTES_MAX);
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(ACK_THRESHOLD))
         .max_ack_delay(Some(ACK_DELAY));
@@ -173,7 +174,7 @@ fn transport(timing: &Timing) -> Arc<TransportConfig> {
         .receive_window(VarInt::from_u32(WINDOW_BYTES_MIN))
         .send_window(SEND_WINDOW_BYTES)
         .initial_rtt(INITIAL_RTT)
-        .mtu_discovery_config(Some(discovery))
+        .mtu_discovery_config(Some(mtu_discovery))
         .ack_frequency_config(Some(acks))
         .max_idle_timeout(Some(IdleTimeout::from(idle)))
         .keep_alive_interval(Some(timing.keep_alive));

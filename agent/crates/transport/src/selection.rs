@@ -1,9 +1,9 @@
 //! The only place that chooses the transport for a stream.
 //!
-//! TLS over TCP takes a third of QUIC's CPU time on ordinary Ethernet, and no more than QUIC with
-//! jumbo frames (`cargo bench -p darter-agent --bench transport`). TCP is therefore cheaper
-//! whenever it is reachable. QUIC carries small and long-lived streams: one connection serves any
-//! number of calls and sessions, and its datagrams show whether a peer is alive. Where UDP is
+//! TLS over TCP takes a third of QUIC's CPU time on ordinary Ethernet. Even with jumbo frames it
+//! takes no more than QUIC (`cargo bench -p darter-agent --bench transport`). Pieces therefore use
+//! TCP whenever it is reachable. QUIC carries small and long-lived streams: one connection serves
+//! any number of calls and sessions, and its datagrams show whether a peer is alive. Where UDP is
 //! dropped, those datagrams travel through a TCP tunnel.
 //!
 //! A *call* is a request to a task's home. A *session* is the stream on which two members that
@@ -27,17 +27,17 @@ pub enum TransportMode {
 /// What a stream will carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TrafficClass {
-    /// Small messages, such as calls and sessions.
+    /// Small messages, such as calls and sessions, and also blobs as small as a manifest.
     Control,
-    /// Pieces.
+    /// The pieces of all larger blobs.
     Bulk,
 }
 
 /// How long a stream waits for a TCP connection before it uses QUIC. The dial goes on, and its
 /// connection serves a later stream. The wait is below the time after which a downloader treats a
 /// peer as silent (`times::SILENCE`), and far above the 2 to 3 ms of a handshake in a data centre.
-/// The margin is needed because a handshake takes a tenth of a second when fifty members start at
-/// once on busy machines, and a piece over QUIC costs three times the CPU time.
+/// It is that long because a handshake takes a tenth of a second when fifty members start at once
+/// on busy machines, and a piece over QUIC costs three times the CPU time.
 pub(super) const TCP_DIAL_WAIT: Duration = Duration::from_millis(200);
 
 /// Returns how long a QUIC dial tries only UDP before it also tries a tunnel.
@@ -57,14 +57,15 @@ pub(super) fn udp_wait(last_dial_was_tunnelled: bool) -> Duration {
 /// later streams to that peer use QUIC. This detects a path that passes the handshake but drops all
 /// full packets, as happens if a host's MTU exceeds the network's.
 ///
-/// In automatic mode, TCP carries only pieces, and an uploader sends keep-alives at intervals below
-/// this timeout. In TCP mode it also carries calls and sessions, which may be silent for up to
-/// `idle`.
-pub(super) fn first_byte_timeout(mode: TransportMode, idle: Duration) -> Duration {
+/// In automatic mode, TCP carries only pieces, and an uploader sends keep-alives at short
+/// intervals. The timeout is then `times::GONE`, the silence after which the swarm abandons a
+/// member. In TCP mode, TCP also carries calls and sessions, which may be silent for up to
+/// `silence_timeout`, the limit for any connection.
+pub(super) fn first_byte_timeout(mode: TransportMode, silence_timeout: Duration) -> Duration {
     if mode == TransportMode::Auto {
-        times::GONE.min(idle)
+        times::GONE.min(silence_timeout)
     } else {
-        idle
+        silence_timeout
     }
 }
 

@@ -2,7 +2,7 @@
 //! third of the CPU time on ordinary Ethernet.
 //!
 //! A connection carries one stream at a time, opened by the dialling side. It is reused once the
-//! stream has ended on both sides. Aborting a stream halfway closes its connection.
+//! stream has ended on both sides. Aborting a stream halfway usually closes its connection.
 //!
 //! Read the modules in this order:
 //!

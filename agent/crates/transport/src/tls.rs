@@ -2,8 +2,7 @@
 //!
 //! The standard verifiers check a name and a chain to a trust anchor. The membership tag, which the
 //! certificate carries as proof of the cluster's secret, replaces both, so each side uses a custom
-//! verifier. No other file replaces the standard checks of a TLS client, and these checks are
-//! stricter. Sessions are never resumed, because resumption would skip the certificate and the
+//! verifier. TLS sessions are never resumed, because resumption would skip the certificate and the
 //! check of the member's identity.
 
 use std::sync::{Arc, OnceLock};
@@ -32,6 +31,7 @@ pub(super) const ALPN: &[u8] = b"darter/1";
 pub(super) struct TlsConfigs {
     keys: Arc<ClusterKeys>,
     provider: Arc<CryptoProvider>,
+    /// This agent's certificate and private key.
     certified: Arc<SingleCertAndKey>,
 }
 
@@ -70,8 +70,8 @@ impl TlsConfigs {
         })
     }
 
-    /// Returns the server configuration. Its handshake rejects any client without a member's
-    /// certificate.
+    /// Returns the configuration for accepted connections. Its handshake rejects any dialler
+    /// without a member's certificate.
     pub(super) fn server(&self) -> Result<ServerConfig, CertifyError> {
         let verifier = self.verifier(None);
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
@@ -86,8 +86,8 @@ impl TlsConfigs {
         Ok(config)
     }
 
-    /// Returns a client configuration that accepts only `expected`, and a slot that receives the
-    /// reason if the peer's certificate is rejected.
+    /// Returns the configuration for a dial, which accepts only `expected`, and a slot that
+    /// receives the reason if the peer's certificate is rejected.
     pub(super) fn client(
         &self,
         expected: NodeId,
@@ -112,10 +112,10 @@ impl TlsConfigs {
         &self,
         peer_certificates: &[CertificateDer<'_>],
     ) -> Result<NodeId, CertificateRefusal> {
-        let (certificate, others) = peer_certificates
+        let (certificate, intermediates) = peer_certificates
             .split_first()
             .ok_or(CertificateRefusal::Unreadable)?;
-        Ok(identity::verify_member(&self.keys, certificate, others)?.node())
+        Ok(identity::verify_member(&self.keys, certificate, intermediates)?.node())
     }
 
     fn verifier(&self, dialled: Option<(NodeId, RefusalSlot)>) -> MemberVerifier {
@@ -140,10 +140,10 @@ impl MemberVerifier {
     fn verify(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
         let refusal = match (
-            identity::verify_member(&self.keys, certificate, others),
+            identity::verify_member(&self.keys, certificate, intermediates),
             &self.dialled,
         ) {
             (Ok(signer), Some((expected, _))) if *expected != signer.node() => {
@@ -156,7 +156,7 @@ impl MemberVerifier {
             (Err(refusal), _) => refusal,
         };
         if let Some((_, refusal_slot)) = &self.dialled {
-            // A handshake verifies once, so the first reason is kept.
+            // The slot is still empty, because each dial has its own and verifies once.
             let _ = refusal_slot.set(refusal);
         }
         Err(Error::InvalidCertificate(CertificateError::Other(
@@ -178,6 +178,7 @@ impl ServerCertVerifier for MemberVerifier {
             .map(|()| ServerCertVerified::assertion())
     }
 
+    /// Never runs, over QUIC or TCP, because only TLS 1.3 is enabled.
     fn verify_tls12_signature(
         &self,
         _: &[u8],
@@ -187,8 +188,8 @@ impl ServerCertVerifier for MemberVerifier {
         Err(PeerIncompatible::Tls13RequiredForQuic.into())
     }
 
-    /// Verifies the handshake's signature with the key whose membership tag was checked. The key
-    /// comes from `identity::parse_claim` both times. If rustls parsed the certificate itself, a
+    /// Verifies the handshake's signature with the key whose membership tag was checked. Both
+    /// checks take the key from `identity::parse_claim`. If rustls parsed the certificate itself, a
     /// crafted one could show the two parsers different keys.
     fn verify_tls13_signature(
         &self,

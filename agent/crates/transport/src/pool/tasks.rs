@@ -27,8 +27,9 @@ pub(super) struct Dialled {
     pub(super) is_tunnelled: bool,
 }
 
-/// Dials `peer` over UDP, and after `udp_wait` also through a TCP tunnel (see `tunnelled`). The
-/// first attempt to end decides the result, even if it fails.
+/// Dials `peer` over UDP, and after `udp_wait` also through a TCP tunnel (see `tunnelled`).
+/// Whichever attempt ends first decides the result, even if it has failed. `tunnelled` is `None` if
+/// TCP is disabled.
 pub(super) async fn dial(
     udp: Endpoint,
     tunnelled: Option<TunnelledEndpoint>,
@@ -107,10 +108,11 @@ pub(super) async fn serve(
         let incoming = IncomingStream {
             peer: link.peer,
             remote,
-            stream: PeerStream::quic(send, receive, link.hold()),
+            stream: PeerStream::quic(send, receive, link.mark_in_use()),
         };
         tokio::select! {
             error = link.connection.closed() => return error,
+            // The channel is closed once the `Transport` has been dropped.
             sent = streams.send(incoming) => if sent.is_err() {
                 link.connection.close(error::close::STOPPING, b"ending");
             },

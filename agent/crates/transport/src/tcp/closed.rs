@@ -2,7 +2,8 @@
 //! which the health check `tcp` reads.
 //!
 //! A dial also fails if a member has crashed, stopped or frozen. So its port counts as closed only
-//! if the member then sends QUIC packets and still accepts no connection.
+//! if the member then shows that it is alive, usually with QUIC packets, and still accepts no
+//! connection.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ pub(super) async fn watch(
     let since = Instant::now();
     let before = live_connections.received(peer.id);
     // First wait for a sign of life. A peer that sends nothing is dead, and its port is not the
-    // problem.
+    // problem. A live one sends keep-alives, so the wait uses the timers of a connection.
     while live_connections.received(peer.id) <= before {
         if since.elapsed() > timing.idle {
             return false;
@@ -55,6 +56,7 @@ pub(super) async fn watch(
         }
         was_closed = true;
         metrics.tcp_unreachable.record_attempt(peer.addr, false);
+        // Here this timeout only serves as the interval between two probes.
         sleep(timing.idle).await;
     }
     // Recording a success takes the port off the list of closed ones, even if the watch has merely

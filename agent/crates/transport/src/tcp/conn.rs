@@ -5,8 +5,8 @@
 //! begins once both have been sent in both directions. `Alive` is a keep-alive. An accepted
 //! connection starts with one, which shows the dialler that it was accepted.
 //!
-//! Either half of the stream polls the connection as needed. No method waits for two things at
-//! once.
+//! The connection makes progress only while it is polled: by the stream's sending and receiving
+//! halves (`half`), and by the tokio task that supervises it (`tasks`).
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -28,9 +28,9 @@ use crate::error::NetError;
 /// cache together, and the size covers a 256 KiB piece with its framing.
 const WRITE_BYTES: usize = 260 * 1024;
 
-/// The keep-alive interval while the peer is sending. The interval is well below the 500 ms of
+/// The keep-alive interval while this side reads the peer's data. It is well below the 500 ms of
 /// silence after which the sending peer gives its upload slot to another downloader.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
+const READ_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of a chunk header.
 const CHUNK_HEADER_BYTES: usize = 4;
@@ -58,9 +58,9 @@ pub(super) enum ChunkKind {
     Ack = 2,
     /// The process is alive.
     Alive = 3,
-    /// The receiver wants no more data.
+    /// The side that sends this chunk wants no more data.
     Stop = 4,
-    /// The peer has no capacity for this connection.
+    /// The accepting side has no capacity for this connection.
     Full = 5,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct Conn {
     acknowledged: bool,
     /// Chunk headers and data that TLS has not accepted yet.
     send_queue: VecDeque<Bytes>,
-    /// Bytes in `send_queue` up to the end of its last data chunk.
+    /// Bytes in `send_queue` up to the end of its last data chunk. Zero if it has no data chunk.
     unwritten: usize,
     /// Whether this side has ended its direction.
     ended: bool,
@@ -122,12 +122,12 @@ impl Conn {
     pub(super) fn new(mut tls: TlsStream<BufferedTcp>, read_count: Arc<AtomicU64>) -> Self {
         match &mut tls {
             TlsStream::Client(stream) => {
-                let (_, session) = stream.get_mut();
-                session.set_buffer_limit(Some(WRITE_BYTES));
+                let (_, tls_state) = stream.get_mut();
+                tls_state.set_buffer_limit(Some(WRITE_BYTES));
             }
             TlsStream::Server(stream) => {
-                let (_, session) = stream.get_mut();
-                session.set_buffer_limit(Some(WRITE_BYTES));
+                let (_, tls_state) = stream.get_mut();
+                tls_state.set_buffer_limit(Some(WRITE_BYTES));
             }
         }
         Self {
@@ -172,7 +172,7 @@ impl Conn {
                 return Poll::Ready(Err(NetError::Abandoned));
             }
             if queues_chunk {
-                self.queue(parts, last);
+                self.queue_data(parts, last);
             } else if last && !has_data && !self.ended {
                 self.queue_end();
             }
@@ -185,7 +185,7 @@ impl Conn {
 
     /// Queues as much of `parts` as fits in one data chunk. The chunk shares a TLS record and a
     /// packet with the control chunks beside it in the queue.
-    fn queue(&mut self, parts: &mut [Bytes], last: bool) {
+    fn queue_data(&mut self, parts: &mut [Bytes], last: bool) {
         let bytes = parts
             .iter()
             .map(Bytes::len)
@@ -288,8 +288,8 @@ impl Conn {
     }
 
     fn is_flushed(&self) -> bool {
-        let (_, session) = self.tls.get_ref();
-        !session.wants_write()
+        let (_, tls_state) = self.tls.get_ref();
+        !tls_state.wants_write()
     }
 
     // === Receiving ===
@@ -319,7 +319,7 @@ impl Conn {
         self.record_read(read)?;
         self.unread -= read;
         // The sender of a long transfer needs to see that this side is still reading.
-        if self.last_write_at.elapsed() >= KEEP_ALIVE_INTERVAL && self.send_queue.is_empty() {
+        if self.last_write_at.elapsed() >= READ_KEEP_ALIVE_INTERVAL && self.send_queue.is_empty() {
             self.last_write_at = Instant::now();
             self.send_control(ChunkKind::Alive);
         }
@@ -327,7 +327,7 @@ impl Conn {
     }
 
     /// Processes control chunks such as keep-alives and acknowledgements. Pending until data
-    /// arrives or the end is acknowledged.
+    /// arrives, or the peer has acknowledged this side's `End`.
     pub(super) fn poll_control(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         while self.unread == 0 && !(self.ended && self.acknowledged) {
             ready!(self.poll_chunk(cx))?;
@@ -335,8 +335,8 @@ impl Conn {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready once the peer has acknowledged the end or declined the data. Also ready if unread data
-    /// from the peer is in front of the acknowledgement.
+    /// Ready once the peer has acknowledged this side's `End`, or has sent `Stop`. Also ready if
+    /// unread data from the peer is in front of the acknowledgement.
     pub(super) fn poll_acknowledged(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         if let Poll::Ready(Err(error)) = self.poll_send_queue(cx) {
             return Poll::Ready(Err(error));
@@ -427,12 +427,12 @@ impl Conn {
     }
 
     /// Sends a keep-alive if one is due, and checks that the peer is alive. The peer sends one
-    /// every `keep_alive`, so silence for `idle` means that it is dead, frozen or unreachable.
-    /// Before its first bytes, the limit is `first_byte_timeout`.
+    /// every `keep_alive`, so silence for `silence_timeout` means that it is dead, frozen or
+    /// unreachable. Before its first bytes, the limit is `first_byte_timeout`.
     pub(super) fn keep_alive_tick(
         &mut self,
         keep_alive: Duration,
-        idle: Duration,
+        silence_timeout: Duration,
         first_byte_timeout: Duration,
     ) {
         if self.last_write_at.elapsed() >= keep_alive && self.send_queue.is_empty() {
@@ -448,7 +448,7 @@ impl Conn {
         let silence_max = if self.last_read_at == self.stream_started_at {
             first_byte_timeout
         } else {
-            idle
+            silence_timeout
         };
         if polled.is_pending() && self.last_read_at.elapsed() >= silence_max {
             self.abort(NetError::Silent);
@@ -461,7 +461,7 @@ impl Conn {
     // === Between streams ===
 
     /// Ready when the peer begins a stream.
-    pub(super) fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
+    pub(super) fn poll_next_stream(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NetError>> {
         while self.unread == 0 && !self.ended_by_peer {
             ready!(self.poll_chunk(cx))?;
         }
@@ -498,14 +498,14 @@ impl Conn {
         self.stopped_by_peer = false;
         self.ended = false;
         let (socket, _) = self.tls.get_mut();
-        socket.shrink();
+        socket.shrink_read_ahead();
         Poll::Ready(Ok(()))
     }
 
     /// Returns whether an idle connection is reusable: it is open and has received no unexpected
     /// data.
     pub(super) fn is_usable(&mut self) -> bool {
-        self.poll_request(&mut Context::from_waker(Waker::noop()))
+        self.poll_next_stream(&mut Context::from_waker(Waker::noop()))
             .is_pending()
     }
 

@@ -26,7 +26,8 @@ struct SharedConn {
 
 impl SharedConn {
     fn with<T>(&self, f: impl FnOnce(&mut Conn) -> T) -> Option<T> {
-        // Only the TLS library can panic under this lock, and it then fails again on the next use.
+        // `lock` ignores poisoning. Only the TLS library can panic under this lock, and it then
+        // fails again on the next use.
         lock(&self.conn).as_mut().map(f)
     }
 
@@ -56,7 +57,7 @@ impl Drop for SharedConn {
 #[derive(Debug)]
 pub(crate) struct TcpSendHalf {
     shared: Arc<SharedConn>,
-    /// Whether a cancelled call may have left something unsent.
+    /// Whether a cancelled or failed `write` has left bytes that the connection has not accepted.
     unsent: bool,
 }
 
@@ -131,12 +132,14 @@ impl TcpSendHalf {
         .await
     }
 
+    /// Ends the direction. If a `write` has left bytes unsent, closes the connection instead.
     pub(crate) fn finish(&mut self) {
         let complete = !self.unsent;
         self.shared.with(|conn| conn.end(complete));
     }
 
-    /// Waits until the peer has received or declined all data. No other task may be reading.
+    /// Waits until the peer has received all data, has asked this side to stop sending, or has sent
+    /// data that is still unread. No other task may be reading.
     pub(crate) async fn delivered(&mut self) -> Result<(), NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_acknowledged(cx))).await
     }
@@ -161,7 +164,8 @@ impl TcpRecvHalf {
 
 impl Drop for TcpRecvHalf {
     fn drop(&mut self) {
-        // If both halves are dropped, the connection's owner ends the stream.
+        // Another reference means that the sending half is still in use, so the stream goes on and
+        // the peer is told to stop sending. Otherwise the connection's owner ends the stream.
         if Arc::strong_count(&self.shared) > 1 {
             self.shared.with(|conn| conn.send_stop());
         }

@@ -90,13 +90,14 @@ type TcpOpenReply = oneshot::Sender<Result<PeerStream, TcpOpenError>>;
 /// The reason a stream cannot use TCP.
 #[derive(Debug, Clone)]
 pub(crate) enum TcpOpenError {
-    /// The port is closed: the member runs an earlier release, or is configured for QUIC only.
+    /// The peer's port is closed, for example because the member has stopped, runs an earlier
+    /// release, or is configured for QUIC only.
     Closed,
-    /// There is no response: something on the path drops the packets.
+    /// There is no response in time, or the address is unreachable.
     Silent,
     /// The dial takes longer than a stream waits, and is still in progress.
     Slow,
-    /// One side has reached its connection limit.
+    /// One side has reached a limit on connections, dials or waiting callers.
     Full,
     /// One side rejected the other's identity.
     Refused(NetError),
@@ -141,7 +142,8 @@ pub(crate) struct TcpPool {
     /// Dials in progress, with their start times.
     dials: KeyedTasks<(Peer, Instant), Result<Conn, TcpOpenError>>,
     handshakes: KeyedTasks<SocketAddr, io::Result<Accepted>>,
-    /// The probes of peers whose TCP ports may be closed.
+    /// The probes of peers whose TCP ports may be closed. A probe yields `true` if the port was
+    /// closed and has opened since.
     port_probes: KeyedTasks<Peer, bool>,
     /// Connections that this agent dialled and is using.
     checked_out: KeyedTasks<NodeId, Result<Conn, NetError>>,
@@ -249,7 +251,8 @@ impl TcpPool {
             return;
         }
         // A dial that has lasted `TCP_DIAL_WAIT` has already kept earlier callers waiting in vain,
-        // so this caller does not wait for it.
+        // so this caller does not wait for it. If another dial has succeeded, TCP works and a
+        // connection may be free, so the slow dial is ignored.
         let is_slow = |(other, since): &(Peer, Instant)| {
             other.id == peer.id && now.duration_since(*since) >= TCP_DIAL_WAIT
         };
@@ -319,8 +322,8 @@ impl TcpPool {
         if let TcpOpenError::Refused(error) = &failure {
             self.refusals.record(peer.addr.ip(), &ErrorChain(error));
         }
-        // The peer is avoided for a while, unless it was only busy or another dial to it has
-        // succeeded.
+        // TCP is not tried with the peer for a while, unless the peer was only busy or another dial
+        // to it has succeeded.
         if !matches!(failure, TcpOpenError::Full)
             && !self.live_connections.is_reachable_over_tcp(peer.id)
         {
@@ -401,7 +404,7 @@ impl TcpPool {
     fn handle_incoming(&mut self, stream: TcpStream, remote: SocketAddr) {
         let remote = canonical(remote);
         let address_count = self.handshakes.count(|other| other.ip() == remote.ip());
-        // Dropping the stream closes the connection. A member then falls back to QUIC.
+        // Beyond either limit, the connection is dropped, and its dialler falls back to QUIC.
         if self.handshakes.len() < HANDSHAKES_MAX && address_count < HANDSHAKES_PER_ADDRESS_MAX {
             self.handshakes.spawn(
                 remote,
@@ -428,8 +431,8 @@ impl TcpPool {
 
     /// Identifies the peer of an accepted connection, and serves its streams if there is capacity.
     fn handle_accepted(&mut self, remote: SocketAddr, stream: server::TlsStream<BufferedTcp>) {
-        let (_, session) = stream.get_ref();
-        let certificates = session.peer_certificates().unwrap_or_default();
+        let (_, tls_state) = stream.get_ref();
+        let certificates = tls_state.peer_certificates().unwrap_or_default();
         let peer = match self.tls.peer_identity(certificates) {
             Ok(peer) => peer,
             Err(refusal) => return self.refusals.record(remote.ip(), &refusal),
@@ -477,7 +480,7 @@ impl TcpPool {
         idle + self.dial_count(peer) + self.checked_out.count(|other| *other == peer)
     }
 
-    /// Returns the peer and idle start time of each idle connection.
+    /// Returns the peer and idle start time of each idle connection that this agent has dialled.
     fn idle(&self) -> impl Iterator<Item = (NodeId, Instant)> {
         self.peers
             .iter()
@@ -488,7 +491,8 @@ impl TcpPool {
         self.connections() >= CONNECTIONS_MAX
     }
 
-    /// Closes the connection that has been idle longest. Returns `false` if all are in use.
+    /// Closes the dialled connection that has been idle longest. Returns `false` if none is idle.
+    /// Accepted connections are never closed to make room.
     fn close_oldest_idle(&mut self) -> bool {
         let oldest = self.idle().min_by_key(|(_, since)| *since);
         let Some(entry) = oldest.and_then(|(peer, _)| self.peers.get_mut(&peer)) else {

@@ -75,13 +75,14 @@ pub(super) async fn connect(
     Ok(stream)
 }
 
-/// Disables Nagle's algorithm, and detects a dead, frozen or unreachable peer as quickly as QUIC
-/// does.
+/// Disables Nagle's algorithm, and has the kernel give up on a dead or unreachable host after the
+/// same silence as QUIC. The kernel of a frozen agent still answers probes, so `conn` has
+/// keep-alives of its own.
 pub(super) fn configure_socket(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let idle = u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX);
+    let timeout_ms = u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX);
     // This also ends a connection with unanswered probes, regardless of the probe count.
-    rustix::net::sockopt::set_tcp_user_timeout(stream, idle)?;
+    rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms)?;
     rustix::net::sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
     // The kernel counts in seconds.
     let interval = (timing.idle / (KEEP_ALIVE_PROBES + 1)).max(Duration::from_secs(1));

@@ -35,7 +35,7 @@ const CHECKS_PER_TIMEOUT: u32 = 3;
 /// reused.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Dials `peer`, and waits until it has accepted this agent.
+/// Dials `peer`, and waits until it has accepted this agent. `listen` is this agent's own address.
 pub(super) async fn dial(
     listen: SocketAddr,
     peer: Peer,
@@ -57,11 +57,11 @@ pub(super) async fn dial(
         let stream = connecting
             .await
             .map_err(|error| to_open_error(conn::map_io_error(&error)))?;
-        let (_, session) = stream.get_ref();
-        if session.alpn_protocol() != Some(ALPN) {
+        let (_, tls_state) = stream.get_ref();
+        if tls_state.alpn_protocol() != Some(ALPN) {
             return Err(TcpOpenError::Broken);
         }
-        if tls.peer_identity(session.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
+        if tls.peer_identity(tls_state.peer_certificates().unwrap_or_default()) != Ok(peer.id) {
             // The TLS verifier has already checked the peer's identity. It is checked again here,
             // because the pool relies on it.
             return Err(TcpOpenError::Refused(NetError::Protocol));
@@ -108,6 +108,7 @@ pub(super) async fn handshake(
     timing: Timing,
 ) -> io::Result<Accepted> {
     let handshake_future = async {
+        // A tunnel begins with a byte with which no TLS handshake begins.
         let mut first = [0];
         stream.peek(&mut first).await?;
         if first == [GREETING] {
@@ -115,9 +116,9 @@ pub(super) async fn handshake(
         }
         super::socket::configure_socket(&stream, &timing)?;
         let stream = acceptor.accept(BufferedTcp::new(stream)).await?;
-        // rustls accepts a client that offers no ALPN protocol at all, but darter requires its own.
-        let (_, session) = stream.get_ref();
-        if session.alpn_protocol() != Some(ALPN) {
+        // rustls accepts a dialler that offers no ALPN protocol, but darter requires its own.
+        let (_, tls_state) = stream.get_ref();
+        if tls_state.alpn_protocol() != Some(ALPN) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 rustls::Error::NoApplicationProtocol,
@@ -143,8 +144,8 @@ pub(super) async fn serve(
     // The first chunk tells the dialling side that it was accepted.
     conn.send_control(ChunkKind::Alive);
     loop {
-        let request = timeout(idle_timeout, poll_fn(|cx| conn.poll_request(cx)));
-        match closing.run_until_cancelled(request).await {
+        let next_stream = timeout(idle_timeout, poll_fn(|cx| conn.poll_next_stream(cx)));
+        match closing.run_until_cancelled(next_stream).await {
             Some(Ok(Ok(()))) => {}
             Some(Ok(Err(error))) => return error,
             Some(Err(_)) | None => return NetError::Closed,
@@ -158,6 +159,8 @@ pub(super) async fn serve(
         let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else {
             return NetError::Closed;
         };
+        // The peer has begun this stream, so the ordinary limit on silence also serves as the
+        // first-byte timeout.
         conn = match supervise(checked_out, timing, timing.idle, closing.clone()).await {
             Ok(conn) => conn,
             Err(error) => return error,

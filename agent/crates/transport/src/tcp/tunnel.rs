@@ -26,7 +26,7 @@ use crate::quic::Timing;
 /// handshake. An agent of an earlier release, which has no tunnels, therefore waits for more bytes,
 /// and does not log the connection as a rejected peer.
 pub(super) const GREETING: u8 = 0x17;
-/// The largest datagram. A longer one ends its tunnel.
+/// The largest datagram. It equals the largest that QUIC sends. A longer one ends its tunnel.
 const DATAGRAM_BYTES_MAX: usize = 1452;
 /// Limit on the dialled tunnels, and separately on the accepted ones. It equals the limit on QUIC
 /// connections. Further ones are closed.
@@ -35,11 +35,13 @@ const TUNNELS_MAX: usize = crate::quic::CONNECTIONS_MAX;
 const TUNNELS_PER_ADDRESS_MAX: usize = 16;
 /// Datagrams that wait for one tunnel. Further ones are dropped, as a network would.
 const SEND_QUEUE: usize = 64;
-/// Datagrams from all tunnels that wait for their reader. Further ones wait in the kernel.
+/// Datagrams from all tunnels that wait for QUIC or gossip to take them. Further ones wait in the
+/// kernel.
 const RECEIVE_QUEUE: usize = 256;
 /// The read-ahead of one tunnel.
 const READ_AHEAD_BYTES: usize = 4096;
-/// A tunnel ends once nothing has arrived for as long as a QUIC connection may be silent.
+/// Tunnels use QUIC's timeouts. A tunnel must open within the time for a handshake, and ends once
+/// nothing has arrived for as long as a QUIC connection may be silent.
 const TIMING: Timing = Timing::AGENT;
 
 /// A datagram, and the remote end of the tunnel that carried it.
@@ -55,7 +57,7 @@ pub struct Tunnels {
 
 #[derive(Debug)]
 struct Tunnel {
-    /// Closed once the tunnel has ended.
+    /// The datagrams to send, each after its length. The channel closes when the tunnel ends.
     queue: mpsc::Sender<Vec<u8>>,
     /// Whether the remote end has dialled the tunnel.
     is_accepted: bool,
@@ -77,7 +79,8 @@ impl Tunnels {
     }
 
     /// Accepts tunnels on the TCP port with the same number as the UDP socket's, until the handle
-    /// is dropped.
+    /// is dropped. Gossip uses this. QUIC's tunnels share their port with streams, so they arrive
+    /// through the TCP pool instead.
     ///
     /// # Errors
     /// Fails if the port cannot be bound.
@@ -113,7 +116,8 @@ impl Tunnels {
         });
     }
 
-    /// Queues a datagram. Returns `false` if no tunnel to `remote` is open.
+    /// Queues a datagram, or drops it if the queue is full. Returns `false` only if no tunnel to
+    /// `remote` is open.
     pub fn send(&self, remote: SocketAddr, datagram: &[u8]) -> bool {
         let open = lock(&self.open);
         let Some(tunnel) = open.get(&remote).filter(|tunnel| !tunnel.queue.is_closed()) else {
@@ -207,10 +211,10 @@ async fn read(
 
 /// Writes the queued datagrams, as many as are ready with each system call.
 async fn write(mut writer: WriteHalf<'_>, queued: &mut mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
-    let mut batch = Vec::new();
-    while queued.recv_many(&mut batch, SEND_QUEUE).await > 0 {
-        let bytes = batch.concat();
-        batch.clear();
+    let mut datagrams = Vec::new();
+    while queued.recv_many(&mut datagrams, SEND_QUEUE).await > 0 {
+        let bytes = datagrams.concat();
+        datagrams.clear();
         writer.write_all(&bytes).await?;
     }
     Ok(())

@@ -14,8 +14,8 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The read-ahead buffer of an active connection. It takes all that the kernel has, so one system
-/// call reads eight TLS records instead of a quarter of one.
+/// The read-ahead buffer of an active connection. With this size, one system call can read eight
+/// TLS records instead of a quarter of one.
 pub(super) const READ_AHEAD_BYTES_MAX: usize = 128 * 1024;
 
 /// The initial read-ahead, and the most that an idle connection keeps. Requests are far smaller.
@@ -43,8 +43,8 @@ impl BufferedTcp {
         &self.stream
     }
 
-    /// Frees the memory that was used for a piece.
-    pub(super) fn shrink(&mut self) {
+    /// Returns to the initial read-ahead, and frees the buffer unless it has unread bytes.
+    pub(super) fn shrink_read_ahead(&mut self) {
         self.read_size = READ_AHEAD_BYTES_MIN;
         if self.buffer.is_empty() {
             self.buffer = BytesMut::new();
