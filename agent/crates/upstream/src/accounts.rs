@@ -5,7 +5,7 @@
 //!
 //! | part | exists for | holds |
 //! |---|---|---|
-//! | a [`SignInSession`] per repository | credentials with which the agent signs in | the token |
+//! | a [`SignInSession`] per repository | credentials that the agent signs in with | token or password |
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
@@ -35,11 +35,12 @@ use crate::session::{Accepted, ImagePullGuard, SignInSession};
 /// the agent signs in again at that repository's next request.
 const SESSIONS_MAX: usize = 1024;
 
-/// The number of stored passwords whose refusals are remembered. Any other is tried again.
+/// The number of stored passwords whose refusals are remembered. Beyond it the least recently used
+/// is forgotten, and may be sent again at once.
 const LOCKOUTS_MAX: usize = 256;
 
-/// The number of expired tokens that are remembered, which allows for one per pull on a node. Any
-/// other is refreshed as if for the first time.
+/// The number of expired tokens that are remembered, which allows for one per pull on a node. A
+/// forgotten one is refreshed as if for the first time.
 const REFRESHES_MAX: usize = 512;
 
 /// The name of an account.
@@ -59,8 +60,9 @@ pub(crate) struct SignInSessionKey {
 /// The progress of the refresh of one expired token.
 #[derive(Default)]
 pub(crate) struct TokenRefresh {
-    /// Completes with the first attempt to refresh the token. Concurrent attempts wait for that
-    /// one, because a registry may lock a user who repeats a wrong password.
+    /// Is set once the first attempt to refresh the token has ended, or has taken too long.
+    /// Concurrent attempts wait until then, because a registry may lock a user who repeats a wrong
+    /// password.
     pub(crate) first_attempt: OnceCell<()>,
     /// Whether the registry has refused an attempt. No further one is made then.
     pub(crate) is_refused: AtomicBool,
@@ -104,7 +106,8 @@ impl Accounts {
         Self(Mutex::new(LruCache::unbounded()))
     }
 
-    /// See [`SignInSession::join_image_pull`].
+    /// Counts a request as part of the session's running image pull until the guard is dropped. If
+    /// no image pull is running, a new one begins, and the session's token is forgotten.
     pub(crate) fn join_image_pull(&self, key: &SignInSessionKey) -> ImagePullGuard {
         self.with_session(key, |session| session.join_image_pull(Instant::now()))
     }
@@ -125,8 +128,8 @@ impl Accounts {
         self.with_session(key, |session| session.accepted = None);
     }
 
-    /// Returns the lockout of a stored password. If it has to be created, it locks the password out
-    /// for `duration` after each refusal.
+    /// Returns the lockout of a stored password. A new lockout lasts `duration` after each refusal,
+    /// and an existing one keeps its own duration.
     pub(crate) fn lockout(
         &self,
         registry: &Server,
@@ -218,7 +221,7 @@ impl Account {
         }
     }
 
-    /// Returns the last use of its oldest session.
+    /// Returns when the account's least recently used session was last used.
     fn oldest_use(&self) -> Option<Instant> {
         let (_, (_, used_at)) = self.sessions.peek_lru()?;
         Some(*used_at)

@@ -1,8 +1,9 @@
 //! Says how a request is authenticated, and who answers its challenges.
 //!
-//! The proxy chooses an [`Auth`] once, when it identifies a request. `client` turns it into an
-//! `Authorization` header and a TLS certificate at the moment of sending. In between, a request's
-//! headers are only the client's own, so nothing that a client sends can make it pass for the node.
+//! The proxy chooses an [`Auth`] once, when it identifies a request. The module `client` turns it
+//! into an `Authorization` header and a TLS certificate at the moment of sending. In between, a
+//! request's headers are only the client's own, so nothing that a client sends can make it pass for
+//! the node.
 //!
 //! A further kind of the node's credentials needs a variant of [`Owner`]. The compiler then points
 //! to the three things that it must define: its prefix in `stored_form`, its rules in
@@ -58,7 +59,7 @@ pub struct Delegation {
 /// The party on whose behalf the agent signs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// A client. The token service gets only its password.
+    /// A client. Of the client's credentials, the token service gets only the password.
     Client,
     /// A client that has sent all its credentials to the agent's realm, which is the URL at which
     /// the agent hands out tokens. The registry's token service gets the password and the other
@@ -71,7 +72,7 @@ pub enum Owner {
     CredentialProvider,
 }
 
-/// The value of an `Authorization` header that the agent holds. It never prints.
+/// The value of an `Authorization` header that the agent holds. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(HeaderValue);
 
@@ -85,7 +86,8 @@ impl Auth {
         }
     }
 
-    /// Returns the delegation, if the agent signs in with one from the first request on.
+    /// Returns the delegation, if the agent signs in with one from the first request on, and not
+    /// only after the client's token has expired.
     #[must_use]
     pub fn delegation(&self) -> Option<&Delegation> {
         match &self.credentials {

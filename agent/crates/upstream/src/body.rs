@@ -15,15 +15,16 @@ use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-/// The wait for a `100 Continue`, as in curl and boto3. Some servers send none.
+/// How long a body waits for a `100 Continue`, as in curl and boto3. Some servers send none, so the
+/// body is then sent anyway.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A streamed request body. It records its last activity, to distinguish a slow upload from an
-/// unresponsive registry.
+/// A streamed request body. It records its last activity, which is when it last yielded a frame, to
+/// distinguish a slow upload from an unresponsive registry.
 pub struct ProxyBody {
     inner: BoxBody<Bytes, BoxError>,
     last_activity: watch::Sender<Instant>,
-    /// Completes when the body may be sent.
+    /// Completes when the body may be sent. It is `None` if there is nothing to wait for.
     continue_signal: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 

@@ -97,7 +97,8 @@ impl ClientCertificates {
         self.0.is_empty()
     }
 
-    /// Returns the certificate for `server`. A server without TLS has none.
+    /// Returns the certificate for `server`. A pattern without a port covers only the default
+    /// ports, and a server without TLS has no certificate.
     pub(crate) fn for_server(&self, server: &Server) -> Option<&ClientCertificate> {
         let (_, found) = self
             .0

@@ -43,8 +43,8 @@ use crate::request::{UpstreamRequest, Verbatim};
 use crate::target::{TargetError, UpstreamTarget};
 
 /// How long the response to a GET or HEAD may take to begin. Such a request normally ends earlier,
-/// with its client's own timeout. A pull-through cache such as Nexus sends nothing until it has the
-/// whole content.
+/// with its client's own timeout. The limit is so long because a pull-through cache such as Nexus
+/// sends nothing until it has the whole content.
 const READ_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long the response to any other request may take to begin, counted from its body's last
@@ -56,7 +56,8 @@ const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// again.
 const FETCH_TIMES_MAX: usize = 4096;
 
-/// See [`Upstream::on_refused_refresh`].
+/// The function that is called when a registry refuses a request even after a token refresh (see
+/// [`Upstream::on_refused_refresh`]).
 type RefusalListener =
     dyn Fn(UpstreamRequest, Response<Bytes>) -> BoxFuture<'static, ()> + Send + Sync;
 
@@ -79,7 +80,7 @@ pub struct UpstreamSettings {
     /// Further CAs for single servers. The agent may connect to a host in `policies` at a loopback
     /// or link-local address. An entry here does not allow that.
     pub extra_authorities: Vec<(HostPort, Vec<CertificateDer<'static>>)>,
-    /// This agent's own addresses, which it never connects to.
+    /// The addresses on which this agent listens. It never connects to them.
     pub listeners: Vec<SocketAddr>,
     /// Configured hosts, which may have loopback or link-local addresses. The hosts in `policies`
     /// are included automatically.
@@ -97,8 +98,8 @@ impl UpstreamSettings {
             .map(|(host, policy)| (host.clone(), policy.authorities.clone()))
             .collect();
         for (host, extra) in &self.extra_authorities {
-            // The lookup takes an entry with a port before one without, so a new entry with a port
-            // must include the CAs of its host's entry without a port.
+            // `RegistryTls` uses only one entry for a server, and prefers one with a port, so a new
+            // entry with a port must include the CAs of its host's entry without a port.
             let any_port = HostPort {
                 port: None,
                 ..host.clone()
@@ -123,7 +124,8 @@ pub struct Upstream {
     pub(crate) credentials_files: Vec<CredentialsFile>,
     pub(crate) accounts: Accounts,
     pub(crate) refused_refresh_listener: OnceLock<Box<RefusalListener>>,
-    /// When an upstream last sent content or a redirect to it, by [`UpstreamRequest::key`].
+    /// When an upstream last sent the content of a request, or a redirect to that content, by
+    /// [`UpstreamRequest::key`]. The proxy adds the times that other members have reported.
     pub fetched_at: LruTable<blake3::Hash, Instant, FETCH_TIMES_MAX>,
     pub(crate) metrics: Arc<Metrics>,
 }
@@ -155,8 +157,8 @@ impl Upstream {
         settings: UpstreamSettings,
         metrics: Arc<Metrics>,
     ) -> Result<Self, SetupError> {
-        let private = settings.authorities();
-        let authorities = private
+        let private_cas = settings.authorities();
+        let authorities = private_cas
             .iter()
             .map(|(host, chain)| (host.clone(), chain.as_slice()));
         let tls = RegistryTls::new(authorities)?;
@@ -229,8 +231,9 @@ impl Upstream {
     }
 
     /// Forwards a request to its absolute URI, streaming both bodies. Hop-by-hop headers are
-    /// removed in both directions, and `Host` comes from the URI unless the request is
-    /// [`Verbatim`]. Nothing else changes, and redirects are not followed.
+    /// removed in both directions, and `Host` comes from the URI unless the request has signed
+    /// headers, which the extension [`Verbatim`] marks. Nothing else changes unless the agent signs
+    /// in, and redirects are not followed.
     ///
     /// The request may have an [`Auth`] as an extension. The agent signs in only for a GET or HEAD
     /// without a body.
@@ -340,6 +343,8 @@ impl Upstream {
         if !target.is_verbatim {
             headers.remove(HOST);
         }
+        // A proxy from the environment reads a plain HTTP request itself. For HTTPS, it gets its
+        // credentials in the `CONNECT` request.
         if !target.server.is_https()
             && let Some(for_proxy) = self.egress.proxy_authorization(&target.server)
         {

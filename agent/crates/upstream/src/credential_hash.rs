@@ -1,7 +1,7 @@
 //! The hash that tells clients apart by their credentials.
 //!
 //! Cached grants, tokens and connections are looked up by it, and it is part of the names of stored
-//! facts and files. `tests/registry/stored.rs` pins its values.
+//! facts and files. `tests/registry/stored.rs` checks that its values do not change.
 
 use std::fmt;
 
@@ -13,8 +13,8 @@ use crate::auth::Auth;
 use crate::headers::is_credential;
 use crate::stored_form;
 
-/// A hash of a request's credentials. It is never printed, and leaves this process only as the
-/// input of a keyed hash.
+/// A hash of a request's credentials. It is never printed, and only keyed hashes of it leave this
+/// process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CredentialHash([u8; 32]);
 
@@ -50,8 +50,9 @@ impl CredentialHash {
     }
 
     /// Hashes the credentials that a server could tie to the connection of a request whose signed
-    /// headers are sent unchanged ([`Verbatim`](crate::Verbatim)). An AWS signature and the headers
-    /// that it covers differ for each request, so they are left out.
+    /// headers are sent unchanged ([`Verbatim`](crate::Verbatim)). Only cookies and an
+    /// `Authorization` that is no AWS signature count, because a signature and the headers that it
+    /// covers differ for each request.
     pub(crate) fn of_verbatim(headers: &HeaderMap) -> Self {
         let mut stable_headers = HeaderMap::new();
         for (name, value) in headers {
@@ -63,7 +64,8 @@ impl CredentialHash {
         Self::of_headers(&stable_headers)
     }
 
-    /// Adds a URL's query, which may contain credentials.
+    /// Adds a URL's query, which may contain credentials. Callers also pass other text, to derive a
+    /// hash that no request's headers have.
     #[must_use]
     pub fn with_query(self, query: Option<&str>) -> Self {
         match query {

@@ -3,7 +3,7 @@
 //! has its URL.
 //!
 //! The password replaces the client's `Authorization`, but only for GETs and HEADs under the path
-//! of `via`, and only for clients of the registry API.
+//! of `via` or of its API root (`/v2/`), and only for clients of the registry API.
 
 use std::path::{Path, PathBuf};
 
@@ -23,8 +23,9 @@ use super::target::UpstreamTarget;
 /// Maximum size of a credentials file.
 pub const CREDENTIALS_BYTES_MAX: u64 = 1 << 20;
 
-/// The response headers that reach the client, by name or by the start of their name. Any other,
-/// such as `Set-Cookie`, could let the client act as the agent's account.
+/// The response headers that reach the client if the agent has signed in with the operator's or the
+/// node's credentials. Each entry is a name or the start of one. Any other, such as `Set-Cookie`,
+/// could let the client act as the agent's account.
 const FORWARDED_HEADERS: [&str; 17] = [
     "accept-ranges",
     "age",
@@ -68,6 +69,7 @@ impl CredentialsFile {
     /// Returns the hash under which the tokens for this password are cached. No client's headers
     /// have this hash, and it is known without reading the file.
     pub(crate) fn credential_hash(&self) -> CredentialHash {
+        // The path is no query. It only makes the hash unique to this `via`.
         CredentialHash::anonymous().with_query(Some(self.via.uri.path()))
     }
 
@@ -147,7 +149,8 @@ pub fn basic_credentials(text: &str, registry: &Uri) -> Result<HeaderValue, &'st
     Ok(value)
 }
 
-/// Returns the most specific password in Docker's `config.json` that covers all of `via`.
+/// Returns the most specific password in Docker's `config.json` that covers every repository below
+/// `via`.
 fn docker_auth(text: &str, via: &Uri) -> Result<HeaderValue, PullSecretError> {
     let authority = via.authority().map_or("", |authority| authority.as_str());
     let host: HostPort = authority.parse().map_err(|_| PullSecretError::NoPassword)?;

@@ -251,8 +251,8 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Creates a dialler. `listeners` are this agent's own addresses. `local_hosts` are the
-    /// configured hosts, which may have loopback or link-local addresses.
+    /// Creates a dialler. `listeners` are the addresses on which this agent listens. `local_hosts`
+    /// are the configured hosts, which may have loopback or link-local addresses.
     pub fn new(
         listeners: &[SocketAddr],
         local_hosts: impl IntoIterator<Item = HostPattern>,
@@ -275,14 +275,15 @@ impl Dialer {
     /// Connects to a name or address, with TCP_NODELAY set. The first address to accept wins.
     ///
     /// # Errors
-    /// See [`DialError`]. This function never returns the TLS variants.
+    /// See [`DialError`]. This function never returns the variants for TLS or for a proxy.
     pub async fn dial(&self, host: &str, port: u16) -> Result<TcpStream, DialError> {
         let host = canonical(host);
-        self.dial_checked(&host, port, self.is_local(&host, port))
+        self.dial_checked(&host, port, self.is_configured(&host, port))
             .await
     }
 
-    /// Connects to a canonical host. If `may_be_local` is set, it may be on this machine.
+    /// Resolves a canonical host, and connects to an address that the filter allows. `may_be_local`
+    /// allows loopback and link-local addresses.
     async fn dial_checked(
         &self,
         host: &str,
@@ -305,7 +306,7 @@ impl Dialer {
     fn check_unresolved(&self, host: &str, port: u16) -> Result<(), DialError> {
         match host.parse() {
             Ok(address) => {
-                let may_be_local = self.is_local(host, port);
+                let may_be_local = self.is_configured(host, port);
                 self.allowed(host, may_be_local, vec![SocketAddr::new(address, port)])
                     .map(|_| ())
             }
@@ -316,15 +317,16 @@ impl Dialer {
         }
     }
 
-    /// Returns whether the host is in the configuration, and so may have a local address.
-    fn is_local(&self, host: &str, port: u16) -> bool {
+    /// Returns whether the host is in the configuration, and so may have a loopback or link-local
+    /// address.
+    fn is_configured(&self, host: &str, port: u16) -> bool {
         self.local_hosts
             .iter()
             .any(|pattern| pattern.matches(host, port))
     }
 
-    /// Returns the allowed `addresses` in the order to try them. If `may_be_local` is set, they may
-    /// be on this machine.
+    /// Returns the allowed `addresses` in the order to try them. `may_be_local` allows loopback and
+    /// link-local addresses.
     fn allowed(
         &self,
         host: &str,
@@ -472,7 +474,7 @@ mod tests {
                 .iter()
                 .map(|ip| SocketAddr::new(ip.parse().unwrap(), 80))
                 .collect();
-            dialer.allowed(host, dialer.is_local(host, 80), addresses)
+            dialer.allowed(host, dialer.is_configured(host, 80), addresses)
         };
         for address in [
             "169.254.169.254",
@@ -600,7 +602,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_port_is_down_and_not_refused() {
+    async fn a_closed_port_is_down_and_no_refusal_by_the_agent() {
         // A bound socket that is not listening refuses connections and reserves the port.
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

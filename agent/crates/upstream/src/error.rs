@@ -25,7 +25,8 @@ pub enum UpstreamError {
     /// The URL is not allowed. Nothing was sent, and a retry will not help.
     #[error(transparent)]
     Target(#[from] TargetError),
-    /// No connection could be opened; see [`DialError`]. Nothing was sent.
+    /// No connection could be opened; see [`DialError`]. Nothing was sent, except that with TLS 1.3
+    /// a server refuses a client certificate only after the request has left.
     #[error(transparent)]
     Dial(#[from] DialError),
     /// The connection broke, or the response is not HTTP. May be retried, but the request may have
@@ -52,8 +53,8 @@ pub enum UpstreamError {
         /// The upstream host.
         host: String,
     },
-    /// The registry rejected the client's credentials or request. The response goes to the client,
-    /// and the same credentials are not retried.
+    /// The registry rejected the client's credentials or request with a 4xx, which may be a 404.
+    /// The response goes to the client, and the same credentials are not retried.
     #[error("the registry answered {}", response.status())]
     Refused {
         /// The response, without hop-by-hop headers and with its body truncated to 64 KiB.
@@ -61,18 +62,19 @@ pub enum UpstreamError {
         /// Whether the response came from the registry rather than a redirect target.
         by_requested_server: bool,
     },
-    /// The registry asked for a backoff.
+    /// The registry, its token service or a redirect's target is rate-limiting or overloaded.
     #[error("the registry is busy for {retry_after:?}")]
     Busy {
         /// The status: 429 or 503.
         status: StatusCode,
-        /// The remaining backoff.
+        /// The pause that the response asks for, up to five minutes, or one second if it names
+        /// none.
         retry_after: Duration,
-        /// The response, for a client that prefers it to waiting. `None` for a token service's
-        /// 503.
+        /// The response, for a client that prefers it to waiting. `None` for a token service's 503.
+        /// If a redirect has led to another registry, this is a redirect to that registry.
         response: Option<Box<Response<Bytes>>>,
     },
-    /// The response contradicts itself or the request. A retry may help.
+    /// The response is invalid or unusable, for the reason given. A retry may help.
     #[error("the registry's reply is wrong: {0}")]
     Broken(&'static str),
     /// The blob's length differs from an earlier response or a manifest. The client needs the
@@ -91,7 +93,8 @@ pub enum UpstreamError {
     /// stores send. The last chunk is withheld.
     #[error("the bytes do not match the source's checksum")]
     Mismatch,
-    /// The registry ignored the range, or sent a different or encoded one.
+    /// The registry ignored the range, sent a different or encoded one, or responded with 416. It
+    /// is also the error for a range other than the one that the client's signature covers.
     #[error("the registry does not serve ranges")]
     NoRange,
     /// The registry stopped sending. May be retried.
@@ -123,6 +126,7 @@ impl UpstreamError {
                 response: Some(_),
                 retry_after,
             } => ErrorClass::Overloaded(*retry_after),
+            // This is a 429, or a token service's 503, whose `response` is `None`.
             Self::Busy { retry_after, .. } => ErrorClass::Limited(*retry_after),
             Self::Failed(status) => ErrorClass::from_status(status.as_u16(), DEFAULT_PAUSE)
                 .unwrap_or(ErrorClass::Broken),
@@ -185,7 +189,8 @@ pub fn error_class_of<B>(response: &Response<B>) -> Option<ErrorClass> {
     ErrorClass::from_status(response.status().as_u16(), pause)
 }
 
-/// Returns the time until a rate limit ends, if the response is a 429 that names it.
+/// Returns the time until a rate limit ends, if the response is a 429 that names that time. The
+/// result is at most five minutes.
 #[must_use]
 pub fn rate_limit_reset<B>(response: &Response<B>) -> Option<Duration> {
     if response.status() != StatusCode::TOO_MANY_REQUESTS {

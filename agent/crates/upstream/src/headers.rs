@@ -40,8 +40,8 @@ const REQUEST_SPECIFIC: [HeaderName; 11] = [
     RANGE,
 ];
 
-/// The only headers sent to another host after a redirect. This is an allowlist, because registries
-/// accept credentials in more than `Authorization` and `Cookie`.
+/// The only headers of a client that are sent to another host after a redirect. This is an
+/// allowlist, because registries accept credentials in more than `Authorization` and `Cookie`.
 const CROSS_ORIGIN: [HeaderName; 9] = [
     ACCEPT,
     ACCEPT_ENCODING,
@@ -88,8 +88,8 @@ const ANONYMOUS: [HeaderName; 28] = [
     HeaderName::from_static("x-ot-span-context"),
 ];
 
-/// The beginnings of further such headers: those of tracing libraries, of npm's downloader pacote,
-/// and of the Fetch standard.
+/// The beginnings of the names of further headers that identify nobody: those of tracing libraries,
+/// of npm's downloader pacote, and of the Fetch standard.
 const ANONYMOUS_PREFIXES: [&str; 5] =
     ["ot-tracer-", "x-b3-", "x-datadog-", "pacote-", "sec-fetch-"];
 
@@ -137,7 +137,8 @@ pub fn retain_headers(headers: &mut HeaderMap, keep: impl Fn(&HeaderName) -> boo
 
 /// Removes hop-by-hop headers, including those named by `Connection`.
 pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
-    // The encoding overrides the length (RFC 9112, 6.3), at which a client would stop reading.
+    // `Transfer-Encoding` overrides `Content-Length` (RFC 9112, 6.3). If only the encoding were
+    // removed, the recipient would stop reading at a length that may be wrong.
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
@@ -148,7 +149,8 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns the headers for the agent's own blob request on behalf of `client`.
+/// Returns the headers for the agent's own blob request on behalf of a client, whose headers are in
+/// `client`.
 pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
     let mut headers = client.clone();
     strip_hop_by_hop(&mut headers);
@@ -164,6 +166,7 @@ pub(super) fn for_blob(client: &HeaderMap) -> HeaderMap {
 pub(super) fn for_cross_origin(headers: &HeaderMap) -> HeaderMap {
     let mut kept = headers.clone();
     retain_headers(&mut kept, |name| CROSS_ORIGIN.contains(name));
+    // Without this header, a server may choose any encoding (RFC 9110, 12.5.3).
     kept.entry(ACCEPT_ENCODING)
         .or_insert(HeaderValue::from_static("identity"));
     kept
@@ -303,7 +306,7 @@ mod tests {
     #[test]
     fn request_ids_are_no_credential_but_unknown_headers_are() {
         let of = |pairs: &[(&str, &str)]| CredentialHash::of_headers(&headers(pairs));
-        let hub = |number: &'static str| {
+        let with_ids = |number: &'static str| {
             [
                 ("x-amzn-trace-id", number),
                 ("x-hf-download-counter", number),
@@ -321,8 +324,8 @@ mod tests {
                 ("x-goog-api-client", number),
             ]
         };
-        assert_eq!(of(&hub("1")), of(&hub("2")));
-        assert_eq!(of(&hub("1")), of(&[]));
+        assert_eq!(of(&with_ids("1")), of(&with_ids("2")));
+        assert_eq!(of(&with_ids("1")), of(&[]));
         for name in [
             "authorization",
             "cookie",

@@ -5,12 +5,12 @@
 //!
 //! The agent has no credentials of its own unless the operator configures some. It requests the
 //! client's URL with the client's headers, and drops all credentials when a redirect leads to
-//! another server. The store, not this crate, verifies the bytes.
+//! another server. The store, not this crate, verifies the bytes against their digest.
 //!
 //! | subject | modules, in reading order |
 //! |---|---|
 //! | what is sent | `request`, `auth`, `headers`, `target` (URLs), `version`, `body` |
-//! | sending | `client`, `pool`, `dial`, `error` |
+//! | sending | `client`, `pool`, `dial`, `error`, `refusal` |
 //! | downloads | `redirect`, `redirect_cache`, `fetch`, `limit`, `verbatim`, `checksum` |
 //! | signing in | `sign_in`, `realm`, `token`, `claims`, `token_refresh` |
 //! | what a sign-in remembers | `accounts`, `session`, `lockout` |

@@ -11,7 +11,8 @@ use super::credential_hash::CredentialHash;
 use super::target::UpstreamTarget;
 
 /// Maximum number of concurrent fetches per repository and credentials; further ones wait. Each
-/// holds a connection and its buffers.
+/// holds a connection and its buffers. A run is one fetch, so this is the swarm's limit on runs.
+/// `Upstream::fetch_urgent` is exempt.
 pub const FETCHES_MAX: usize = darter_swarm::concurrency::RUNS_MAX;
 
 /// The number of scopes, each a repository with credentials, whose slots are stored. The least
@@ -23,7 +24,7 @@ const SCOPES_MAX: usize = 1024;
 pub(super) struct UpstreamLimits(LruTable<blake3::Hash, Arc<Semaphore>, SCOPES_MAX>);
 
 impl UpstreamLimits {
-    /// Waits for a fetch slot. Dropping the permit frees it.
+    /// Waits for a fetch slot. Dropping the permit frees the slot. The result is always `Some`.
     pub(super) async fn acquire_fetch(
         &self,
         target: &UpstreamTarget,

@@ -1,5 +1,5 @@
-//! Keeps the agent from getting a user's account locked, by repeating a wrong password that the
-//! operator has stored.
+//! Keeps the agent from repeating a wrong password that the operator has stored, which could get
+//! the user's account locked.
 //!
 //! Registries lock an account after a few failed sign-ins. So one request of a burst tries the
 //! password first, as a *trial*, and a password that the registry rejects is not sent again for a
@@ -14,7 +14,8 @@ use darter_common::lock::lock;
 use tokio::sync::MutexGuard;
 use tokio::time::{Instant, timeout};
 
-/// The repositories whose refusal of a password is remembered. At any other, it is tried again.
+/// The number of repositories whose refusal of a password is remembered. At a forgotten one, the
+/// password is tried again.
 const REPOSITORIES_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 
 /// How long after its acceptance a password is sent without waiting for a trial.
@@ -25,9 +26,9 @@ const ACCEPTANCE_TTL: Duration = Duration::from_secs(10);
 /// others for long.
 const KNOWN_TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a request waits for another's trial of any other password. It also bounds the wait for
-/// a *scope check*, which finds out whether a refusal applies to one repository or to the whole
-/// registry.
+/// How long a request waits for another's trial, if the registry has not accepted the password, or
+/// its root has refused it since. This timeout also bounds the wait for a *scope check*, which
+/// finds out whether a refusal applies to one repository or to the whole registry.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The repository name that stands for the API root, `/v2/`. A password that the root refuses is
@@ -58,7 +59,9 @@ impl Lockout {
     }
 
     /// Waits for any trial of the password that is in progress. If the result is a guard, the
-    /// caller's request is the next trial, and the others wait until the guard is dropped.
+    /// caller's request is the next trial, and the others wait until the guard is dropped. `None`
+    /// means that the password has just been accepted, or that the wait has timed out. In each
+    /// case, the caller must then check [`Self::applies_to`].
     pub(crate) async fn wait_for_trial(&self) -> Option<MutexGuard<'_, ()>> {
         if self.was_just_accepted() {
             return None;

@@ -1,9 +1,9 @@
 //! Connection pools.
 //!
 //! A connection that carried one client's credentials is not reused for another's (security rule
-//! S29), because an upstream or its proxy may tie state to the connection. By the registry
-//! protocol, a token and the password that fetches it apply to one request only, so those use the
-//! anonymous connections.
+//! S29), because an upstream or its proxy may tie state to the connection. In the registry
+//! protocol, a token and the password that fetches it authenticate only the request that carries
+//! them, and never its connection. So they do not count as credentials here.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -32,11 +32,12 @@ use crate::dial::tls::PrivateCa;
 
 /// How long a registry may acknowledge nothing during a response that is forwarded to a client
 /// (`Purpose::Pass`). The client loses the response after that, so the timeout is long enough for
-/// the failover of a network switch. Fetches for the swarm can resume elsewhere and give up sooner.
+/// the failover of a network switch. Fetches for the swarm can resume elsewhere, so they have the
+/// shorter [`PULL_ACK_TIMEOUT`].
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
-const CLIENTS_MAX: usize = 64;
+const POOLS_MAX: usize = 64;
 
 /// Idle connections kept per credential and host. It allows for the range requests of a pull that
 /// end at about the same time.
@@ -66,16 +67,18 @@ pub(super) enum Purpose {
     /// A forwarded `GET` or `HEAD` of any other kind than [`Self::Manifest`].
     Pass,
     /// A forwarded request for a manifest, a token or the API root. The cluster can answer these
-    /// during an outage, so the agent must notice one before the client gives up; containerd waits
-    /// 30 s.
+    /// during an outage, so the agent must notice the outage before the client gives up; containerd
+    /// waits 30 s.
     Manifest,
     /// A request that the module `realm` sends. It goes to a token service, or is the agent's own
     /// request to the upstream, such as a probe of `/v2/`.
     Token,
-    /// A forwarded request with a body. It has no TCP timeout, because the kernel would treat a
-    /// registry that pauses reading, as when it writes to an object store, as dead.
+    /// A forwarded request with a body, or with a method other than `GET` and `HEAD`. It has no TCP
+    /// timeout, because the kernel would treat a registry that pauses reading, as when it writes to
+    /// an object store, as dead.
     Upload,
-    /// Pieces of a blob, read as fast as the swarm takes them.
+    /// The agent's own request for content: for the pieces of a blob, or to check a client's
+    /// access.
     Blob,
 }
 
@@ -85,6 +88,7 @@ impl Purpose {
         let mut parameters = url.query().unwrap_or_default().split('&');
         match RegistryPath::parse(url.path()) {
             Some(path) if path.is_manifest() || path.resource == Resource::Root => Self::Manifest,
+            // This parameter marks a request for a token.
             _ if parameters.any(|parameter| parameter.starts_with("scope=repository")) => {
                 Self::Manifest
             }
@@ -106,6 +110,7 @@ impl Purpose {
             .as_ref()
             .is_some_and(|path| path.resource == Resource::Root);
         let is_content = path.as_ref().is_some_and(RegistryPath::is_content);
+        // A password at the API root (`/v2/`) goes to the registry itself, and fetches no token.
         let requests_token = self == Self::Token && !is_root && has_only("basic ");
         let uses_token = is_content && has_only("bearer ");
         if requests_token || uses_token {
@@ -120,8 +125,8 @@ impl Purpose {
 pub(super) struct PoolKey {
     pub(super) credentials: CredentialHash,
     pub(super) purpose: Purpose,
-    /// The CA of the registry that redirected here. Connections verified with it are not shared
-    /// with other registries.
+    /// The private CA of the registry that redirected here, or else that of the server itself.
+    /// Connections verified with it are not shared with other registries.
     pub(super) ca: Option<PrivateCa>,
     /// Set if the connections may present a client certificate.
     pub(super) certificate: Option<CertificateId>,
@@ -132,7 +137,8 @@ pub(super) struct PoolKey {
 /// All pools. Dropping this closes every connection.
 #[derive(Default)]
 pub(super) struct ClientPool {
-    clients: LruTable<PoolKey, Client<Connector, ProxyBody>, CLIENTS_MAX>,
+    /// Each HTTP client has one pool.
+    clients: LruTable<PoolKey, Client<Connector, ProxyBody>, POOLS_MAX>,
     connections: Arc<Mutex<JoinSet<()>>>,
 }
 
@@ -144,7 +150,7 @@ impl ClientPool {
         mut key: PoolKey,
     ) -> Client<Connector, ProxyBody> {
         // An image pull requests its token, manifest and blobs in turn, so these share a pool and
-        // can reuse one connection.
+        // can reuse one connection. The three purposes have the same timeout.
         if matches!(key.purpose, Purpose::Manifest | Purpose::Token) {
             key.purpose = Purpose::Blob;
         }

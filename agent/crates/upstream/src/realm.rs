@@ -18,6 +18,7 @@ use crate::token;
 
 /// The credentials that the agent presents to a token service.
 pub(crate) struct RealmCredentials<'a> {
+    /// A Basic `Authorization`, or `None` for an anonymous token.
     pub(crate) password: Option<&'a Secret>,
     /// Whether a password with an empty user name is an OAuth 2 refresh token.
     pub(crate) may_be_refresh_token: bool,
@@ -70,15 +71,17 @@ impl Upstream {
         Ok(token::from_response(response).await?.map(Secret::new))
     }
 
-    /// Sends a request to its own URL, without signing in: to the token service of `registry`, or
-    /// to `registry` itself, as a probe for an outage does. The private CA of `registry` is trusted
-    /// at either. If the request has an [`Auth`] as an extension, only its certificate is used.
+    /// Sends `request` without signing in. Its URL is that of the token service of `registry`, or
+    /// is at `registry` itself, as for a probe in an outage. The private CA of `registry` is
+    /// trusted at either. If the request has an [`Auth`] as an extension, only its certificate is
+    /// used.
     ///
-    /// Redirects are followed on the same server. Any other is returned, with an absolute URL.
-    /// Cookies pass only if the token service is on the registry's own server.
+    /// Redirects are followed on the same server. A redirect to another server is returned, with an
+    /// absolute URL. `Cookie` and `Set-Cookie` are removed unless the token service is on the
+    /// registry's own server.
     ///
     /// # Errors
-    /// If there is no response.
+    /// If a URL is unusable, there is no response, or there are too many redirects.
     pub async fn send_to_realm(
         &self,
         registry: &Uri,

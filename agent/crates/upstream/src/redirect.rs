@@ -37,8 +37,8 @@ pub struct FollowedResponse {
 }
 
 impl FollowedResponse {
-    /// Returns a redirect to `url` for the client, if a redirect has led to another registry. The
-    /// client may have credentials for that registry.
+    /// Returns a redirect to `self.url` for the client, if a redirect has led to another registry.
+    /// The client may have credentials for that registry.
     #[must_use]
     pub fn redirect_for_client(&self) -> Option<Response<Bytes>> {
         redirect_to_registry(&self.url, self.by_requested_server)
@@ -52,12 +52,12 @@ impl FollowedResponse {
         let destination = request.destination.as_deref();
         self.response.status().is_success()
             && version.is_none_or(|version| version.matches(self.response.headers()))
-            && destination.is_none_or(|destination| self.has_passed(destination))
+            && destination.is_none_or(|destination| self.has_reached(destination))
     }
 
     /// Returns whether the redirects have led to or through `destination`. Some servers answer a
     /// HEAD themselves, and redirect only a GET to their storage.
-    fn has_passed(&self, destination: &str) -> bool {
+    fn has_reached(&self, destination: &str) -> bool {
         is_at(&self.url, destination) || is_at(&self.last_url_on_requested_server, destination)
     }
 
@@ -81,6 +81,7 @@ impl Upstream {
         self.get_ranges(request, std::slice::from_ref(range)).await
     }
 
+    /// Like [`Self::get_range`], for several ranges in one request.
     async fn get_ranges(&self, request: &UpstreamRequest, ranges: &[Range<u64>]) -> FollowResult {
         let followed = self.get_ranges_from_registry(request, ranges).await?;
         if followed.by_requested_server
@@ -92,8 +93,9 @@ impl Upstream {
     }
 
     /// Requests ranges from the client's cached redirect target, if there is one. The upstream is
-    /// not asked then, so a success does not show that the client still has access. The request
-    /// must not have signed headers (`UpstreamRequest::verbatim`).
+    /// not asked then, so a success does not show that the client still has access. If there is no
+    /// such target, or the target fails, the upstream is asked. The request must not have signed
+    /// headers (`UpstreamRequest::verbatim`).
     pub async fn get_ranges_from_cached_target(
         &self,
         request: &UpstreamRequest,
@@ -118,6 +120,7 @@ impl Upstream {
                 // The signed URL may have expired, so the upstream is asked for a new one.
                 self.redirects.forget(request);
                 let mut request = request.clone();
+                // The cached target has shown that the upstream redirects.
                 request.redirects_to_storage = true;
                 self.get_ranges(&request, ranges).await
             }
@@ -140,7 +143,7 @@ impl Upstream {
         } else {
             set_range(&mut headers, ranges);
         }
-        let has_digest = request.version.is_none();
+        let has_digest = is_named_by_digest(request);
         let followed = self
             .follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
             .await?;
@@ -158,7 +161,7 @@ impl Upstream {
             return Ok(followed);
         }
         let followed = match &request.destination {
-            Some(destination) if !followed.has_passed(destination) => {
+            Some(destination) if !followed.has_reached(destination) => {
                 let direct = self.get_ranges_from_destination(request, &followed.url, ranges);
                 Box::pin(direct).await.unwrap_or(followed)
             }
@@ -171,9 +174,10 @@ impl Upstream {
         Ok(followed)
     }
 
-    /// Requests ranges from the request's destination, after the upstream has redirected to
-    /// `other` instead. A server that rotates among mirrors does so, and nothing shows that two
-    /// mirrors have the same file. Returns `None` unless the destination has the required version.
+    /// Requests ranges from the request's destination, after the upstream has redirected to `other`
+    /// instead. A server that rotates among mirrors does so, and nothing shows that two mirrors
+    /// have the same file. Returns `None` if the destination is on the requested server, or does
+    /// not serve the required version.
     async fn get_ranges_from_destination(
         &self,
         request: &UpstreamRequest,
@@ -205,7 +209,7 @@ impl Upstream {
         let mut headers = headers::for_cross_origin(&headers::for_blob(&request.headers));
         set_range(&mut headers, ranges);
         let start = Hop::to_other_host(target);
-        let has_digest = request.version.is_none();
+        let has_digest = is_named_by_digest(request);
         self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
             .await
     }
@@ -213,8 +217,9 @@ impl Upstream {
     /// Requests a blob with the client's headers and `extra_headers`, following redirects.
     ///
     /// Like other clients, this follows a redirect to plain HTTP, but only if a digest protects the
-    /// bytes. [`crate::dial::filter`] checks the address of every hop. The client's headers go only
-    /// to the registry's own server, and are not restored if a redirect leads back there.
+    /// bytes, or the host is configured for plain HTTP. [`crate::dial::filter`] checks the address
+    /// of every hop. The client's headers go only to the registry's own server, and are not
+    /// restored if a redirect leads back there.
     ///
     /// # Errors
     /// If there is no response, or a redirect cannot be followed. An error status is returned as a
@@ -225,12 +230,13 @@ impl Upstream {
         request: &UpstreamRequest,
         extra_headers: Option<HeaderMap>,
     ) -> FollowResult {
-        // The upstream may lead elsewhere now, and the next fetch must follow it there.
+        // The upstream may now redirect to another target than the cached one, and the next fetch
+        // must go there too.
         self.redirects.forget(request);
         let mut headers = headers::for_blob(&request.headers);
         headers.extend(extra_headers.unwrap_or_default());
         let start = self.first_hop(&request.sent_url(), &request.auth)?;
-        let has_digest = request.version.is_none();
+        let has_digest = is_named_by_digest(request);
         self.follow_redirects(Purpose::Blob, has_digest, method, start, headers)
             .await
     }
@@ -370,12 +376,12 @@ impl Upstream {
 /// One request in a chain of redirects.
 struct Hop {
     target: UpstreamTarget,
-    /// Whether the chain has not left the registry.
+    /// Whether every hop so far has been on the requested server.
     by_requested_server: bool,
     /// Whether a manifest has been redirected to a URL that is no manifest's. That URL may be a
     /// sign-in page, so a failure there does not count as an outage of the registry.
     has_left_api: bool,
-    /// Headers that are added once the chain leaves the registry.
+    /// Headers that are added once the chain leaves the requested server.
     storage_headers: HeaderMap,
     auth: Auth,
 }
@@ -394,15 +400,15 @@ impl Hop {
     }
 }
 
-/// Returns whether `url` has the host, the path and all parameters of `destination`. It may have
-/// further parameters, such as a signature.
+/// Returns whether `url` has the host, the path and all parameters of `destination`, which has no
+/// scheme. `url` may have further parameters, such as a signature.
 fn is_at(url: &Uri, destination: &str) -> bool {
     let (place, query) = destination.split_once('?').unwrap_or((destination, ""));
     let host = url.authority().map_or("", |authority| authority.as_str());
     let pairs = url.query().unwrap_or_default().split('&');
     let mut required = query.split('&').filter(|pair| !pair.is_empty());
     place.strip_prefix(host) == Some(url.path())
-        && required.all(|pair| pairs.clone().any(|own| own == pair))
+        && required.all(|pair| pairs.clone().any(|present| present == pair))
 }
 
 /// Returns a redirect to `url`, if that is a blob or a manifest of another registry.
@@ -426,6 +432,12 @@ pub(super) fn set_range(headers: &mut HeaderMap, ranges: &[Range<u64>]) {
     }
 }
 
+/// Returns whether a digest protects the bytes. Only other content has a required version.
+fn is_named_by_digest(request: &UpstreamRequest) -> bool {
+    request.version.is_none()
+}
+
+/// Returns whether the response is a 429 or a 503, which ask for a pause.
 fn is_busy(followed: &FollowedResponse) -> bool {
     error_class_of(&followed.response).is_some_and(|error_class| error_class.pause().is_some())
 }

@@ -21,8 +21,8 @@ const TARGET_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of cached targets. For the least recently used, the upstream is asked again.
 const FILES_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// The URL, the client's credentials, and whether a digest protects the bytes. Without a digest,
-/// fewer redirects are allowed.
+/// The URL, the client's credentials, and whether a digest protects the bytes. A target that was
+/// reached by a redirect from HTTPS to plain HTTP may be safe only with a digest.
 type RedirectKey = (String, CredentialHash, bool);
 
 /// The cached redirect targets.
@@ -41,8 +41,8 @@ impl RedirectCache {
         }
     }
 
-    /// Runs `send` if it is this client's first for this URL. Otherwise waits for the first to
-    /// finish, and returns `None`.
+    /// Runs `send` if this is the first call for this client and URL. Any later call waits until
+    /// the first has finished, and returns `None` without running its `send`.
     pub(super) async fn run_if_first<T>(
         &self,
         request: &UpstreamRequest,
@@ -79,6 +79,7 @@ fn cache_key(request: &UpstreamRequest) -> RedirectKey {
     (
         request.sent_url().to_string(),
         request.credential_hash(),
+        // Content that a digest names has no required version.
         request.version.is_none(),
     )
 }

@@ -29,8 +29,9 @@ impl Egress {
     }
 
     /// Connects to the host of `url`. For HTTPS, it verifies the host's certificate, and trusts
-    /// `extra_ca` if the host has no private CA of its own. With `shows_certificate`, it presents
-    /// the client certificate that is configured for the host.
+    /// `extra_ca` if the host has no private CA of its own. `extra_ca` is the CA of the registry
+    /// that has led to this host. With `shows_certificate`, it presents the client certificate that
+    /// is configured for the host.
     pub async fn connect(
         &self,
         url: &Uri,
@@ -47,12 +48,13 @@ impl Egress {
         // The certificate is looked up by the server, and not by the request's certificate ID. A
         // request that began before a reload still has the ID of the previous certificate.
         let certificate = server.and_then(|server| self.certificates.for_server(&server));
-        let client = certificate.map(|certificate| certificate.key.clone());
-        self.tls.secure(link, name, port, extra_ca, client).await
+        let key = certificate.map(|certificate| certificate.key.clone());
+        self.tls.secure(link, name, port, extra_ca, key).await
     }
 
     /// Opens a connection for plain HTTP or, with `is_raw`, for any bytes. A raw connection is a
-    /// tunnel through the HTTPS proxy if there is one, because it mostly carries TLS.
+    /// tunnel through the proxy for HTTPS URLs, if there is one, because such a connection mostly
+    /// carries TLS.
     pub async fn open(
         &self,
         host: &str,
@@ -63,20 +65,20 @@ impl Egress {
             return Ok(UpstreamStream::Plain(self.dialer.dial(host, port).await?));
         };
         self.dialer.check_unresolved(host, port)?;
-        let (https, name, proxy_port) = split_url(proxy.uri());
+        let (proxy_has_tls, proxy_host, proxy_port) = split_url(proxy.uri());
         let failed = |reason| DialError::Proxy {
             host: host.to_owned(),
-            proxy: authority(&name, proxy_port),
+            proxy: authority(&proxy_host, proxy_port),
             reason,
         };
         let connecting = async {
             // The operator has chosen the proxy, so it may be on this machine.
-            let stream = self.dialer.dial_checked(&name, proxy_port, true);
+            let stream = self.dialer.dial_checked(&proxy_host, proxy_port, true);
             let link = UpstreamStream::Plain(stream.await?);
-            if !https {
+            if !proxy_has_tls {
                 return Ok(link);
             }
-            let name = server_name(&name)?;
+            let name = server_name(&proxy_host)?;
             self.tls.secure(link, name, proxy_port, None, None).await
         };
         let mut link = connecting.await.map_err(|error| match error {

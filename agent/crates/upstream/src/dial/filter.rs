@@ -13,7 +13,8 @@ pub enum RefusedAddress {
     /// A cloud's metadata or credential service. Refused even if configured.
     #[error("a metadata service")]
     Metadata,
-    /// 127.0.0.0/8 or ::1, where services trust this host. Allowed for configured hosts.
+    /// 127.0.0.0/8 or ::1, where a service may trust every connection from this host. Allowed for
+    /// configured hosts.
     #[error("a loopback address")]
     Loopback,
     /// 169.254.0.0/16 or fe80::/10. Allowed for configured hosts.
@@ -25,8 +26,8 @@ pub enum RefusedAddress {
     /// A multicast, broadcast or reserved address. Refused even if configured.
     #[error("not a unicast address")]
     NotUnicast,
-    /// A numeric host that parsers interpret differently. Refused whenever a proxy would parse it,
-    /// even if configured.
+    /// A numeric host, such as `127.1`, that parsers interpret differently. Refused whenever the
+    /// connection would go through a proxy, even if configured.
     #[error("an address in an unusual form")]
     Unclear,
     /// An address and port that this agent listens on. Refused even if configured.
@@ -63,12 +64,12 @@ const METADATA_NAMES: [&str; 7] = [
     "metadata.tencentyun.com",
 ];
 
-/// Checks a canonical name that a proxy will resolve to an unknown address.
+/// Checks a canonical name that a proxy will resolve, so that the agent never learns its address.
 pub(super) fn check_name(name: &str) -> Result<(), RefusedAddress> {
-    let last = name.rsplit('.').next().unwrap_or_default();
+    let last_label = name.rsplit('.').next().unwrap_or_default();
     if METADATA_NAMES.contains(&name) {
         Err(RefusedAddress::Metadata)
-    } else if last.starts_with(|first: char| first.is_ascii_digit()) {
+    } else if last_label.starts_with(|first: char| first.is_ascii_digit()) {
         // No top-level domain starts with a digit, but `127.1` and `0x7f000001` do.
         Err(RefusedAddress::Unclear)
     } else {
@@ -77,7 +78,7 @@ pub(super) fn check_name(name: &str) -> Result<(), RefusedAddress> {
 }
 
 /// Checks one address. `may_be_local` means that its host is named in the configuration, and
-/// `listeners` are this agent's own addresses.
+/// `listeners` are the addresses on which this agent listens.
 pub fn check_address(
     address: SocketAddr,
     may_be_local: bool,
@@ -95,7 +96,7 @@ pub fn check_address(
     let listens = |listener: &SocketAddr| {
         listener.port() == address.port()
             && (listener.ip() == address.ip().to_canonical()
-                || listener.ip().is_unspecified() && is_own(address.ip()))
+                || listener.ip().is_unspecified() && is_on_this_host(address.ip()))
     };
     if listeners.iter().any(listens) {
         Err(RefusedAddress::Own)
@@ -138,8 +139,8 @@ fn classify_v6(ip: Ipv6Addr) -> Option<RefusedAddress> {
 }
 
 /// Returns the IPv4 address embedded in an IPv6 address: mapped, compatible, translated (RFC 2765),
-/// NAT64 (RFC 6052, and RFC 8215 at its full length), 6to4 (RFC 3056), Teredo (RFC 4380,
-/// obfuscated) or ISATAP (RFC 5214).
+/// NAT64 (RFC 6052, and RFC 8215 with a /96 prefix), 6to4 (RFC 3056), Teredo (RFC 4380, obfuscated)
+/// or ISATAP (RFC 5214).
 fn embedded_v4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     let [a, b, c, d, e, f, g, h] = ip.segments();
     let from = |high: u16, low: u16| {
@@ -159,7 +160,7 @@ fn embedded_v4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
 
 /// Returns whether an address is this host's, by trying to bind it. With ip_nonlocal_bind every
 /// address counts as local, which errs on the side of refusing.
-fn is_own(ip: IpAddr) -> bool {
+fn is_on_this_host(ip: IpAddr) -> bool {
     UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok()
 }
 
@@ -168,7 +169,7 @@ fn is_own(ip: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn verdict(ip: &str, may_be_local: bool) -> Result<(), RefusedAddress> {
+    fn check(ip: &str, may_be_local: bool) -> Result<(), RefusedAddress> {
         check_address(SocketAddr::new(ip.parse().unwrap(), 443), may_be_local, &[])
     }
 
@@ -191,8 +192,8 @@ mod tests {
             ("fe80::1", LinkLocal),
             ("::ffff:169.254.1.1", LinkLocal),
         ] {
-            assert_eq!(verdict(ip, false), Err(reason), "{ip}");
-            assert_eq!(verdict(ip, true), Ok(()), "{ip} configured");
+            assert_eq!(check(ip, false), Err(reason), "{ip}");
+            assert_eq!(check(ip, true), Ok(()), "{ip} configured");
         }
         for (ip, reason) in [
             ("169.254.169.254", Metadata),
@@ -210,8 +211,8 @@ mod tests {
             ("255.255.255.255", NotUnicast),
             ("ff02::1", NotUnicast),
         ] {
-            assert_eq!(verdict(ip, false), Err(reason), "{ip}");
-            assert_eq!(verdict(ip, true), Err(reason), "{ip} configured");
+            assert_eq!(check(ip, false), Err(reason), "{ip}");
+            assert_eq!(check(ip, true), Err(reason), "{ip} configured");
         }
         for ip in [
             "10.77.0.1",
@@ -224,13 +225,13 @@ mod tests {
             "64:ff9b::808:808",
             "2001:db8::5efe:10.0.0.1",
         ] {
-            assert_eq!(verdict(ip, false), Ok(()), "{ip}");
+            assert_eq!(check(ip, false), Ok(()), "{ip}");
         }
     }
 
     #[test]
     fn unresolved_names_are_checked_by_their_text() {
-        for (name, verdict) in [
+        for (name, expected) in [
             ("registry.example.org", Ok(())),
             ("registry", Ok(())),
             ("10.example", Ok(())),
@@ -241,7 +242,7 @@ mod tests {
             ("0xa9fea9fe", Err(RefusedAddress::Unclear)),
             ("0251.0376.0251.0376", Err(RefusedAddress::Unclear)),
         ] {
-            assert_eq!(check_name(name), verdict, "{name}");
+            assert_eq!(check_name(name), expected, "{name}");
         }
     }
 

@@ -19,7 +19,8 @@ pub enum UpstreamStream {
     Plain(TcpStream),
     /// TLS. There are two layers of it if the proxy itself uses TLS.
     Tls(Box<TlsStream<BufReader<UpstreamStream>>>),
-    /// A plain HTTP proxy, which needs the absolute URL in the request line.
+    /// A connection to a proxy, for requests with `http` URLs. These need the absolute URL in the
+    /// request line.
     Proxy(Box<UpstreamStream>),
 }
 
@@ -35,8 +36,8 @@ impl UpstreamStream {
         }
     }
 
-    /// Makes the kernel close the connection when data or probes go unacknowledged for `max`. A
-    /// host that is merely slow to respond still acknowledges them.
+    /// Makes the kernel close the connection when data or keep-alive probes go unacknowledged for
+    /// `max`. A host that is merely slow to respond still acknowledges them.
     pub(crate) fn set_ack_timeout(&self, max: Duration) -> io::Result<()> {
         let socket = self.socket();
         sockopt::set_tcp_user_timeout(socket, u32::try_from(max.as_millis()).unwrap_or(u32::MAX))?;

@@ -48,8 +48,8 @@ impl Proxies {
         Self::read(|_| None, &[])
     }
 
-    /// Reads the environment and logs any unusable values. `listeners` are this agent's own
-    /// addresses.
+    /// Reads the environment and logs any unusable values. `listeners` are the addresses on which
+    /// this agent listens.
     pub fn from_environment(listeners: &[SocketAddr]) -> Self {
         Self::read(|name| std::env::var(name).ok(), listeners)
     }
@@ -80,10 +80,10 @@ impl Proxies {
         };
         let http = proxy(&["http_proxy"]);
         let https = proxy(&["https_proxy", "HTTPS_PROXY"]);
-        let (_, exceptions) = value(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
-        let mut names = Vec::new();
+        let (_, no_proxy) = value(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
+        let mut without_port = Vec::new();
         let mut direct = Vec::new();
-        for name in exceptions.split([',', ' ']).filter(|name| !name.is_empty()) {
+        for name in no_proxy.split([',', ' ']).filter(|name| !name.is_empty()) {
             // An entry covers a domain and its subdomains, with or without a leading `*.` or dot.
             let name = name
                 .strip_prefix('*')
@@ -96,14 +96,14 @@ impl Proxies {
                         matches_subdomains,
                     }));
                 }
-                _ => names.push(name),
+                _ => without_port.push(name),
             }
         }
         let matcher = Matcher::builder()
             .http(http.unwrap_or_default())
             .https(https.unwrap_or_default());
         Self {
-            matcher: matcher.no(names.join(",")).build(),
+            matcher: matcher.no(without_port.join(",")).build(),
             direct,
         }
     }
@@ -140,6 +140,8 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
     if value.trim().is_empty() {
         return Ok(None);
     }
+    // The library parses a proxy's URL only in a matcher, so one is built and asked about an
+    // arbitrary host.
     let any = Uri::from_static("https://registry.example.org/");
     let proxy = Matcher::builder()
         .https(value)
@@ -151,7 +153,8 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
         return Err(UnusableProxy::Url);
     }
     // Only addresses and loopback names can be checked here, and other names are checked once they
-    // are resolved. ::1 is checked as 127.0.0.1, because not every host has ::1.
+    // are resolved. ::1 is checked as 127.0.0.1, because the filter recognises this host's
+    // addresses by binding them, and not every host has ::1.
     let address = host
         .parse()
         .ok()
@@ -174,7 +177,7 @@ mod tests {
         let variable = |name: &str| {
             variables
                 .iter()
-                .find(|(own, _)| *own == name)
+                .find(|(key, _)| *key == name)
                 .map(|(_, value)| (*value).to_owned())
         };
         Proxies::read(variable, &["[::]:65001".parse().unwrap()])
@@ -225,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn exceptions_are_hosts_domains_networks_and_ports() {
+    fn no_proxy_takes_hosts_domains_networks_and_ports() {
         for (exceptions, host, port, proxied) in [
             ("", "registry.example.org", 443, true),
             ("*", "registry.example.org", 443, false),

@@ -1,9 +1,9 @@
 //! Chooses who resolves a name: the node's resolver, or the DNS of its Kubernetes cluster.
 //!
 //! The cluster's DNS runs in pods, whose images the agent may have to pull, so pulls must not
-//! depend on that DNS. It therefore gets only the names that can be Kubernetes Services. This
-//! module only resolves. [`super::Dialer`] then drops the addresses that the agent must not
-//! contact.
+//! depend on that DNS. That DNS is therefore asked only for the names that can be Kubernetes
+//! Services. This module only resolves. [`super::Dialer`] then drops the addresses that the agent
+//! must not contact.
 
 mod services;
 #[cfg(test)]
@@ -39,7 +39,8 @@ pub(super) struct Resolved {
 #[derive(Debug, Default)]
 pub(super) struct Resolver {
     cluster: Option<ClusterDns>,
-    /// The names in [`HOSTS_FILE`], which overrides every DNS.
+    /// The names in [`HOSTS_FILE`], which overrides every DNS. The node's resolver reads that file,
+    /// so the cluster's DNS is not asked for them.
     aliases: BTreeSet<String>,
 }
 
@@ -85,6 +86,7 @@ impl Resolver {
         let service = cluster.service_name(host);
         match service.filter(|_| !self.aliases.contains(host)) {
             None => resolve_on_node(host, port).await,
+            // The name has `.svc` in it, so the cluster's DNS is asked first.
             Some(ServiceName::Certain(name)) => {
                 match resolve_in_cluster(cluster, &name, port).await {
                     Ok(found) => Ok(found),
@@ -93,6 +95,8 @@ impl Resolver {
                         .map_err(|_| failed(reason)),
                 }
             }
+            // The name is `NAME` or `NAME.NAMESPACE`, and may be a machine's as well as a
+            // Service's. So the node is asked first.
             Some(ServiceName::Possible(name)) => match resolve_on_node(host, port).await {
                 Ok(found) => Ok(found),
                 // While the node's DNS is down, the cluster's DNS is not asked. Otherwise the owner

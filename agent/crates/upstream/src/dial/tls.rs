@@ -47,6 +47,7 @@ pub struct PrivateCa(usize);
 pub struct RegistryTls {
     /// The configuration for hosts without a private CA.
     default_config: Arc<ClientConfig>,
+    /// The configurations for the hosts that have a private CA.
     private: Vec<(HostPattern, Arc<ClientConfig>)>,
 }
 
@@ -59,7 +60,7 @@ impl RegistryTls {
         let default_config = trusting([system.clone(), Arc::default()])?;
         let private = authorities
             .into_iter()
-            .map(|(name, own)| Ok((name, trusting([system.clone(), own.into()])?)));
+            .map(|(name, cas)| Ok((name, trusting([system.clone(), cas.into()])?)));
         let mut private: Vec<_> = private.collect::<Result<_, SetupError>>()?;
         // A pattern with a port is more specific, so it comes first.
         private.sort_by_key(|(pattern, _)| pattern.host.port.is_none());
@@ -69,12 +70,12 @@ impl RegistryTls {
         })
     }
 
-    /// Trusts the system roots and `own` for every registry. This is for commands that run outside
+    /// Trusts the system roots and `cas` for every registry. This is for commands that run outside
     /// the agent.
-    pub fn trusting(own: Vec<CertificateDer<'static>>) -> Result<Self, SetupError> {
+    pub fn trusting(cas: Vec<CertificateDer<'static>>) -> Result<Self, SetupError> {
         let system = rustls_native_certs::load_native_certs().certs;
         Ok(Self {
-            default_config: trusting([system.into(), own.into()])?,
+            default_config: trusting([system.into(), cas.into()])?,
             private: Vec::new(),
         })
     }
@@ -97,7 +98,8 @@ impl RegistryTls {
     }
 
     /// Starts TLS on `link` and verifies that the server is `name`. If the server has no configured
-    /// CA, `extra_ca` is trusted in addition to the system roots.
+    /// CA, `extra_ca` is trusted in addition to the system roots. `client` is the client
+    /// certificate to present, with its key.
     pub(super) async fn secure(
         &self,
         link: UpstreamStream,
@@ -115,11 +117,12 @@ impl RegistryTls {
             .map_or(&self.default_config, |(_, config)| config)
             .clone();
         if let Some(client) = client {
-            let own = Arc::make_mut(&mut config);
-            own.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client));
-            // The configurations share one cache of TLS sessions. A request without the certificate
-            // could otherwise resume this session, and so get the certificate's identity.
-            own.resumption = Resumption::disabled();
+            let copy = Arc::make_mut(&mut config);
+            copy.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(client));
+            // The copy shares its cache of TLS sessions with the original. With resumption, a
+            // request without the certificate could resume this session, and so get the
+            // certificate's identity.
+            copy.resumption = Resumption::disabled();
         }
         // Read all available data at once rather than one record at a time.
         let link = BufReader::with_capacity(READ_AHEAD_BYTES, link);
@@ -193,7 +196,9 @@ pub(super) fn server_name(host: &str) -> Result<ServerName<'static>, DialError> 
     })
 }
 
-/// Builds a configuration that trusts these certificates, either as roots or as a server's own.
+/// Builds a configuration that trusts these certificates, either as roots or as the very
+/// certificate that a server presents. The two lists are the system's certificates and the
+/// configured ones.
 fn trusting(trusted: [Arc<[CertificateDer<'static>]>; 2]) -> Result<Arc<ClientConfig>, SetupError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(

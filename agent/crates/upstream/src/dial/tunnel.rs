@@ -7,7 +7,7 @@ use tokio::time::timeout;
 use super::{ATTEMPT_TIMEOUT, DialError};
 
 /// Maximum size of a proxy's response head. A refusal's head has a few hundred bytes, and its body
-/// is only for browsers.
+/// is only for browsers, so it is not read.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
 const HEADERS_MAX: usize = 64;
@@ -37,8 +37,8 @@ pub enum TunnelError {
     Malformed,
 }
 
-/// Turns `link`, a connection to a proxy, into a tunnel to `authority`. No early data from the
-/// target is lost.
+/// Turns `link`, a connection to a proxy, into a tunnel to `authority`. Bytes that the target sends
+/// right after the proxy's response stay in `link`.
 pub(super) async fn request_tunnel(
     link: &mut (impl AsyncRead + AsyncWrite + Unpin),
     authority: &str,

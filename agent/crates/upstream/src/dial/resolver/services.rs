@@ -30,18 +30,21 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// the DNS is down, one connection per Service and interval waits for [`LOOKUP_TIMEOUT`].
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The Services that are remembered. The least recently used needs the cluster's DNS again.
+/// The number of Services that are remembered. Beyond it the least recently used is forgotten, and
+/// cannot be resolved while the cluster's DNS is down.
 const SERVICES_MAX: usize = 256;
 
 /// The top-level domains of public upstreams with two labels, such as quay.io and pypi.org. These
-/// never count as namespaces, or such an upstream would wait for the cluster's DNS, and a tenant
-/// could take its name.
+/// never count as the namespace in `NAME.NAMESPACE`. Otherwise a lookup of such an upstream could
+/// wait for the cluster's DNS, and the owner of a namespace `io` could create a Service with the
+/// upstream's name.
 const PUBLIC_DOMAINS: [&str; 5] = ["co", "com", "io", "net", "org"];
 
 /// The reason that a name did not resolve as a Service. May be retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ServiceError {
-    /// The cluster has no Service of this full name, or a headless one without a ready pod.
+    /// The cluster has no Service of this full name, or the Service is headless and has no ready
+    /// pod.
     #[error("the cluster's DNS has no {0}")]
     Unknown(String),
     /// The cluster's DNS is down, and no earlier address is known.
@@ -86,13 +89,13 @@ impl ClusterDns {
 
     pub(super) fn parse(resolv_conf: &[u8]) -> io::Result<Self> {
         let (config, _) = parse_resolv_conf(resolv_conf).map_err(io::Error::other)?;
-        let own = config.search().iter().find_map(|name| {
+        let found = config.search().iter().find_map(|name| {
             let name = name.to_ascii().to_ascii_lowercase();
             let (namespace, rest) = name.trim_end_matches('.').split_once('.')?;
             Some((namespace.to_owned(), rest.strip_prefix("svc.")?.to_owned()))
         });
         let (namespace, domain) =
-            own.ok_or_else(|| io::Error::other("its search list has no NAMESPACE.svc.DOMAIN"))?;
+            found.ok_or_else(|| io::Error::other("its search list has no NAMESPACE.svc.DOMAIN"))?;
         let servers = ResolverConfig::from_parts(None, Vec::new(), config.name_servers().into());
         let mut builder =
             TokioResolver::builder_with_config(servers, TokioRuntimeProvider::default());
@@ -100,7 +103,8 @@ impl ClusterDns {
         // A cached NXDOMAIN would hide a new Service.
         options.cache_size = 0;
         options.timeout = QUERY_TIMEOUT;
-        // An ExternalName leads to other DNS servers, some of which drop queries for IPv6.
+        // A Service of type ExternalName leads to other DNS servers, some of which drop queries for
+        // IPv6. So IPv4 is asked for first.
         options.ip_strategy = LookupIpStrategy::Ipv4thenIpv6;
         options.use_hosts_file = ResolveHosts::Never;
         Ok(Self {
@@ -139,7 +143,7 @@ impl ClusterDns {
                 return Ok(known.addresses.clone());
             }
             // Postponing the next lookup lets other connections use the known addresses, so they do
-            // not wait for this one.
+            // not wait for this lookup.
             known.next_lookup_at = Instant::now() + RETRY_INTERVAL;
         }
         let answer = self.look_up(name).await;
