@@ -5,7 +5,7 @@
 //!
 //! | part | exists for | holds |
 //! |---|---|---|
-//! | a [`SignInSession`] per repository | credentials that the agent signs in with | token or password |
+//! | a [`SignInSession`] per repository | credentials for the agent's sign-in | token or password |
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
