@@ -529,6 +529,7 @@ fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Hijac
 fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryConfig> {
     const PATH: &str = "registries";
     let mut registries = BTreeMap::new();
+    let mut spellings = BTreeMap::new();
     for entry in reader.named_entries(PATH) {
         let path = join(PATH, &entry.key);
         let host = entry.key.parse::<HostPort>();
@@ -540,10 +541,10 @@ fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryCo
         let (Ok(host), Some(registry)) = (host, registry) else {
             continue;
         };
-        let is_duplicate = registries.insert(host.clone(), registry).is_some();
-        // A key in its canonical spelling is left to `named_entries`, which reports keys that are
-        // repeated letter for letter.
-        if is_duplicate && host.to_string() != entry.key {
+        registries.insert(host.clone(), registry);
+        // `named_entries` has reported the keys that are repeated letter for letter.
+        let first_spelling = spellings.entry(host).or_insert(&entry.key);
+        if **first_spelling != entry.key {
             reader.problem_at(
                 &entry.location,
                 path,
