@@ -10,13 +10,8 @@ use std::ffi::OsString;
 use darter_common::url::{REDACTED, redact};
 use serde::Serialize;
 
-/// The prefix of darter's own variables. No setting among them is a secret, because secrets and
-/// keys come from files. A URL among them is shown without its credentials. An unknown variable
-/// with this prefix makes the configuration unusable.
-const OWN_PREFIX: &str = "DARTER_";
-
-/// Other variables that are safe to show. Proxy variables are excluded, because their URLs can
-/// contain a password.
+/// The variables besides darter's own that are safe to show. Proxy variables are excluded, because
+/// their URLs can contain a password.
 const SAFE_VARIABLES: [&str; 11] = [
     "HOME",
     "HOSTNAME",
@@ -71,7 +66,9 @@ fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String
     let mut redacted: Vec<String> = variables
         .map(|(name, value)| {
             let name = name.to_string_lossy();
-            let is_safe = name.starts_with(OWN_PREFIX) || SAFE_VARIABLES.contains(&&*name);
+            // No setting is a secret, because secrets and keys come from files. But an unknown
+            // variable such as `DARTER_SECRET` may be one, and pass-through mode runs despite it.
+            let is_safe = darter_config::is_known_variable(&name) || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
                 redact(value.display())
             } else {
@@ -104,6 +101,7 @@ mod tests {
             ("HTTPS_PROXY", "http://user:s3cret@proxy:3128"),
             ("PATHS", "s3cret"),
             ("darter_verify", "s3cret"),
+            ("DARTER_SECRET", "s3cret"),
             ("DARTER_VERIFY", "before_stream"),
             (
                 "DARTER_REGISTRY_MIRROR_REMOTE",

@@ -87,6 +87,12 @@ pub(super) fn overlay(
     }
 }
 
+/// Returns whether a variable stands for a configuration key or for a command-line option.
+#[must_use]
+pub fn is_known_variable(name: &str) -> bool {
+    CLI_VARIABLES.contains(&name) || KEYS.iter().any(|key| defaults::variable(key.path) == name)
+}
+
 /// Returns whether Kubernetes injected this variable for a service named darter or
 /// darter-something. Such variables must not prevent a start, and no variable for a configuration
 /// key looks like them.

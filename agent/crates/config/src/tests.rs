@@ -243,6 +243,11 @@ fn bad_values_are_found() {
             "two spellings",
         ),
         (
+            "registries: {A: {}, a: {}}",
+            "1:21: registries.a",
+            "two spellings",
+        ),
+        (
             "piece_size: 1KiB",
             "1:13: piece_size",
             "between 4KiB and 16MiB",
