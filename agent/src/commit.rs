@@ -3,7 +3,8 @@
 /// The length of an abbreviated commit ID.
 const ABBREVIATED_LENGTH: usize = 12;
 
-/// Only these digits end up in the binary, not the whole file.
+/// The abbreviated commit ID. `build.rs` sets `COMMITS_FILE` to git's reflog of `HEAD`, or to a
+/// file with one line in that format. Only these digits end up in the binary, not the whole file.
 static COMMIT: [u8; ABBREVIATED_LENGTH] = last_commit(include_bytes!(env!("COMMITS_FILE")));
 
 /// Returns the abbreviated commit ID, if known.

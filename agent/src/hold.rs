@@ -56,7 +56,7 @@ use crate::preheat::PreheatContext;
 
 /// Maintains the entries for as long as the future is polled, and removes those that are no longer
 /// listed. Blocking work on the disk is spawned on `jobs`, so that the agent can wait for it before
-/// the agent that replaces it starts.
+/// the agent that replaces it starts. Entries are downloaded through `preheats`, as a preheat is.
 ///
 /// `follows_file` is set if the list comes from a mounted ConfigMap. The agent then deletes no
 /// entry's files before it has read that file again. The reason is that this agent may be taking
@@ -127,6 +127,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     let mut starting = list.entries.to_vec();
     starting.retain(|entry| running.iter().all(|current| current.entry != *entry));
     for name in &stopped {
+        // `None` removes the state of the entry.
         context.status.set(name, None);
     }
     context.status.set_applied(list);
@@ -136,7 +137,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
 
     let restart = async {
         // A stopped entry's work on the disk may still be running. That work must not make the
-        // entry's folder visible to pods after the new list has withdrawn the folder.
+        // entry's folder visible to pods after the new list has hidden the folder.
         context.finish_disk_work().await;
         let shared = context.clone();
         let started = context
@@ -151,6 +152,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     // its blobs are pinned under the new name by now, and so are never open to eviction.
     for name in &stopped {
         if running.iter().all(|current| current.entry.name != *name) {
+            // The empty list replaces the entry's pins.
             cached::pin(context, name, &[]);
         }
     }

@@ -55,8 +55,9 @@ const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long readiness waits while members are still being learned.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Like [`start`], but retries for a while, because another process may still hold the cache or a
-/// port.
+/// Like [`start`], but retries after any error, because another process may still hold the cache or
+/// a port. It gives up after `STEP_TIMEOUT`, the limit for one step of a hot restart, which is long
+/// enough to close a large cache.
 pub(super) async fn start_when_free(
     setup: &Setup,
     inheritance: &Inheritance,
@@ -87,10 +88,10 @@ pub(super) async fn start(
     inheritance: &Inheritance,
 ) -> anyhow::Result<RunningAgent> {
     let config = &*setup.config;
-    let roles = listener_roles(setup)?;
+    let kinds = listener_kinds(setup)?;
     let metrics = Arc::new(Metrics::default());
     let upstream = build_upstream(config, &metrics)?;
-    let (mut backend, peers, member_names) =
+    let (mut backend, peer_requests, member_names) =
         Box::pin(start_backend(config, &upstream, metrics)).await?;
     let proxy = match backend.proxy(config, upstream, inheritance.key) {
         Ok(proxy) => Arc::new(proxy),
@@ -101,9 +102,11 @@ pub(super) async fn start(
     };
     let admin = backend.admin(setup, &proxy, member_names);
     if let Some(reports) = &admin.reports {
+        // This does not wait. It lets requests during an outage wait for the members that are in a
+        // hot restart.
         proxy.await_successors(reports.clone());
     }
-    backend.serve_peers(peers, admin.clone());
+    backend.serve_peers(peer_requests, admin.clone());
     // An agent in pass-through mode could not use the operator's configuration, and only forwards
     // requests. It lacks the section `hold`, which lists what this node must always have, so it
     // would conclude that the operator has removed all of that content.
@@ -116,15 +119,18 @@ pub(super) async fn start(
     backend.tasks.peer_tasks.spawn(history);
     if let Some(pod) = &setup.pod.pod_name {
         let tasks = &backend.tasks;
+        // This clears the report of a failed successor, once a rollback has deleted its pod.
         tasks.spawn(rollback::run(pod.clone(), admin.clone()));
-        // An agent that intercepts TLS is docker's proxy. It must not give up its place to a new
-        // pod that has no room on the node, because docker could not pull the new pod's image
-        // without it.
+        // `make_room` gets this pod deleted if the new agent's pod does not fit on the node. An
+        // agent that intercepts TLS must stay, because it is docker's proxy, without which docker
+        // could not pull the new pod's image.
         if config.hijack.hosts.is_empty() {
             tasks.spawn(make_room::run(pod.clone(), admin.clone()));
         }
     }
     if config.cache.runtime_blobs.is_some() {
+        // Registries are asked for the images that containerd has got without the agent, so that
+        // the cluster can serve those images during an outage.
         let confirmer = backend.images.confirmer();
         let proxy = proxy.clone();
         backend
@@ -134,7 +140,7 @@ pub(super) async fn start(
     Ok(RunningAgent {
         setup: setup.clone(),
         inheritance: inheritance.clone(),
-        roles,
+        roles: kinds,
         proxy,
         admin,
         backend,
@@ -152,8 +158,8 @@ async fn start_backend(
         Store::open(wiring::store(config), metrics.clone()).context("the cache cannot be used")?;
     let (keys, node) = create_keys(config)?;
     let tasks = AgentTasks::default();
-    let zone = Arc::default();
-    let (peers, discovery) = join(config, &keys, &node, &metrics, &tasks, &zone)
+    let zone_name = Arc::default();
+    let (peers, discovery) = join(config, &keys, &node, &metrics, &tasks, &zone_name)
         .await?
         .unzip();
 
@@ -168,7 +174,7 @@ async fn start_backend(
             transport,
             roster,
             config.node.name.clone(),
-            zone,
+            zone_name,
         ))
     });
     let (gossip, transport) = peers.clone().unzip();
@@ -242,28 +248,29 @@ fn create_keys(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey
 }
 
 /// Returns what each of [`Config::client_listeners`] serves.
-fn listener_roles(setup: &Setup) -> anyhow::Result<Vec<ListenerKind>> {
-    let mut roles = vec![ListenerKind::Proxy];
+fn listener_kinds(setup: &Setup) -> anyhow::Result<Vec<ListenerKind>> {
+    let mut kinds = vec![ListenerKind::Proxy];
     for mirror in &setup.config.registry_mirror.listeners {
-        roles.push(ListenerKind::Mirror(mirror.remote.to_string().parse()?));
+        kinds.push(ListenerKind::Mirror(mirror.remote.to_string().parse()?));
     }
     if setup.config.endpoints.listen.is_some() {
-        roles.push(ListenerKind::Endpoints);
+        kinds.push(ListenerKind::Endpoints);
     }
     if setup.passes_through {
-        roles.fill(ListenerKind::PassThrough);
+        kinds.fill(ListenerKind::PassThrough);
     }
-    Ok(roles)
+    Ok(kinds)
 }
 
-/// Joins the cluster. Returns `None` if no cluster secret is configured.
+/// Joins the cluster, and sets `zone_name` once this node's zone is known. Returns `None` if no
+/// cluster secret is configured.
 async fn join(
     config: &Config,
     keys: &Arc<ClusterKeys>,
     node: &Arc<NodeKey>,
     metrics: &Arc<Metrics>,
     tasks: &AgentTasks,
-    zone: &Arc<OnceLock<String>>,
+    zone_name: &Arc<OnceLock<String>>,
 ) -> anyhow::Result<Option<(PeerNetwork, Discovery)>> {
     if config.secrets.is_empty() {
         metrics.members.set(1);
@@ -278,7 +285,7 @@ async fn join(
     )
     .context("peer.listen")?;
     // The lookup of the zone goes on in the background if it exceeds its timeout.
-    let mut zone = Box::pin(zone::find(config, zone.clone()));
+    let mut zone = Box::pin(zone::find(config, zone_name.clone()));
     let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone)
         .await
         .ok();
@@ -302,6 +309,7 @@ async fn join(
         tcp: config.peer.transport != TransportMode::Quic,
         peer_port: transport.local_addr().port(),
         role: config.node.role,
+        // The default, 0, stands for no zone.
         zone: known_zone.unwrap_or_default(),
     };
     let gossip = Arc::new(Gossip::start(
@@ -437,8 +445,11 @@ impl Backend {
             reports,
             runtime_problems: RuntimeProblems::default(),
             registries: config.registries.keys().cloned().collect(),
+            // These are the hosts of `hijack.hosts` for which the CA may sign.
             hijack_hosts: config.hijack.covered(),
             sizes: config.sizes,
+            // With the runtime's socket, the agent also lists images that were imported into the
+            // runtime or built on this node. So images are expected to arrive without a pull.
             expects_imports: config.cache.runtime_socket.is_some(),
             name: config.node.name.clone(),
             certificates: crate::admin::Certificates::new(config, &self.metrics),
@@ -456,7 +467,7 @@ impl Backend {
     }
 
     /// Starts to serve the streams of other members. Without peers, it does nothing.
-    fn serve_peers(&self, node: PeerRequests, admin: Arc<AdminState>) {
+    fn serve_peers(&self, requests: PeerRequests, admin: Arc<AdminState>) {
         let member_names = admin.member_names.clone();
         let Some(((_, transport), member_names)) = self.peers.as_ref().zip(member_names) else {
             return;
@@ -486,7 +497,7 @@ impl Backend {
             hold,
             why,
         };
-        let uploader = Uploader::new(self.pulls.clone(), node, member_names, responders);
+        let uploader = Uploader::new(self.pulls.clone(), requests, member_names, responders);
         peer_tasks.spawn(uploader.run(transport.clone(), stop_peers.clone(), UPLOAD_DRAIN));
     }
 
@@ -553,7 +564,8 @@ impl Backend {
 }
 
 /// Marks the agent as ready once discovery has had its first answers and the agent has joined the
-/// cluster. Then removes the startup taint, and starts to report blobs to their homes.
+/// cluster, or these waits have timed out. Then removes the startup taint, and starts to report
+/// blobs to their homes.
 async fn become_ready(
     readiness: Readiness,
     mut first_round: watch::Receiver<bool>,

@@ -48,7 +48,7 @@ impl LogHandle {
         Self(handle)
     }
 
-    /// Opens the log of a configuration.
+    /// Opens the log of a configuration. Nothing is written to it before it is passed to `set`.
     pub(super) fn open(config: &Config) -> Result<LogOutput, LogError> {
         let open =
             |path: PathBuf| LogFile::open(&path).map_err(|error| LogError::File { path, error });

@@ -18,6 +18,7 @@ pub fn store(config: &Config) -> store::StoreSettings {
         max_size: config.cache.max_size,
         min_free: config.cache.min_free,
         relay_bytes: store::RELAY_BYTES,
+        // Without `cache.idle`, an unused blob stays until its space is needed.
         idle: config.cache.idle.unwrap_or(std::time::Duration::MAX),
         verify_before_stream: config.verify == VerifyMode::BeforeStream,
         memory_bytes: store::MEMORY_BYTES,

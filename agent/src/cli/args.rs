@@ -27,7 +27,7 @@ const DEMO_AGENTS_MIN: i64 = 2;
 /// The maximum number of agents in a demo. Each is a process on the same machine.
 const DEMO_AGENTS_MAX: i64 = 64;
 
-/// The smallest demo image size accepted without a unit. Smaller images are not worth a demo.
+/// The smallest demo image size accepted without a unit. A smaller number probably lacks its unit.
 const DEMO_BYTES_MIN: u64 = 1024 * 1024;
 
 /// Share image pulls between nodes, so that the cluster fetches each piece from the registry once.
@@ -166,6 +166,8 @@ mod tests {
         Args::command().debug_assert();
     }
 
+    /// The configuration refuses unknown environment variables that begin with `DARTER_`, so it
+    /// must know those that the commands read.
     #[test]
     fn no_variable_of_a_command_makes_the_configuration_invalid() {
         let mut commands = vec![Args::command()];

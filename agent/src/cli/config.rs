@@ -53,7 +53,7 @@ pub enum ConfigCommand {
 const OK: &str = "OK";
 
 /// Runs the command. The environment applies as it does for an agent. An invalid file results in
-/// exit code 2.
+/// exit code 2, like a usage error. That is why `fail_with_usage` reports it, which prints no help.
 #[must_use]
 pub fn run(command: &ConfigCommand) -> ExitCode {
     match command {
@@ -81,9 +81,9 @@ fn check(file: &Path, show: bool) -> ExitCode {
     let CacheConfig { dir, min_free, .. } = &config.cache;
     config.warnings.extend(full_disk_warning(dir, *min_free));
     if show {
-        accept(&config.warnings, config.show().trim_end())
+        print_ok(&config.warnings, config.show().trim_end())
     } else {
-        accept(&config.warnings, OK)
+        print_ok(&config.warnings, OK)
     }
 }
 
@@ -115,14 +115,14 @@ fn check_offline(file: &Path, show: bool) -> ExitCode {
             if !unchecked.is_empty() {
                 print_error(&format!("not checked: {}", unchecked.join(", ")));
             }
-            accept(&warnings, if show { shown.trim_end() } else { OK })
+            print_ok(&warnings, if show { shown.trim_end() } else { OK })
         }
         Err(problems) => fail_with_usage(&problems.to_string()),
     }
 }
 
 /// Reports a valid configuration and its warnings.
-fn accept(warnings: &[String], output: &str) -> ExitCode {
+fn print_ok(warnings: &[String], output: &str) -> ExitCode {
     for warning in warnings {
         print_error(&format!("warning: {warning}"));
     }

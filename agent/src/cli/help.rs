@@ -100,7 +100,9 @@ pub fn with_help(mut program: Command) -> Command {
 fn command_list(program: &Command) -> String {
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
     let width = names.map(|name| name.len()).max().unwrap_or(0);
-    // Scripts find the commands in the one paragraph under this heading, indented by two spaces.
+    // A script that parses the help reads from this heading to the first empty line, and takes each
+    // line that is indented by two spaces for a command. So no empty line separates the groups, and
+    // their headings are indented by one space.
     let mut text = "Commands:\n".to_owned();
     for (heading, names) in GROUPS {
         let _ = writeln!(text, " {heading}");

@@ -28,6 +28,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// The key of the configuration file in the chart's ConfigMap.
 const CONFIG_KEY: &str = "agent.yaml";
 
+/// The error for entries that the pod's ConfigMap has, but that the agent has not applied yet.
 const AWAITS_CONFIG_MAP: &str = "this agent does not follow the newest ConfigMap yet";
 
 /// Arguments of `darter hold`.
@@ -56,7 +57,8 @@ pub(super) struct Freshness {
     /// The longest allowed time since a node last asked the entry's upstream for its current
     /// version.
     age_max: Duration,
-    /// The hash of the configuration file whose entries the agent must have applied.
+    /// The hash of the configuration file whose entries the agent must have applied. It is `None`
+    /// if there is no ConfigMap to read that file from.
     config: Option<blake3::Hash>,
     /// Whether that file has no entries, so that the wait is for their removal.
     is_empty: bool,
@@ -67,7 +69,7 @@ pub(super) struct Freshness {
 /// # Errors
 /// Fails if the agent does not answer or lacks an entry, or if the wait times out. A missing answer
 /// or entry may be due to an upgrade, so `--wait` then tries again, unless the pod's ConfigMap
-/// lacks the entry too.
+/// lacks the entry too. `--wait` also fails if the ConfigMap's file is not YAML.
 pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let mut next_report = began + POLL_INTERVAL;
@@ -88,9 +90,10 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
         });
         let views = entries(&args.agent, &args.names, freshness).await;
         let is_ready = |views: &Vec<EntryView>| views.iter().all(|view| view.is_ready);
-        let is_late = args.wait.is_none_or(|wait| began.elapsed() >= wait);
-        if is_late || views.as_ref().is_ok_and(is_ready) {
-            // The files of removed entries may still take space.
+        let is_last_poll = args.wait.is_none_or(|wait| began.elapsed() >= wait);
+        if is_last_poll || views.as_ref().is_ok_and(is_ready) {
+            // The error may be that no entries are left. The files of removed entries may still
+            // take space, so that space is shown with the error.
             if views.is_err()
                 && let Some(space) = folder_space(&args.agent).await
             {
@@ -124,7 +127,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
 
 /// Reads the configuration in the pod's ConfigMap from the API server. The kubelet takes a minute
 /// or more to update the mounted file, and a deployment script must not mistake the old entries for
-/// the new ones.
+/// the new ones. Returns `None` if the pod names no ConfigMap, or the file cannot be read from it.
 async fn newest_config(pod: &PodEnvironment) -> Option<String> {
     static WARNING: Once = Once::new();
     match kubernetes::config_map_value(pod.pod_config_map.as_ref()?, CONFIG_KEY).await {
@@ -147,7 +150,8 @@ fn count_entries(config: &str, names: &[String]) -> anyhow::Result<usize> {
     }
 }
 
-/// Returns the entries with these names, or all.
+/// Returns the entries with these names, or all if `names` is empty. `freshness` is `None` unless
+/// the command waits. Having no entries is an error, unless the wait is for their removal.
 pub(super) async fn entries(
     agent: &AdminArgs,
     names: &[String],

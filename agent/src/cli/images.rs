@@ -29,8 +29,8 @@ const NEEDS_PULL_SECRET: &str = "a new node starts it only with a pull secret th
      client";
 
 /// The legend for [`Audience::Node`].
-const NODE: &str = "a new node with credential_provider starts it, because the nodes' role may \
-     read it";
+const NEEDS_NODE_IDENTITY: &str = "a new node with credential_provider starts it, because the \
+     nodes' role may read it";
 
 /// The legend for an image that is available although no node has all of it.
 const SPREAD: &str = "no single node has all of it, but nodes and seeds have its layers between \
@@ -126,7 +126,8 @@ fn text(images: &[ListedImage], agent_image: Option<&ImageName>) -> String {
 }
 
 /// Returns the column "IN AN OUTAGE": who could start the image on a new node, and in brackets why
-/// others could not.
+/// others could not. The brackets have the forecast's `gap`, which is the reason that the image is
+/// not available offline under its name.
 fn audience(forecast: &OutageForecast) -> String {
     let mut text = json_name(forecast.by_digest);
     if forecast.by_name != forecast.by_digest {
@@ -145,13 +146,16 @@ fn audience(forecast: &OutageForecast) -> String {
 fn legend(images: &[ListedImage]) -> Vec<String> {
     let mut notes = BTreeMap::new();
     for ListedImage { outage, nodes, .. } in images {
+        // `says` has the sentences that explain the `gap` and its remedy.
         notes.extend(outage.gap.map(json_name).zip(outage.says.as_deref()));
         let explanation = match outage.by_digest {
             Audience::Login => Some(NEEDS_PULL_SECRET),
-            Audience::Node => Some(NODE),
+            Audience::Node => Some(NEEDS_NODE_IDENTITY),
             Audience::Nobody | Audience::Unknown | Audience::Anybody => None,
         };
         notes.extend(explanation.map(|text| (json_name(outage.by_digest), text)));
+        // Audiences are ordered from the fewest clients to the most. Above `Unknown`, some client
+        // would get the image.
         if *nodes == 0 && outage.by_digest > Audience::Unknown {
             notes.insert("0 nodes".to_owned(), SPREAD);
         }
@@ -176,7 +180,10 @@ pub(super) fn summary(images: &[ListedImage]) -> Option<String> {
         let counted = images.iter().filter(|image| is_counted(&image.outage));
         counted.count()
     };
+    // These are the audiences that need no pull secret: `Node` and `Anybody`.
     let starting = count(|outage| outage.by_name >= Audience::Node);
+    // `Login` has a `gap` if only a cloud's short-lived password has pulled the image. A new node
+    // would not have that password.
     let with_secret = count(|outage| outage.by_name == Audience::Login && outage.gap.is_none());
     let mut text = format!(
         "In a registry outage, a new node would start {starting} of {} images",

@@ -117,7 +117,7 @@ fn parse_owner(text: &str) -> Result<(u32, u32), String> {
 
 /// Changes the owner recursively, without following links. The previous pod's agent may be using
 /// the cache, so files can vanish meanwhile. Files that already have the right owner are not
-/// touched.
+/// touched. It also sets the mode of `directory` to `CACHE_MODE`.
 fn chown(owner: (u32, u32), directory: &Path) -> io::Result<()> {
     let mut folders = vec![directory.to_owned()];
     while let Some(folder) = folders.pop() {

@@ -99,11 +99,12 @@ pub struct PreheatArgs {
 ///
 /// # Errors
 /// Fails if the agent is unreachable, refuses or fails. Downloaded data stays in the cache. Also
-/// fails, before sending anything, if a secret would go to another host unencrypted.
+/// fails, before sending anything, if a registry's password, a hub's token or the admin token would
+/// go to another host unencrypted and `--unencrypted` is not given.
 pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let request = build_request(args).await?;
     let status = run_to_completion(&args.agent, &request).await?;
-    let (failed, others): (Vec<_>, Vec<_>) =
+    let (failed_unpacks, others): (Vec<_>, Vec<_>) =
         status.unpack.iter().partition(|node| node.has_failed());
     let mut lines = NodeUnpack::summary(others);
     if let Some(notice) = &status.notice {
@@ -148,7 +149,9 @@ pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
         return Ok(());
     }
     let error = status.error_msg;
-    if !failed.is_empty() || request.kind != PreheatKind::Image {
+    // The advice about credentials applies only to a failed download of an image. If nodes have
+    // failed to unpack it, `error` names them.
+    if !failed_unpacks.is_empty() || request.kind != PreheatKind::Image {
         bail!(error);
     }
     let has_status = |status: StatusCode| error.contains(&format!(" returned {status}"));
@@ -278,7 +281,8 @@ async fn start_at_successor(agent: &AdminArgs, request: &PreheatRequest) -> anyh
     }
 }
 
-/// Starts a preheat, and returns its ID. Only a stopping agent gives a [`PreheatError`].
+/// Starts a preheat, and returns its ID. The error is a [`PreheatError`] if the agent says that it
+/// is stopping, and in no other case.
 async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<String> {
     let request = serde_json::to_value(request)?;
     let post = async || {
@@ -316,12 +320,14 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
         let Ok((code, status)) = agent.call(Method::GET, &path, &Value::Null).await else {
             return Ok(None);
         };
+        // A preheat that a user has cancelled must not be started again.
         if status["message"]
             .as_str()
             .is_some_and(|message| message.ends_with(CANCELLED))
         {
             bail!("the agent no longer has this preheat: {CANCELLED}");
         }
+        // Either a new agent does not know the ID, or the old one has ended the preheat to stop.
         if !code.is_success() || status["errorMsg"] == STOPPED {
             return Ok(None);
         }

@@ -19,12 +19,14 @@ pub struct ListArgs {
     pub json: bool,
 }
 
-/// Fetches the requests that failed or bypassed the swarm. An older agent returns none.
+/// Fetches the requests that failed or bypassed the swarm. Returns `null` after any error, as when
+/// an older agent lacks the route.
 pub(super) async fn missed(agent: &AdminArgs) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
 }
 
-/// Fetches the upstreams that are down, and the stale responses. An older agent returns none.
+/// Fetches the upstreams that are down, and the stale responses. Returns an empty view after any
+/// error, as when an older agent lacks the route.
 pub(super) async fn outages(agent: &AdminArgs) -> OutagesView {
     parse_or_default(&agent.get("/api/v1/outages").await.unwrap_or_default())
 }

@@ -58,7 +58,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
         );
     }
     // The shell exits at once, so the successor is reparented to the service manager. systemd only
-    // waits for a main process to stop if that is its own child.
+    // waits for a main process to stop if that process is a child of systemd.
     let mut shell = Command::new("/bin/sh")
         .args(["-c", r#""$@" &"#, "sh"])
         .args(words)
@@ -70,6 +70,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     let output = shell.stdout.take().context("the successor has no output")?;
     shell.wait().await?;
     let mut lines = BufReader::new(output).lines();
+    // The successor prints `TOOK_OVER` or `GAVE_UP` on its stdout.
     while let Some(line) = lines.next_line().await? {
         if line == TOOK_OVER {
             return Ok(());

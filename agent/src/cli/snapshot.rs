@@ -1,5 +1,5 @@
 //! Compares the commands' output with the files in `snapshots/`, and with the manual's quotations
-//! of those files.
+//! of those files. The manual is `README.md` and the pages in `docs/`.
 //!
 //! A page quotes a snapshot in a code block that follows the line `<!-- snapshot: NAME -->`.
 
@@ -9,6 +9,7 @@ use std::{env, fs};
 
 use darter_common::lock::lock;
 
+/// The command that rewrites the snapshots and their quotations.
 const REWRITE: &str = "DARTER_RECORD=1 cargo test --workspace --lib -- cli:: --skip config";
 
 const FENCE: &str = "```";
@@ -16,7 +17,8 @@ const FENCE: &str = "```";
 /// Held while pages are read and written, because several tests rewrite the same page.
 static PAGES: Mutex<()> = Mutex::new(());
 
-/// Asserts that the snapshot `name` and all its quotations are `output`.
+/// Asserts that the snapshot `name` and all its quotations are `output`. With `DARTER_RECORD=1`, it
+/// rewrites them instead.
 pub(super) fn assert_matches(name: &str, output: &str) {
     let output = format!("{}\n", output.trim_end());
     let agent = Path::new(env!("CARGO_MANIFEST_DIR"));

@@ -153,7 +153,9 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
 fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
     let row = |member: MemberView| {
         let known = member.known.as_ref();
-        let number = known
+        // Gossip has only a number for each zone, and 0 for none. The number is shown if the name
+        // is unknown.
+        let zone_number = known
             .filter(|details| details.zone > 0)
             .map(|details| details.zone.to_string());
         let received = known.and_then(|details| traffic.peers.get(&details.peer));
@@ -164,7 +166,7 @@ fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
             known.map(|details| json_name(details.role)),
             known
                 .and_then(|details| details.zone_name.clone())
-                .or(number),
+                .or(zone_number),
             received.map(|bytes| ByteSize(*bytes).to_string()),
         ];
         cells.map(|cell| sanitized(cell.as_deref().unwrap_or("-")).into_owned())
@@ -194,6 +196,7 @@ pub async fn tasks(args: &ListArgs) -> anyhow::Result<ExitCode> {
         [
             abbreviate(&sanitized(&task.task)).to_owned(),
             ByteSize(task.bytes).to_string(),
+            // `held` counts the bytes in this node's cache, and has nothing to do with `hold`.
             format!("{} %", task.held * 100 / task.bytes.max(1)),
             ByteSize(task.from_peers).to_string(),
             ByteSize(task.from_source).to_string(),

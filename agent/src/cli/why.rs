@@ -69,6 +69,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
 /// Fetches the records of all nodes. An agent of an earlier release has only its own.
 async fn fetch(agent: &AdminArgs, what: &str, query: &WhyQuery<'_>) -> anyhow::Result<WhyView> {
     let what: String = form_urlencoded::byte_serialize(what.as_bytes()).collect();
+    // `get_if_known` returns `None` if the agent lacks the route.
     if let Some(view) = agent
         .get_if_known(&format!("/api/v1/why?what={what}"))
         .await?

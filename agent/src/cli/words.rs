@@ -6,7 +6,7 @@ use darter_common::readable::sanitized;
 use serde::Serialize;
 use serde_json::json;
 
-/// The length of an abbreviated digest.
+/// The length of an abbreviated digest: `sha256:` and twelve digits.
 const SHORT_DIGEST_CHARS: usize = 19;
 
 /// Formats a duration to a tenth of a second, or to a second from one minute on.

@@ -23,7 +23,7 @@ pub fn is_stderr() -> bool {
         .is_some_and(|(stream, stderr)| is_stream(&stream, stderr.st_dev, stderr.st_ino))
 }
 
-/// Returns whether `JOURNAL_STREAM` names this device and inode.
+/// Returns whether `named`, the value of `JOURNAL_STREAM`, is this device and inode.
 fn is_stream(named: &str, device: u64, inode: u64) -> bool {
     let Some((named_device, named_inode)) = named.split_once(':') else {
         return false;

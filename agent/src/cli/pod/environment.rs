@@ -2,6 +2,9 @@
 //!
 //! The variables do not begin with `DARTER_`. The chart also runs earlier releases, which refuse
 //! such a variable unless they know it.
+//!
+//! The *checksum* covers the environment variables and the extra files that the chart gives a pod.
+//! During a rollout, it tells this pod's configuration file from one for the next pod.
 
 /// The pod's settings. Outside Kubernetes, none is set.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -29,6 +29,7 @@ const ADVICE: &str = "Their runtimes still try the agent first, and then pull fr
 /// Runs the command for the DaemonSet `name`.
 pub(super) async fn run(name: &str) {
     let pods = tokio::select! {
+        // This waits until the DaemonSet is ready on all its nodes, and then deletes it.
         nodes = kubernetes::finish_and_count(name) => {
             _ = print(&match nodes {
                 0 => "No node was cleaned, because none matches nodeSelector and affinity".to_owned(),
@@ -46,7 +47,7 @@ pub(super) async fn run(name: &str) {
     }
 }
 
-/// Returns the DaemonSet's pods once no more of them become ready.
+/// Returns the DaemonSet's pods once no more of them become ready, or after `WAIT_MAX`.
 async fn wait_until_stalled(name: &str) -> Result<Vec<Pod>, ApiError> {
     let labels = format!("app.kubernetes.io/name={name},app.kubernetes.io/component=node");
     let deadline = Instant::now() + WAIT_MAX;

@@ -51,7 +51,7 @@ pub struct ProviderArgs {
     bin_dir: PathBuf,
 }
 
-/// One run of the command. All paths in its methods are the node's.
+/// One run of the command. The paths that its methods take are paths on the node, without `--root`.
 struct Copier<'a> {
     args: &'a ProviderArgs,
     bytes_left: u64,
@@ -69,10 +69,10 @@ pub(super) fn copy(args: &ProviderArgs) -> String {
         Ok(files) => {
             for file in files {
                 let copied = copier.copy_config(&file);
-                copier.note(&file, copied);
+                copier.add_to_report(&file, copied);
             }
         }
-        Err(error) => copier.note(&args.config, Err(error)),
+        Err(error) => copier.add_to_report(&args.config, Err(error)),
     }
     copier.report.join("\n")
 }
@@ -107,7 +107,7 @@ impl Copier<'_> {
             if let Some(name) = provider["name"].as_str() {
                 let program = self.args.bin_dir.join(name);
                 let copied = self.copy_file(&program, PROGRAM_MODE);
-                self.note(&program, copied);
+                self.add_to_report(&program, copied);
             }
             for argument in items(provider, "args") {
                 self.redirect(argument);
@@ -120,8 +120,8 @@ impl Copier<'_> {
         Ok(copy.write_all(config.to_string().as_bytes())?)
     }
 
-    /// If `value` is `PATH` or `--flag=PATH` and the node has that file, copies it and points
-    /// `value` at the copy.
+    /// If `value` is `PATH` or `--flag=PATH`, the path is absolute and the node has that file,
+    /// copies the file and points `value` at the copy.
     fn redirect(&mut self, value: &mut Value) {
         let Some(text) = value.as_str() else {
             return;
@@ -146,7 +146,7 @@ impl Copier<'_> {
         if let Ok(target) = self.target(&path) {
             *value = format!("{flag}{}", target.display()).into();
         }
-        self.note(&path, copied);
+        self.add_to_report(&path, copied);
     }
 
     fn copy_file(&mut self, path: &Path, mode: u32) -> anyhow::Result<()> {
@@ -195,7 +195,7 @@ impl Copier<'_> {
         Ok(self.args.into.join(path.strip_prefix("/").unwrap_or(path)))
     }
 
-    fn note(&mut self, path: &Path, copied: anyhow::Result<()>) {
+    fn add_to_report(&mut self, path: &Path, copied: anyhow::Result<()>) {
         self.report.push(match copied {
             Ok(()) => format!("copied {}", path.display()),
             Err(error) => format!("cannot copy the node's {}: {error}", path.display()),

@@ -34,7 +34,8 @@ const ROWS_MAX: usize = 20;
 /// Returns the status of the cluster.
 pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
     let agent = &args.agent;
-    // Listing the images costs each member several requests.
+    // Listing the images costs each member several requests, which is too much for each refresh of
+    // `--watch`. The JSON has no place for the result.
     let lists_images = !args.json && !args.watch;
     let (json, images) = tokio::join!(
         agent.get("/api/v1/cluster"),
@@ -123,6 +124,7 @@ fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodPr
             says: problem.text.clone(),
         });
     }
+    // The worst condition sorts first.
     nodes.sort_by_cached_key(|node| (node.state, node.report.name.clone()));
 }
 
@@ -144,6 +146,7 @@ fn overview(nodes: &[NodeView], is_verbose: bool) -> String {
     let _ = writeln!(text, "{}", savings(from_peers, from_upstreams, bypassed));
     let cross_zone = nodes.iter().filter_map(|node| node.cross_zone_bytes);
     if let Some(line) = cross_zone_line(cross_zone.fold(0, u64::saturating_add)) {
+        // A silent node, or one of an earlier release, has not sent its figure.
         let is_complete = nodes.iter().all(|node| node.cross_zone_bytes.is_some());
         let prefix = if is_complete { "" } else { "At least " };
         let _ = writeln!(text, "{prefix}{line}");

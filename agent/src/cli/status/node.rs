@@ -48,7 +48,8 @@ struct ReadinessCheck<'a> {
 }
 
 impl ReadinessCheck<'_> {
-    /// Returns whether the check says nothing of interest.
+    /// Returns whether the check says nothing of interest. The check `tunnels` passes even if it
+    /// has found downloads that are not shared, and its message then begins with `TUNNELS_NOTE`.
     fn is_quiet(&self) -> bool {
         self.ok && QUIET_CHECKS.contains(&self.name) && !self.message.starts_with(TUNNELS_NOTE)
     }
@@ -95,10 +96,12 @@ impl NodeState {
     fn health_lines(&self, node: &str, is_verbose: bool) -> Vec<String> {
         let mut checks = checks(&self.health);
         let failures = checks.iter().filter(|check| !check.ok).count();
+        // The check `clients` passes even if no runtime is connected, and its message then begins
+        // with `CLIENTS_NOTE`.
         let lacks_runtime = checks
             .iter()
             .any(|check| check.message.starts_with(CLIENTS_NOTE));
-        let verdict = match failures {
+        let summary = match failures {
             0 => format!("All checks pass on {node}"),
             1 => format!("1 check fails on {node}"),
             _ => format!("{failures} checks fail on {node}"),
@@ -108,7 +111,7 @@ impl NodeState {
             (true, 0) => ", but no container runtime is connected",
             (true, _) => ", and no container runtime is connected",
         };
-        let mut lines = vec![format!("{verdict}{caveat}.")];
+        let mut lines = vec![format!("{summary}{caveat}.")];
         checks.retain(|check| is_verbose || !check.is_quiet());
         checks.sort_by_key(|check| check.ok);
         for check in checks {
@@ -126,6 +129,7 @@ impl NodeState {
     fn outage_lines(&self, is_verbose: bool) -> Vec<String> {
         let mut lines = self.outages.lines();
         if !is_verbose {
+            // Each upstream that is down has a line, before the lines about stale responses.
             lines.truncate(self.outages.sources_down.len() + MISSES_MAX);
         }
         lines
@@ -156,6 +160,7 @@ impl NodeState {
     /// Returns the recent pulls and misses, newest first.
     fn history_lines(&self, is_verbose: bool) -> Vec<String> {
         let ended: Vec<EndedPull> = parse_or_default(&self.pulls);
+        // The empty list is that of the running pulls, which the status does not show.
         let mut pulls = PullSummary::group(&[], &ended);
         let mut missed: Vec<MissView> = parse_or_default(&self.missed);
         if !is_verbose {
@@ -187,19 +192,20 @@ impl NodeState {
     }
 }
 
-/// Parses the checks in the text of `/readyz?verbose`.
+/// Parses the checks in the text of `/readyz?verbose`. An indented line continues the message of
+/// the check before it.
 fn checks(health: &str) -> Vec<ReadinessCheck<'_>> {
     let mut checks: Vec<ReadinessCheck<'_>> = Vec::new();
     for line in health.lines() {
         if let Some((more, last)) = line.strip_prefix(INDENT).zip(checks.last_mut()) {
             last.message.extend(["\n", more]);
-        } else if let Some((mark @ ("[+]" | "[-]"), rest)) = line.split_at_checked("[+]".len())
+        } else if let Some((sign @ ("[+]" | "[-]"), rest)) = line.split_at_checked("[+]".len())
             && let Some((name, message)) = rest.split_once(' ')
         {
             let message = message.strip_prefix("ok: ").unwrap_or(message).to_owned();
             checks.push(ReadinessCheck {
                 name,
-                ok: mark == "[+]",
+                ok: sign == "[+]",
                 message,
             });
         }

@@ -26,7 +26,7 @@ const LOG_IN: &str = "check the pod's pull secret, or the client's login (`docke
 pub(super) struct WhyReport<'a> {
     /// The name that the user has asked for.
     pub(super) what: &'a str,
-    /// The name that the nodes have recorded, or the user's if they have several.
+    /// The name that the nodes have recorded, or the user's (see the function `title`).
     pub(super) title: String,
     pub(super) query: &'a WhyQuery<'a>,
     pub(super) view: &'a WhyView,
@@ -34,7 +34,7 @@ pub(super) struct WhyReport<'a> {
     pub(super) pulls: Vec<NodePull<'a>>,
     /// All other pulls, newest first.
     pub(super) pulls_outside_rollout: Vec<NodePull<'a>>,
-    /// Whether the pulls are of different images or files.
+    /// Whether the pulls are of different images or files. It is also set if there are no pulls.
     pub(super) has_several_names: bool,
 }
 
@@ -98,20 +98,20 @@ impl<'a> WhyReport<'a> {
             .retain(|(incident, seen)| !incident.is_bypass() || seen.bytes >= negligible_bytes);
         incidents.sort_by_key(|(incident, seen)| (incident.is_bypass(), Reverse(seen.last)));
         incidents.truncate(INCIDENTS_MAX);
-        let (first, rest): (Vec<_>, Vec<_>) = incidents
+        let (above_pulls, below_pulls): (Vec<_>, Vec<_>) = incidents
             .iter()
             .partition(|(incident, seen)| self.outweighs_pulls(*incident, seen));
         let describe =
             |(incident, seen): &(Incident<'_>, Occurrences<'_>)| self.describe(*incident, seen);
-        let mut lines = Vec::from_iter(first.into_iter().map(describe));
-        let delay = rest
+        let mut lines = Vec::from_iter(above_pulls.into_iter().map(describe));
+        let delay = below_pulls
             .iter()
             .find_map(|(incident, seen)| self.describe_delay(*incident, seen));
         lines.extend(
             self.describe_pulls()
                 .map(|pulls| pulls + &delay.unwrap_or_default()),
         );
-        lines.extend(rest.into_iter().map(describe));
+        lines.extend(below_pulls.into_iter().map(describe));
         if !self.pulls_outside_rollout.is_empty() {
             let pulls = count(self.pulls_outside_rollout.len() as u64, "pull");
             lines.push(format!("The table ends with {pulls} of earlier rollouts."));
@@ -182,7 +182,7 @@ impl<'a> WhyReport<'a> {
         match incident {
             Incident::Bypassed(_) => {
                 seen.bytes > self.sum(|pull| pull.bytes)
-                    && !rollout::is_before(seen.last, &self.pulls)
+                    && !rollout::is_long_before(seen.last, &self.pulls)
             }
             _ => self.pulls.iter().all(|(_, pull)| *pull.ended <= *seen.last),
         }
@@ -261,8 +261,9 @@ impl<'a> WhyReport<'a> {
         Some(text)
     }
 
-    /// Returns a sentence for the first line, if `incident` is a failure that the latest rollout
-    /// has had to retry. The duration of a pull does not include the failed attempts.
+    /// Returns a sentence to add to the statement about the pulls, if `incident` is a failure that
+    /// the latest rollout has had to retry. The duration of a pull does not include the failed
+    /// attempts.
     fn describe_delay(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> Option<String> {
         let Incident::Failed(message) = incident else {
             return None;
@@ -271,7 +272,7 @@ impl<'a> WhyReport<'a> {
             seen.nodes.contains(node) && seen.names.contains(pull.name.as_str())
         };
         let is_delay =
-            self.pulls.iter().any(is_affected) && !rollout::is_before(seen.last, &self.pulls);
+            self.pulls.iter().any(is_affected) && !rollout::is_long_before(seen.last, &self.pulls);
         let requests = count(seen.requests, "request");
         is_delay.then(|| format!(" Before that, {requests} failed: {message}."))
     }
@@ -292,6 +293,7 @@ impl<'a> WhyReport<'a> {
     fn describe_no_pulls(&self) -> String {
         let title = &self.title;
         let nodes = &self.view.nodes;
+        // `earlier` lists the members of earlier releases, which cannot send their records.
         let is_complete = self.view.earlier.is_empty() && self.view.silent.is_empty();
         let nobody = if is_complete {
             "No node"
@@ -336,7 +338,8 @@ impl<'a> WhyReport<'a> {
     }
 }
 
-/// Returns the name that the nodes have recorded for `pulls`, or the user's if they have several.
+/// Returns the name that the nodes have recorded for `pulls`. Returns the user's `what` instead if
+/// they have none or several, or if the user has asked for a digest.
 fn title(what: &str, query: &WhyQuery<'_>, pulls: &[NodePull<'_>]) -> String {
     // A digest stands for one layer, and not for the image that the pull is named after.
     let recorded = sole_name(pulls).filter(|_| !query.is_digest());
@@ -345,6 +348,6 @@ fn title(what: &str, query: &WhyQuery<'_>, pulls: &[NodePull<'_>]) -> String {
 
 fn sole_name<'a>(pulls: &[NodePull<'a>]) -> Option<&'a str> {
     let &(_, first) = pulls.first()?;
-    let is_shared = pulls.iter().all(|(_, pull)| pull.name == first.name);
-    is_shared.then_some(first.name.as_str())
+    let is_same = pulls.iter().all(|(_, pull)| pull.name == first.name);
+    is_same.then_some(first.name.as_str())
 }

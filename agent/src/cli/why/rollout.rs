@@ -11,7 +11,7 @@ use crate::admin::why::WhyQuery;
 
 /// A rollout ends when no node has pulled for this long. The gap must be long, because a rolling
 /// update waits for each pod to become ready before the next node pulls.
-const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+const GAP_MAX: Duration = Duration::from_secs(5 * 60);
 
 /// A pull with the name of its node.
 pub(super) type NodePull<'a> = (&'a str, &'a PullSummary);
@@ -26,7 +26,8 @@ pub(super) fn split<'a>(
         return (Vec::new(), Vec::new());
     };
     // If the query names a repository, each of its tags has a rollout of its own. If it names a
-    // model or a folder in S3, the pulls of all matching files belong together.
+    // model or a folder in S3, the pulls of all matching files belong together. `image` is then
+    // `None`, as it is for a digest.
     let image = WhyQuery::parse(&newest.name)
         .ok()
         .filter(|_| query.is_named_item());
@@ -36,8 +37,8 @@ pub(super) fn split<'a>(
             || image
                 .as_ref()
                 .is_none_or(|image| image.matches_name(&pull.name));
-        let pause = started_at.duration_since(ended(pull)).unwrap_or_default();
-        let belongs = is_same && pause <= PAUSE_MAX;
+        let gap = started_at.duration_since(ended(pull)).unwrap_or_default();
+        let belongs = is_same && gap <= GAP_MAX;
         if belongs {
             started_at = started_at.min(started(pull));
         }
@@ -45,14 +46,14 @@ pub(super) fn split<'a>(
     })
 }
 
-/// Returns whether `time` (RFC 3339) lies more than `PAUSE_MAX` before the start of the rollout
+/// Returns whether `time` (RFC 3339) lies more than `GAP_MAX` before the start of the rollout
 /// with these pulls.
-pub(super) fn is_before(time: &str, pulls: &[NodePull<'_>]) -> bool {
+pub(super) fn is_long_before(time: &str, pulls: &[NodePull<'_>]) -> bool {
     let started_at = pulls.iter().map(|(_, pull)| started(pull)).min();
     started_at.is_some_and(|started_at| {
         started_at
             .duration_since(parse(time))
-            .is_ok_and(|pause| pause > PAUSE_MAX)
+            .is_ok_and(|gap| gap > GAP_MAX)
     })
 }
 
