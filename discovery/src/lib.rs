@@ -74,7 +74,7 @@ pub enum SeedSource {
         /// The file's path. It need not exist yet.
         path: PathBuf,
     },
-    /// The same list from a web server.
+    /// A list of such addresses from a web server.
     Web {
         /// The list's http or https URL.
         url: http::Uri,
@@ -112,7 +112,7 @@ impl SeedSource {
     fn describe(&self) -> String {
         match self {
             Self::Fixed { addresses } | Self::Remembered { addresses } => {
-                let named: Vec<_> = addresses
+                let shown: Vec<_> = addresses
                     .iter()
                     .take(SHOWN_MAX)
                     .map(ToString::to_string)
@@ -122,7 +122,7 @@ impl SeedSource {
                 } else {
                     ""
                 };
-                format!("the list {}{more}", named.join(", "))
+                format!("the list {}{more}", shown.join(", "))
             }
             Self::File { path } => format!("the file {}", path.display()),
             Self::Web { url } => format!("the list at {}", darter_common::url::redact(url)),
@@ -236,7 +236,7 @@ struct SeedCollector {
     index: SeedIndex,
     /// The ports on which this agent listens on all of the host's addresses.
     wildcard_ports: BTreeSet<u16>,
-    /// Sources whose first round is not over.
+    /// The sources that have not sent a complete update yet. `FIRST_ROUND_TIMEOUT` empties the set.
     waiting: BTreeSet<SourceId>,
     /// Sources that are not expected to find members.
     optional_sources: BTreeSet<SourceId>,
@@ -305,15 +305,15 @@ impl SeedCollector {
                 tracing::info!(seeds = union.len(), "seed addresses changed");
                 self.seeds.send_replace(union);
             }
-            // The addresses are the same, but their sources have changed.
+            // The union is the same, but `results` has changed. `Seeds::changed` reports that too.
             None if changed => self.seeds.send_modify(|_| {}),
             None => {}
         }
     }
 }
 
-/// Limit on the addresses that are checked for being local: the index's limit, plus an allowance
-/// for the host's own addresses.
+/// Limit on the addresses that are checked for being local: as many as the index keeps per source,
+/// plus an allowance for the host's own addresses.
 const LOCAL_CHECKS_MAX: usize = index::SEEDS_PER_SOURCE_MAX + 64;
 
 /// Removes and returns the addresses that point at this agent, which listens on `ports` on all of

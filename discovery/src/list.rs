@@ -74,12 +74,13 @@ impl SeedList {
         }
         self.resolved.retain(|name, _| self.names.contains(name));
         self.next_lookup_at = Instant::now();
+        // The new list starts with the shortest retry delay.
         self.backoff.succeeded();
         self.report(self.names.is_empty()).await;
     }
 
-    /// Waits for `duration`, resolving names as they come due. Returns false once the receiver is
-    /// dropped.
+    /// Waits for `duration`, resolving names as they come due. Returns false once the receiver of
+    /// the updates is dropped.
     pub(crate) async fn sleep(&mut self, duration: Duration) -> bool {
         let end = Instant::now() + duration;
         loop {

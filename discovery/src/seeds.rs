@@ -30,7 +30,8 @@ pub(crate) struct SourceResults {
     pub(crate) found: BTreeSet<SocketAddr>,
     /// The sources that have returned no address, not even this node's.
     pub(crate) empty_sources: BTreeSet<SourceId>,
-    /// This node's own addresses among the results.
+    /// The returned addresses that point at this agent because it listens on all of the host's
+    /// addresses.
     pub(crate) own: BTreeSet<SocketAddr>,
     /// The time of each source's last result.
     pub(crate) answered_at: BTreeMap<SourceId, Instant>,
@@ -41,7 +42,7 @@ pub(crate) struct SourceResults {
 #[derive(Clone, Debug)]
 pub struct Seeds {
     pub(crate) addresses: watch::Receiver<BTreeSet<SocketAddr>>,
-    /// `None` for a plain list, whose addresses have no known source.
+    /// `None` for a list that the caller maintains, whose addresses have no known source.
     pub(crate) results: Option<watch::Receiver<SourceResults>>,
     pub(crate) sources: Arc<[SeedSource]>,
     /// Whether the agent has joined a cluster. Any notification, even with an unchanged value,
@@ -66,7 +67,8 @@ impl Seeds {
         self.addresses.borrow().clone()
     }
 
-    /// All addresses that the sources returned, starting with this node's own.
+    /// The current addresses. If this agent listens on all of the host's addresses, they are
+    /// preceded by those of its own addresses that a source has returned.
     #[must_use]
     pub fn named(&self) -> Vec<SocketAddr> {
         let own = self
@@ -125,15 +127,15 @@ impl Seeds {
             })
         };
         let is_stale = !is_fresh(&results.borrow());
-        // The closure changes nothing. It only notifies the sources, and only if the agent has
-        // joined.
+        // `send_if_modified` changes no value here. It only notifies the sources, and only if the
+        // agent has joined.
         if is_stale && self.joined.send_if_modified(|joined| *joined) {
             let _ = timeout(REFRESH_TIMEOUT, results.wait_for(is_fresh)).await;
         }
     }
 
-    /// Notifies the sources of whether the agent has joined. Some need less frequent updates after
-    /// that.
+    /// Notifies the sources of whether the agent has joined. A Kubernetes source stops watching its
+    /// objects while the agent is joined.
     pub fn set_joined(&self, joined: bool) {
         self.joined
             .send_if_modified(|before| std::mem::replace(before, joined) != joined);

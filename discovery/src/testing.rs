@@ -21,19 +21,19 @@ pub(crate) fn seeds(list: &[&str]) -> BTreeSet<SocketAddr> {
 
 /// Waits for the `expected` seeds and returns the time that it took.
 pub(crate) async fn until(
-    now: &mut watch::Receiver<BTreeSet<SocketAddr>>,
+    receiver: &mut watch::Receiver<BTreeSet<SocketAddr>>,
     expected: &[&str],
 ) -> Duration {
     let started = Instant::now();
     let expected = seeds(expected);
-    let waited = tokio::time::timeout(DEADLINE, now.wait_for(|now| *now == expected))
+    let waited = tokio::time::timeout(DEADLINE, receiver.wait_for(|have| *have == expected))
         .await
         .map(|found| found.is_ok());
     assert_eq!(
         waited,
         Ok(true),
         "expected {expected:?}, have {:?}",
-        *now.borrow()
+        *receiver.borrow()
     );
     started.elapsed()
 }

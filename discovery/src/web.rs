@@ -123,6 +123,7 @@ impl tower_service::Service<Name> for Resolver {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
+        // hyper replaces the port 0 with that of the URL.
         Box::pin(async move { Ok(lookup_host(name.as_str(), 0).await?.into_iter()) })
     }
 }

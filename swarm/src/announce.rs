@@ -28,7 +28,7 @@ const LOW_BALANCE: f64 = CLUSTER_BURST * 0.25;
 /// members than this, it counts each of its own events as the number of members divided by this.
 /// That keeps many members that start together from each spending a whole budget. The higher cost
 /// applies for as long as an empty budget takes to refill.
-const MEMBERS_AT_COST: f64 = 16.0;
+const MEMBERS_PER_COST_UNIT: f64 = 16.0;
 
 /// The sustained rate of one node, in events per second.
 const NODE_RATE: f64 = 5.0;
@@ -72,7 +72,9 @@ impl Bucket {
 #[derive(Debug)]
 pub struct Announcer {
     waiting: VecDeque<EventBody>,
+    /// The cluster's budget, which the events of all members spend.
     cluster: Bucket,
+    /// The limit on this node's own events.
     node: Bucket,
     started_at: Instant,
     members: usize,
@@ -146,7 +148,8 @@ impl Announcer {
         }
     }
 
-    /// Announces the removal of a task, if this node has announced the task.
+    /// Announces the removal of a task, if this node has announced the task. `published` is the
+    /// number of quarters that it last sent.
     pub fn withdraw(&mut self, task: TaskId, published: Option<u8>, now: Instant) {
         if self.announced(task, published).is_some() {
             self.push(EventBody::Remove { task }, now);
@@ -177,7 +180,8 @@ impl Announcer {
         std::mem::take(&mut self.dropped)
     }
 
-    /// Returns the quarters that the cluster will know of once the queue is sent.
+    /// Returns the quarters that the cluster will know of once the queue is sent, or `None` if the
+    /// task will then be unannounced or removed.
     fn announced(&self, task: TaskId, published: Option<u8>) -> Option<u8> {
         let queued = self
             .waiting
@@ -193,18 +197,18 @@ impl Announcer {
 
     fn push(&mut self, body: EventBody, now: Instant) {
         let key = subject(&body);
-        if let Some(stale) = self
+        if let Some(outdated) = self
             .waiting
             .iter_mut()
             .find(|queued| subject(queued) == key)
         {
-            *stale = body;
+            *outdated = body;
             return;
         }
         let age = now.saturating_duration_since(self.started_at);
-        let is_new = age.as_secs_f64() < CLUSTER_BURST / CLUSTER_RATE;
-        let share = self.members as f64 / MEMBERS_AT_COST;
-        let cost = if is_new { share.max(1.0) } else { 1.0 };
+        let is_new_member = age.as_secs_f64() < CLUSTER_BURST / CLUSTER_RATE;
+        let share = self.members as f64 / MEMBERS_PER_COST_UNIT;
+        let cost = if is_new_member { share.max(1.0) } else { 1.0 };
         self.cluster.spend(cost, now);
         self.waiting.push_back(body);
         if self.waiting.len() > WAITING_MAX {

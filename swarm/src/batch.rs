@@ -24,7 +24,8 @@ const RUN_BATCH_BYTES_MAX: u32 = 2 * 1024 * 1024;
 /// Limit on the pieces of a batch. More save no noticeable time.
 pub const PIECES_MAX: u32 = 16;
 
-/// A blob makes at least this many batches, so that its receivers can pass pieces on early.
+/// Batches are so small that a blob has at least this many, unless it has fewer pieces. Its
+/// receivers can then pass pieces on early.
 const BATCHES_MIN: u32 = 32;
 
 /// Returns the batch that consists of `piece`.
@@ -68,13 +69,14 @@ pub(crate) fn run_count_max(geometry: &Geometry) -> u32 {
     )
 }
 
-/// Returns the largest power of two that is at most `count` and within the limits for this blob.
+/// Returns the size of a batch in pieces: the largest power of two that is at most `count` and
+/// within the limits for this blob.
 pub(crate) fn size(geometry: &Geometry, count: u32) -> u32 {
     1 << count.clamp(1, count_max(geometry)).ilog2()
 }
 
-/// Shortens a batch to the limits, and ends it before the first later piece that `is_usable`
-/// rejects.
+/// Shortens a batch to the limits, and ends it before the first piece that `is_usable` rejects. The
+/// batch always keeps its first piece, which is not checked.
 pub(crate) fn trim(
     geometry: &Geometry,
     batch: PieceRange,

@@ -16,14 +16,17 @@ use crate::times;
 pub const RUNS_MAX: usize = 64;
 
 /// After a rate limit, the number of runs stays reduced for this many times the pause that the
-/// upstream has asked for. Trying more runs again may cost another pause.
-const PAUSES_PER_TRY: u32 = 20;
+/// upstream has asked for, within the bounds in `back_off`. Trying more runs again may cost another
+/// pause.
+const REDUCED_TIME_IN_PAUSES: u32 = 20;
 
 /// The measurements of one pull's upstream since the node last collected them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UpstreamSample {
+    /// The bytes that have arrived from the upstream.
     pub(crate) bytes: u64,
-    /// The run length that amortises the time to first byte (`run_length`).
+    /// The run length that amortises the time to first byte (`run_length`), or `None` if there is
+    /// no new estimate.
     pub(crate) run_bytes: Option<u64>,
     /// The longest pause that the upstream has asked for, usually with `Retry-After`.
     pub(crate) pause: Option<Duration>,
@@ -38,7 +41,7 @@ impl UpstreamSample {
 /// What a node has learned about an upstream, for all of its pulls.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct UpstreamAdvice {
-    /// The run length that amortises the time to first byte (`run_length`).
+    /// The run length that amortises the time to first byte (`run_length`), or 0 if it is unknown.
     pub(crate) run_bytes: u64,
     /// Whether rate limits have brought the number of runs down to one. The node then acts like a
     /// direct client: its runs are long and do not overlap, and it prefetches nothing.
@@ -82,8 +85,8 @@ impl Concurrency {
         let Some((runs, until)) = self.reduced else {
             return useful;
         };
-        // An upstream that counts connections refuses the runs beyond its limit again, so they
-        // return gradually.
+        // An upstream that counts connections would refuse the runs beyond its limit again. So the
+        // number of runs grows gradually: it doubles once per `times::TIMEOUT`.
         let until = until.max(self.limited_until.unwrap_or(until));
         let doublings = now
             .checked_duration_since(until)
@@ -100,7 +103,7 @@ impl Concurrency {
     }
 
     /// Returns a separate controller for the credentials that have just been rate-limited. This
-    /// controller keeps the halved number of runs, but only for a short time. Returns `None` if
+    /// controller keeps the halved number of runs, but only for `times::STALE`. Returns `None` if
     /// other credentials are limited already, since the limit then seems to apply to all.
     pub(crate) fn split_off_limited(&mut self, now: Instant) -> Option<Self> {
         let earlier = std::mem::replace(&mut self.split_off_limited_until, self.limited_until);
@@ -133,7 +136,7 @@ impl Concurrency {
     /// Halves the runs after a rate limit. The new limit is also at most `open`, the number of runs
     /// that the upstream has not refused, but at least one.
     fn back_off(&mut self, pause: Duration, open: usize, now: Instant) {
-        // Many runs may be refused at once, which counts once.
+        // Many runs may be refused at once, so refusals within `times::BACKOFF` halve only once.
         let is_new = self.halved_at.is_none_or(|at| now >= at + times::BACKOFF);
         let mut runs = self.runs(now);
         if is_new {
@@ -141,7 +144,7 @@ impl Concurrency {
             runs = runs.div_ceil(2);
         }
         self.reduced = Some((runs.min(open.max(1)), now + times::STALE));
-        let time = pause.saturating_mul(PAUSES_PER_TRY);
+        let time = pause.saturating_mul(REDUCED_TIME_IN_PAUSES);
         let until = now + time.clamp(times::STALE, times::BACKOFF_MAX);
         self.limited_until = self.limited_until.max(Some(until));
     }

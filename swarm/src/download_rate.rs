@@ -1,6 +1,6 @@
 //! Measures the rate at which a node receives, to tell when its peers are slow.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::times;
 use crate::tuning::FAR_FASTER;
@@ -9,10 +9,14 @@ use crate::tuning::FAR_FASTER;
 /// network.
 pub(crate) const RATE_USUAL_MIN: u64 = 50_000_000 / 8;
 
+/// The length of a *window*, which is the period over which one rate is measured. A window ends
+/// sooner if the node is not waiting for peers.
+const WINDOW: Duration = times::GONE;
+
 /// The measurements of one node. Rates are in bytes per second.
 #[derive(Debug)]
 pub(crate) struct DownloadRate {
-    /// The start of the current *window*, which is the period over which one rate is measured.
+    /// The start of the current window.
     since: Instant,
     /// The bytes that peers have sent in this window.
     pub(crate) from_peers: u64,
@@ -42,27 +46,27 @@ impl DownloadRate {
     }
 
     /// If the peers are slow, returns an upper bound on the rate of all of them together. They are
-    /// slow if the node's link probably carries far more. Call this every `times::PULSE`.
-    /// `in_flight` is the number of requested bytes, or `None` if the node is not waiting for
-    /// peers.
+    /// slow if the node's link probably carries far more than they send. Call this every
+    /// `times::PULSE`. `in_flight` is the number of requested bytes, or `None` if the node is not
+    /// waiting for peers.
     pub(crate) fn poll(&mut self, in_flight: Option<u64>, now: Instant) -> Option<u64> {
         let elapsed = now.saturating_duration_since(self.since);
         let was_busy = std::mem::replace(&mut self.is_busy, in_flight.is_some());
-        if !was_busy || elapsed >= times::GONE {
+        if !was_busy || elapsed >= WINDOW {
             let rate = |bytes: u64| (bytes as f64 / elapsed.max(times::PULSE).as_secs_f64()) as u64;
             self.best_rate = self
                 .best_rate
                 .max(rate(self.from_peers + self.from_upstreams));
-            let usual = RATE_USUAL_MIN.max(self.best_rate / u64::from(FAR_FASTER));
+            let slow_below = RATE_USUAL_MIN.max(self.best_rate / u64::from(FAR_FASTER));
             // Count the pieces in flight as received, since they may be almost complete.
             let at_most = rate(self.from_peers + in_flight.unwrap_or(0));
             // Two cases do not count as slow peers. A far longer window than usual shows that this
             // process has stalled. A rate of zero means that the peers do not respond at all, and
             // other timeouts handle that.
-            let is_slow = was_busy && elapsed < 2 * times::GONE && (1..usual).contains(&at_most);
+            let is_slow = was_busy && elapsed < 2 * WINDOW && (1..slow_below).contains(&at_most);
             if is_slow && self.was_slow {
                 self.slow = Some((at_most, now));
-            } else if rate(self.from_peers) >= usual {
+            } else if rate(self.from_peers) >= slow_below {
                 self.slow = None;
             }
             self.since = now;
@@ -109,7 +113,7 @@ mod tests {
 
     #[test]
     fn neither_a_stall_nor_silence_is_slowness() {
-        for (window, in_flight) in [(times::FORGET_AFTER, 1 << 18), (times::GONE, 0)] {
+        for (window, in_flight) in [(times::FORGET_AFTER, 1 << 18), (WINDOW, 0)] {
             let mut now = Instant::now();
             let mut download_rate = DownloadRate::new(now);
             for _ in 0..4 {

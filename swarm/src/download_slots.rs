@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 use crate::tuning::{SAMPLES, Tuning};
 use crate::{batch, latency, times};
 
-/// Limit on bytes in flight. It reduces the number of large pieces, but one piece is always
-/// allowed.
+/// The limit on bytes in flight, unless the link is very fast. The current limit is called the
+/// *window*. It reduces the number of large pieces, but one piece is always allowed.
 pub const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the limit grows up to
+/// On a link that carries more than [`BYTES_MAX`] in [`WINDOW_TIME`], the window grows up to
 /// this. More batches are then decrypted, hashed and written in parallel.
 const WINDOW_BYTES_MAX: u64 = 4 * BYTES_MAX;
 
@@ -188,7 +188,7 @@ impl<W: PartialEq> DownloadSlots<W> {
         Some(bytes * 1_000_000 / span.max(1))
     }
 
-    /// Adjusts the number of extra slots to the peers' response time
+    /// Adjusts the number of extra slots to the time that peers take to respond to a turn
     /// ([`crate::upload::Uploads::response_time`]).
     pub fn adapt_to_latency(&mut self, response_time: Duration, now: Instant) {
         let before = self.free_slots();
@@ -210,6 +210,7 @@ impl<W: PartialEq> DownloadSlots<W> {
     /// The number of free slots.
     #[must_use]
     pub fn free_slots(&self) -> usize {
+        // A window above `BYTES_MAX` needs a slot for each further batch that fits into it.
         let further_batches = (self.window_bytes - BYTES_MAX) / u64::from(batch::BYTES_MAX);
         let extra_slots = self.extra_slots.max(further_batches as usize);
         (self.tuning.downloads + extra_slots).saturating_sub(self.used_slots)

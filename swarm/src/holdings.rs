@@ -21,8 +21,9 @@ use crate::lru::LruMap;
 /// few members to announce it. With only those authors, the task takes under 1 KiB. At the limit,
 /// the least recently announced task is evicted, and members that want it ask its home.
 pub const TASKS_MAX: usize = 16_384;
-/// Limit on authors per task. The home nominates about 3, with some turnover. At the limit, the
-/// least recently updated author is evicted, starting with those that hold nothing.
+/// Limit on authors per task. The home chooses 3 members to announce a task, and replaces those
+/// that leave. At the limit, the least recently updated author is evicted, starting with those that
+/// hold nothing.
 pub const AUTHORS_PER_TASK_MAX: usize = 32;
 /// Limit on down members whose records are kept in case they return. The oldest are evicted first.
 pub const DOWN_MAX: usize = 1024;
@@ -42,7 +43,8 @@ type EventVersion = (u64, u64);
 /// One author's registers for one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct AuthorRecord {
-    /// Quarters held. `None` is a tombstone that stops a late Start from undoing a Remove.
+    /// Quarters held. The inner `None` is a tombstone that stops a late Start from undoing a
+    /// Remove. The outer `None` means that no such event has arrived.
     holding: Option<(EventVersion, Option<u8>)>,
     length: Option<(EventVersion, Geometry)>,
 }
@@ -72,8 +74,8 @@ impl Default for Holdings {
 impl Holdings {
     /// Applies an event and returns whether the state changed.
     ///
-    /// [`EventBody::Recover`] is a request and changes nothing. A Progress outside 1 to 4 quarters
-    /// is ignored.
+    /// [`EventBody::Recover`] only asks holders to announce again, and changes nothing here. A
+    /// Progress outside 1 to 4 quarters is ignored.
     pub fn apply(&mut self, event: &GossipEvent) -> bool {
         let version = (event.epoch, event.sequence);
         let (task, update) = match event.body {

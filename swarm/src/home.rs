@@ -46,8 +46,8 @@ pub const TASKS_MAX: usize = 4096;
 /// tasks are used several times a second, so the fabricated ones are evicted first.
 pub const BYTES_MAX: usize = 512 * 1024 * 1024;
 
-/// A task is dropped after being idle for this long. A search among all members (`node::search`)
-/// finds its holders again.
+/// A task that has not been used for this long is dropped when the next task is added. A search
+/// among all members (`node::search`) finds its holders again.
 pub const TASK_IDLE: Duration = Duration::from_secs(3600);
 
 /// The tasks that this member is home for.
@@ -60,8 +60,8 @@ pub struct Home {
     tasks: BTreeMap<TaskId, Swarm>,
     tags: TagCache,
     next_lease: u64,
-    /// When the next call of [`Self::handle_pulse`] is due. A request or pulse that is handled much
-    /// later shows that this process has stalled.
+    /// When the next *pulse*, the periodic call of [`Self::handle_pulse`], is due. A request or
+    /// pulse that is handled much later shows that this process has stalled.
     next_pulse_at: Option<Instant>,
     /// When to check next for updates to send to other homes. `None` means immediately.
     next_update_at: Option<Instant>,
@@ -155,8 +155,8 @@ impl Home {
     ///
     /// # Errors
     /// [`TrackerError::Refused`] if the caller's length conflicts with the known one, or
-    /// [`TrackerError::Overloaded`] if the task is at its member limit. No state changes in either
-    /// case.
+    /// [`TrackerError::Overloaded`] if the task is at its member limit. The caller is not
+    /// registered in either case.
     pub fn register(
         &mut self,
         from: NodeId,
@@ -172,8 +172,8 @@ impl Home {
             .tasks
             .entry(task)
             .or_insert_with(|| Swarm::new(task, self.tuning, now));
-        let new = swarm.pieces() == 0;
-        let bytes = swarm.bytes();
+        let lacked_geometry = swarm.pieces() == 0;
+        let bytes_before = swarm.bytes();
         let response = swarm.register(
             from,
             request,
@@ -184,11 +184,11 @@ impl Home {
         );
         // A member that registers without a piece layout, only to learn the blob's length, leaves
         // the task without pieces.
-        if new && swarm.pieces() > 0 {
+        if lacked_geometry && swarm.pieces() > 0 {
             // Notify other possible homes immediately, before much is leased.
             self.next_update_at = None;
         }
-        if swarm.bytes() > bytes {
+        if swarm.bytes() > bytes_before {
             self.enforce_memory_limit(&task);
         }
         response
@@ -197,7 +197,8 @@ impl Home {
     /// Answers a PullPiece.
     ///
     /// # Errors
-    /// [`TrackerError::NotRegistered`] if the caller is not a member of the task.
+    /// [`TrackerError::NotRegistered`] if the caller is not a member of the task, or the task's
+    /// piece layout is unknown.
     pub fn pull_piece(
         &mut self,
         from: NodeId,
@@ -224,7 +225,8 @@ impl Home {
     /// Answers a ReportPiece.
     ///
     /// # Errors
-    /// [`TrackerError::NotRegistered`] if the caller is not a member of the task.
+    /// [`TrackerError::NotRegistered`] if the caller is not a member of the task, or the task's
+    /// piece layout is unknown.
     pub fn report_piece(
         &mut self,
         from: NodeId,
@@ -239,8 +241,8 @@ impl Home {
         swarm.report_piece(from, request, now)
     }
 
-    /// Removes a member from a task. An unknown member is not an error, since the call may be
-    /// retried.
+    /// Answers a ServiceDown, with which a member leaves a task. An unknown member is not an error,
+    /// since the call may be retried.
     pub fn service_down(&mut self, from: NodeId, request: ServiceDownRequest) {
         if let Some(swarm) = self.tasks.get_mut(&request.task) {
             swarm.remove(from);
@@ -285,7 +287,8 @@ impl Home {
     }
 
     /// Handles another home's state for a task and returns this home's. Returns `None` if no member
-    /// uses this home for the task.
+    /// is pulling the task through this home, if the piece layouts differ, or if this home tracks
+    /// too many other homes of the task.
     pub fn exchange_updates(
         &mut self,
         from: NodeId,
@@ -337,6 +340,7 @@ impl Home {
         let late = self
             .next_pulse_at
             .map_or(Duration::ZERO, |due| now.saturating_duration_since(due));
+        // After this long, the members have given up on this home and moved to another.
         if late >= times::GONE {
             self.handle_stall(now);
         }
@@ -411,11 +415,11 @@ impl Home {
         )
     }
 
-    /// Evicts the least recently used tasks, except `new`, until the total fits the memory limit.
-    fn enforce_memory_limit(&mut self, new: &TaskId) {
+    /// Evicts the least recently used tasks, except `kept`, until the total fits the memory limit.
+    fn enforce_memory_limit(&mut self, kept: &TaskId) {
         let mut bytes: usize = self.tasks.values().map(Swarm::bytes).sum();
         while bytes > BYTES_MAX {
-            let others = self.tasks.iter().filter(|(task, _)| *task != new);
+            let others = self.tasks.iter().filter(|(task, _)| *task != kept);
             let Some((oldest, freed_bytes)) = others
                 .min_by_key(|(_, swarm)| swarm.last_used())
                 .map(|(task, swarm)| (*task, swarm.bytes()))

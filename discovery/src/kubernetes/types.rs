@@ -1,5 +1,5 @@
-//! Minimal types for the API objects. Deserializing Kubernetes' own complete types would take a
-//! third of this crate's compile time.
+//! Minimal types for the objects of the Kubernetes API. Deserializing the complete types of
+//! `k8s_openapi` would take a third of this crate's compile time.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 /// An object that can be watched.
 pub(super) trait ApiObject: DeserializeOwned + Clone + Send + Sync + 'static {
-    /// Kubernetes' own type, which provides the resource path.
+    /// The complete type from `k8s_openapi`, which provides the resource path.
     type Kind: Resource<DynamicType = ()>;
 
     fn metadata(&self) -> &Metadata;

@@ -65,13 +65,15 @@ impl Probe {
             } => {
                 speedup.record(rates.iter().copied());
                 if now >= *ends_at && speedup.significant_factor().is_none() {
+                    // The result is a single observation, so the probe is repeated once it is old.
                     *self = Self::Due(now + times::STALE);
                 }
             }
         }
     }
 
-    /// Starts a probe while `open` runs exist, whose fastest has `rate`.
+    /// Starts a probe while `open` runs exist, whose fastest has `rate`. The `bytes` of the latest
+    /// delivery serve as the size of a piece.
     fn start(bytes: u64, rate: f64, open: usize, now: Instant) -> Self {
         let seconds = PROBE_PIECES * bytes as f64 / rate;
         let duration = Duration::try_from_secs_f64(seconds).unwrap_or(times::FORGET_AFTER);
@@ -90,8 +92,8 @@ mod tests {
 
     use super::*;
 
-    /// Opens as many runs as are allowed, but at least `readers`, at each of these milliseconds.
-    /// Returns the limits that follow. The link has the rate of this many `connections`.
+    /// Opens as many runs as are allowed, but at least `readers`, at each time in `millis`. Returns
+    /// the limit on runs after each. The link is as fast as `connections` connections together.
     fn limits<const N: usize>(readers: usize, connections: f64, millis: [u64; N]) -> [usize; N] {
         const CONNECTION_RATE: f64 = 1e7;
         let begin = Instant::now();

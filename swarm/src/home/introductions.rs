@@ -17,9 +17,9 @@ use rand::{Rng, RngExt as _};
 /// mostly slow neighbours and finish later than the rest.
 pub const DEGREE: usize = 20;
 
-/// Neighbours that a newcomer gets immediately. It gains the rest as later members are introduced
-/// to it. If it got all at once, only the most recent members would have free capacity. The graph
-/// would become a chain, and a piece would need many hops to cross it.
+/// Neighbours that a newcomer to a large swarm gets immediately. It gains the rest as later members
+/// are introduced to it. If it got all at once, only the most recent members would have free
+/// capacity. The graph would become a chain, and a piece would need many hops to cross it.
 pub const DEGREE_NEW: usize = DEGREE / 2;
 
 /// A member with this many neighbours is not introduced further. Otherwise the first member would
@@ -200,10 +200,10 @@ mod tests {
             let known = graph.neighbours_of(*node, &BTreeSet::new());
             // A member has fewer neighbours only if it already knows every member that can take
             // more.
-            let alone = graph.open[&0]
+            let knows_all = graph.open[&0]
                 .iter()
                 .all(|(_, other)| other == node || known.contains(other));
-            let min = if alone { DEGREE * 4 / 5 } else { DEGREE };
+            let min = if knows_all { DEGREE * 4 / 5 } else { DEGREE };
             assert!((min..=DEGREE_MAX).contains(&known.len()), "{}", known.len());
             assert!(
                 known

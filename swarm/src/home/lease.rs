@@ -53,7 +53,7 @@ pub struct Leases {
 #[derive(Debug)]
 struct ActiveLease {
     fetcher: NodeId,
-    /// The pieces of the run that no member has reported to this home yet.
+    /// The outstanding pieces of the run.
     open: Bitmap,
     granted_at: Instant,
     /// The number of pieces that the fetcher has reported.
@@ -134,7 +134,8 @@ impl Leases {
             .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.fetcher))
     }
 
-    /// Records whether the fetcher of a lease is waiting for a registry to respond.
+    /// Records the `registry` for whose response the fetcher of a lease is waiting. `None` means
+    /// that it is not waiting.
     pub fn set_awaited(&mut self, id: LeaseId, registry: Option<UpstreamKey>) {
         if let Some(lease) = self.active.get_mut(&id) {
             lease.awaits = registry;
@@ -143,7 +144,7 @@ impl Leases {
 
     /// Returns the fetcher of each lease that has waited [`times::GONE`] for a response from a
     /// registry other than `registry`. Such a lease must not hold up members whose own registry may
-    /// work.
+    /// work. If `registry` is `None`, which means unknown, no fetcher is returned.
     pub fn stuck_elsewhere(
         &self,
         registry: Option<UpstreamKey>,
@@ -228,10 +229,10 @@ impl Leases {
         Some((age / 4).max(times::REPEAT_DELAY_MIN))
     }
 
-    /// Whether the first fetcher should still fetch alone, provided no member holds a piece. Every
-    /// client waits for the first piece, and other runs would share the upstream's link with it.
-    /// The period starts with the task's first lease, so a member cannot block others by repeatedly
-    /// taking and releasing one.
+    /// Whether the first fetcher should still fetch alone. The caller must also check that no
+    /// member holds a piece. Every client waits for the first piece, and other runs would share the
+    /// upstream's link with it. The period starts with the task's first lease, so a member cannot
+    /// block others by repeatedly taking and releasing one.
     #[must_use]
     pub fn is_first_alone(&self, now: Instant) -> bool {
         let early = self
@@ -292,7 +293,8 @@ impl Leases {
         }
     }
 
-    /// Reduces a new lease to `pieces`.
+    /// Reduces the outstanding pieces of a new lease to `pieces`, for a fetcher that skips the gaps
+    /// between the ranges that it wants (`scatter`).
     pub fn narrow(&mut self, id: LeaseId, pieces: impl Iterator<Item = PieceIndex>) {
         if let Some(lease) = self.active.get_mut(&id) {
             lease.open = Bitmap::new(lease.open.pieces());
@@ -388,7 +390,8 @@ impl Leases {
         self.remove_finished();
     }
 
-    /// Releases the leases of `members` that have moved to another home and stopped renewing here.
+    /// Takes the `members` that another home lists, and releases those of their leases that have
+    /// not been renewed here for [`times::SILENCE`]. Such a fetcher has moved to the other home.
     pub fn release_moved(&mut self, members: &[NodeId], now: Instant) {
         let renews =
             |lease: &ActiveLease| now.saturating_duration_since(lease.renewed_at) < times::SILENCE;

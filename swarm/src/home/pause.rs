@@ -10,6 +10,8 @@
 //! member's first report, and begins anew at most once per [`times::LONGEST_WAIT`]. Reports from
 //! three members count in full, up to [`times::BACKOFF_MAX`]. If a pause ends too early, other
 //! members get the same response and add their reports.
+//!
+//! A registry that is still *preparing* its response to one member pauses the other members too.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,7 +21,7 @@ use darter_tracker::{NodeId, Pause, UpstreamKey};
 use crate::times;
 
 /// Limits on registries per task and on reports per registry. At a limit, new reports are ignored
-/// until old ones expire.
+/// until old ones expire. `REPORTS_MAX` also limits the entries of `preparing`, which never expire.
 const REGISTRIES_MAX: usize = 8;
 const REPORTS_MAX: usize = 64;
 
@@ -27,7 +29,7 @@ const REPORTS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct Pauses {
     registries: BTreeMap<UpstreamKey, BTreeMap<NodeId, PauseReport>>,
-    /// The members whose registry has not started to respond.
+    /// The members that have reported that their registry is preparing its response.
     preparing: BTreeMap<NodeId, PendingResponse>,
 }
 
@@ -37,6 +39,7 @@ struct PendingResponse {
     registry: UpstreamKey,
     /// When the member first reported that it waits for the response.
     since: Instant,
+    /// Until when other members wait. A time in the past means that they do not.
     until: Instant,
 }
 
@@ -131,7 +134,8 @@ impl Pauses {
         }
     }
 
-    /// Returns the remaining pause of `registry`, or of any registry if it is `None`.
+    /// Returns the remaining pause of `registry`, or the longest of any registry if it is `None`.
+    /// The wait for a registry that is preparing its response counts as a pause.
     #[must_use]
     pub fn remaining(&self, registry: Option<UpstreamKey>, now: Instant) -> Option<Pause> {
         let matching = self

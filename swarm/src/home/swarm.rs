@@ -22,8 +22,7 @@ use darter_tracker::{
     PieceSource, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse,
     ReportPieceRequest, ReportPieceResponse, TaskId, TrackerError,
 };
-use rand::Rng;
-use rand::RngExt as _;
+use rand::{Rng, RngExt as _};
 
 use self::blame::Complaint;
 use self::bridge::Bridge;
@@ -67,15 +66,15 @@ pub struct Swarm {
     /// Average time from a piece's fetch until a second member has the piece.
     spread_time: Duration,
     /// The number of pieces removed from holders' bitmaps because a peer could not get them.
-    withdrawn_pieces: u32,
+    delisted_pieces: u32,
     leases: Leases,
     introductions: Introductions,
     zones: Zones,
     /// Members with complaints against them. Only these few can be banned or distrusted (`blame`).
-    suspects: BTreeSet<NodeId>,
+    blamed: BTreeSet<NodeId>,
     pauses: Pauses,
     bridge: Bridge,
-    /// The members that this home has nominated to announce the task by gossip.
+    /// The members that this home has chosen to announce the task by gossip.
     advertisers: BTreeSet<NodeId>,
     /// The member that last got a *trial*, a run that compares upstream and peers, and when.
     trial_fetcher: Option<(NodeId, Instant)>,
@@ -92,7 +91,8 @@ struct MemberState {
     zone_bypassed_at: Option<Instant>,
     /// Whether the member has been told that another zone pulls the task.
     knows_of_other_zones: bool,
-    /// Whether the member last asked for only some of the pieces that it lacks.
+    /// Whether the member's last PullPiece asked for only some pieces (`Mark::Only`), or said that
+    /// the registry may allow it just one more request (`Mark::Last`).
     reads_in_part: bool,
     /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
@@ -117,7 +117,7 @@ impl MemberState {
         self.have.as_ref().is_some_and(Bitmap::is_full)
     }
 
-    /// Whether the member lacks pieces and has called this home lately.
+    /// Whether the member lacks pieces and has shown a sign of life lately.
     fn is_pulling(&self, now: Instant) -> bool {
         !self.is_complete() && self.last_seen.is_some_and(|at| now < at + times::GONE)
     }
@@ -135,11 +135,11 @@ impl Swarm {
             holder_counts: Vec::new(),
             fetched_at: Vec::new(),
             spread_time: Duration::ZERO,
-            withdrawn_pieces: 0,
+            delisted_pieces: 0,
             leases: Leases::new(tuning),
             introductions: Introductions::default(),
             zones: Zones::default(),
-            suspects: BTreeSet::new(),
+            blamed: BTreeSet::new(),
             pauses: Pauses::default(),
             bridge: Bridge::default(),
             advertisers: BTreeSet::new(),
@@ -162,7 +162,7 @@ impl Swarm {
 
     /// The members whose silence matters: recent fetchers, and the subjects of fresh complaints.
     pub(super) fn watched(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
-        let blamed = move |node: &NodeId| {
+        let has_complaint = move |node: &NodeId| {
             let member = self.members.get(node);
             member.is_some_and(|member| {
                 member
@@ -173,7 +173,7 @@ impl Swarm {
         };
         self.leases
             .watched()
-            .chain(self.suspects.iter().copied().filter(blamed))
+            .chain(self.blamed.iter().copied().filter(has_complaint))
     }
 
     /// Records a sign of life from `node`.
@@ -204,7 +204,7 @@ impl Swarm {
         pieces * PIECE_BYTES + member_bytes + self.zones.bytes(pieces)
     }
 
-    /// When a member last mentioned the task.
+    /// When a member last called this home about the task, or the home learned of a holder.
     #[must_use]
     pub fn last_used(&self) -> Instant {
         self.last_used
@@ -224,8 +224,8 @@ impl Swarm {
         if !self.members.contains_key(&from) && self.members.len() >= MEMBERS_MAX {
             return Err(TrackerError::Overloaded);
         }
-        // The first member comes from another home, so other leases may exist that this home does
-        // not know.
+        // The first member comes from another home, so others may hold pieces that this home does
+        // not know of. `Some(now)` defers no lease, and only turns `is_first_alone` off.
         if request.moved && !self.members.values().any(|member| member.registered) {
             self.deferred_until.get_or_insert(now);
         }
@@ -237,7 +237,7 @@ impl Swarm {
         let zone = zones.get(&from).copied().unwrap_or_default();
         self.update_zone(from, zone, rng);
         self.introductions.insert(from, zone, sort_key);
-        self.suspects.remove(&from);
+        self.blamed.remove(&from);
         let member = self.place(from, zone);
         member.registered = true;
         member.knows_of_other_zones = false;
@@ -251,7 +251,7 @@ impl Swarm {
             task: self.task,
             geometry: self.geometry,
             neighbours: self.introduce(from, now, rng),
-            advertise: self.nominate(from),
+            advertise: self.choose_advertiser(from),
             leases: self.adopt(from, &request.runs, next_lease, now),
         })
     }
@@ -266,6 +266,7 @@ impl Swarm {
         now: Instant,
     ) -> Vec<Lease> {
         let total = self.holder_counts.len() as u32;
+        // This flag in the list says that the registry serves the blob only in a single response.
         if Mark::Whole.is_on(runs) {
             return self
                 .lease_whole(node, runs, next_lease, now)
@@ -295,7 +296,7 @@ impl Swarm {
         leases
     }
 
-    /// Returns the piece layout, or an error if `member` has not registered.
+    /// Returns the piece layout, or an error if it is unknown or `member` is not in the task.
     fn geometry_for(&self, member: NodeId) -> Result<Geometry, TrackerError> {
         match self.geometry {
             Some(geometry) if self.members.contains_key(&member) => Ok(geometry),
@@ -328,11 +329,12 @@ impl Swarm {
             member.reads_in_part =
                 Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
         }
+        // This is `None` if all members of the task share a zone.
         let zoned = self.zone_request(from, request, &distrusted, now);
         if let Some(zoned) = &zoned
-            && let Some(mark) = self.announce_other_zones(zoned)
+            && let Some(notice) = self.announce_other_zones(zoned)
         {
-            return Ok(PullPieceResponse::Pieces(mark));
+            return Ok(PullPieceResponse::Pieces(notice));
         }
         if let Some(zoned) = &zoned
             && let Some(source) = self.bypass_slow_zone(zoned, rng)
@@ -370,6 +372,7 @@ impl Swarm {
             let lease =
                 self.leases
                     .grant(LeaseId(*next_lease), from, pieces, geometry.pieces(), now);
+            // A member that fetches many short ranges with one request skips the gaps between them.
             if let Some(runs) = scatter::runs(&request.lacking) {
                 self.leases.narrow(lease.id, scatter::leased(pieces, runs));
             }
@@ -459,7 +462,7 @@ impl Swarm {
         };
         Ok(ReportPieceResponse {
             lease,
-            advertise: self.nominate(from),
+            advertise: self.choose_advertiser(from),
         })
     }
 
@@ -566,9 +569,9 @@ impl Swarm {
             self.zones.remove(node, member.zone);
         }
         self.introductions.remove(node);
-        self.suspects.remove(&node);
-        for suspect in self.suspects.clone() {
-            if let Some(member) = self.members.get_mut(&suspect) {
+        self.blamed.remove(&node);
+        for accused in self.blamed.clone() {
+            if let Some(member) = self.members.get_mut(&accused) {
                 member.blamed_by.remove(&node);
             }
         }
@@ -614,11 +617,8 @@ impl Swarm {
             return;
         };
         let mut added = have.clone();
-        if let Some(known) = self
-            .members
-            .get(&node)
-            .and_then(|member| member.have.as_ref())
-        {
+        let member = self.members.get(&node);
+        if let Some(known) = member.and_then(|member| member.have.as_ref()) {
             added.remove_all(known);
         }
         for piece in added.iter() {
@@ -670,17 +670,14 @@ impl Swarm {
         match self.holder_counts[piece.0 as usize] as usize {
             0 => 0,
             holders => {
-                holders
-                    - distrusted
-                        .iter()
-                        .filter(|node| self.holds(**node, piece))
-                        .count()
+                let unusable = distrusted.iter().filter(|node| self.holds(**node, piece));
+                holders - unusable.count()
             }
         }
     }
 
-    /// Picks one holder for each run that `from` lacks, at random to spread the load. In a task
-    /// with several zones, only the holders in the zone of `from` count.
+    /// Picks one holder for each range of pieces that `from` lacks, at random to spread the load.
+    /// In a task with several zones, only the holders in the zone of `from` count.
     fn sources(
         &self,
         from: NodeId,
@@ -768,8 +765,9 @@ impl Swarm {
     }
 
     /// The time after which a piece counts as withheld, if a reader waits for it and only its
-    /// fetcher holds it. `PIECES_BEFORE` is halved, because such a piece spreads sooner than
-    /// others: the fetcher names it in every turn (offer to upload) that it gives a peer.
+    /// fetcher holds it. A sender may serve `PIECES_BEFORE` other pieces first. That number is
+    /// halved, because such a piece spreads sooner than others: the fetcher names it in every turn
+    /// (offer to upload) that it gives a peer.
     pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withheld
@@ -791,7 +789,7 @@ impl Swarm {
     }
 
     /// Returns whether `node` announces the task by gossip. The first [`ADVERTISERS`] members do.
-    fn nominate(&mut self, node: NodeId) -> bool {
+    fn choose_advertiser(&mut self, node: NodeId) -> bool {
         if self.advertisers.len() < ADVERTISERS {
             self.advertisers.insert(node);
         }

@@ -1,10 +1,10 @@
 //! Complaints about members that failed a peer or lacked a piece they were listed for.
 //!
 //! After a single complaint, the home only stops naming the accused member to the complainant, or
-//! stops listing it for a few pieces. The home acts for all members once two have complained. The
-//! accused member is then *banned*: the home names it to nobody as a holder or a neighbour. A
-//! member's *distrusted* set consists of the banned members, those that it has complained about,
-//! and itself.
+//! *delists* a few pieces, which removes them from the accused member's bitmap. Once two members
+//! have complained, or the only one that still downloads, the accused member is *banned*: the home
+//! names it to nobody as a holder or a neighbour. A member's *distrusted* set consists of the
+//! banned members, those that it has complained about, and itself.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use crate::home::introductions::DEGREE_MAX;
 use crate::times;
 
 /// A member with this many distinct complainants is banned for [`times::FORGET_AFTER`]. One
-/// complaint is not enough.
+/// complainant is enough only if at most one member still lacks pieces.
 const BLAME_QUORUM: usize = 2;
 
 /// Limit on complaints kept per member, enough for all its neighbours. The latest are kept.
@@ -26,7 +26,7 @@ const COMPLAINTS_MAX: usize = DEGREE_MAX;
 /// The piece can then be fetched from the upstream again. To bound the cost of false reports, this
 /// is done for only one in this many of a blob's pieces, plus one. Further reports count as
 /// complaints against the holder.
-const WITHDRAWN_DIVISOR: u32 = 16;
+const DELISTED_DIVISOR: u32 = 16;
 
 /// One member's complaint about another.
 #[derive(Clone, Copy, Debug)]
@@ -64,10 +64,10 @@ impl Swarm {
             pieces = ?request.pieces,
             "a member reported a peer failure"
         );
-        // One corrupt piece is no reason to avoid the holder of all the others. The holder tells
-        // the home when it has the piece again.
+        // A holder that has lost a piece, for example a corrupt one, can still serve all the
+        // others. It tells the home when it has the piece again.
         let lacks_pieces = request.kind == ErrorKind::NotFound && !request.pieces.is_empty();
-        if lacks_pieces && self.withdraw(request.peer, &request.pieces) {
+        if lacks_pieces && self.delist(request.peer, &request.pieces) {
             return Ok(());
         }
         if request.peer != from {
@@ -109,7 +109,7 @@ impl Swarm {
             member
                 .blamed_by
                 .insert(complainant, Complaint { at: now, silent });
-            self.suspects.insert(accused);
+            self.blamed.insert(accused);
             // A banned member is named to nobody, so the pieces that it fetches under its leases
             // would never spread.
             if self.banned(now).contains(&accused) {
@@ -119,7 +119,7 @@ impl Swarm {
     }
 
     /// Removes pieces from a member's bitmap. Returns false once too many have been removed.
-    fn withdraw(&mut self, node: NodeId, pieces: &[PieceRange]) -> bool {
+    fn delist(&mut self, node: NodeId, pieces: &[PieceRange]) -> bool {
         let Some(member) = self.members.get_mut(&node) else {
             return true;
         };
@@ -131,13 +131,13 @@ impl Swarm {
             .iter()
             .flat_map(|run| run.iter().take_while(|piece| piece.0 < total));
         for piece in pieces.take(total as usize) {
-            if self.withdrawn_pieces > total / WITHDRAWN_DIVISOR {
+            if self.delisted_pieces > total / DELISTED_DIVISOR {
                 return false;
             }
             if have.remove(piece) {
                 self.holder_counts[piece.0 as usize] -= 1;
                 self.zones.remove_holder(member.zone, piece);
-                self.withdrawn_pieces += 1;
+                self.delisted_pieces += 1;
             }
         }
         true
@@ -154,7 +154,7 @@ impl Swarm {
                 .and_then(|member| member.blamed_by.get(&requester));
             complaint.is_some_and(|complaint| complaint.is_fresh(now))
         };
-        let failing = self.suspects.iter().filter(failed_requester).copied();
+        let failing = self.blamed.iter().filter(failed_requester).copied();
         self.banned(now)
             .into_iter()
             .chain(failing)
@@ -162,9 +162,9 @@ impl Swarm {
             .collect()
     }
 
-    /// Returns the members that are named to nobody, because they failed several others.
+    /// Returns the members that are named to nobody, because they failed others (`BLAME_QUORUM`).
     pub(in crate::home) fn banned(&self, now: Instant) -> BTreeSet<NodeId> {
-        if self.suspects.is_empty() {
+        if self.blamed.is_empty() {
             return BTreeSet::new();
         }
         // If only one member is left to complain, its complaint is enough.
@@ -186,7 +186,7 @@ impl Swarm {
                 |complaint: &&Complaint| complaint.is_fresh(now) && !(complaint.silent && alive);
             member.blamed_by.values().filter(counts).count() >= downloaders.max(1)
         };
-        self.suspects.iter().filter(failed_many).copied().collect()
+        self.blamed.iter().filter(failed_many).copied().collect()
     }
 }
 

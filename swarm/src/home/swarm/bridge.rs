@@ -2,14 +2,14 @@
 //!
 //! Members may disagree about the membership, for example after a join or when a partition heals.
 //! They then use different homes, and each home would have the whole blob fetched. To prevent this,
-//! an active home sends updates to the members that rank next as homes of the task (`rendezvous`).
+//! an active home sends updates to the other members that rank highest for the task (`rendezvous`).
 //! A member that does not know this home uses one of those instead. Two such *rival* homes exchange
 //! their held and leased pieces, which are their *claims*, and some member ids. Neither leases a
 //! piece that the other claims.
 //!
 //! Another home's claim can only delay a lease. Claims on a piece count only for [`times::STALE`]
-//! after the first one. This home introduces its own members to those that a rival lists, in
-//! addition to their usual neighbours.
+//! after the first one. This home introduces its own members to the *foreign* members, which are
+//! those that a rival lists, in addition to their usual neighbours.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -42,7 +42,7 @@ const RIVAL_MEMBERS_MAX: usize = 1024;
 /// The state of other homes.
 #[derive(Debug, Default)]
 pub(super) struct Bridge {
-    /// The next members in rank, to which this home sends its updates.
+    /// The highest-ranked members other than this one, to which this home sends its updates.
     ranked: BTreeMap<NodeId, UpdatesSent>,
     /// When `ranked` was computed.
     ranked_at: Option<Instant>,
@@ -84,7 +84,7 @@ impl RivalHome {
 }
 
 impl Bridge {
-    /// Whether another home is responsible for `piece`.
+    /// Whether an active rival has a claim on `piece` that still counts.
     pub(super) fn claims(&self, piece: PieceIndex, now: Instant) -> bool {
         let since = self.claimed_at.get(piece.0 as usize).copied().flatten();
         since.is_some_and(|since| now.saturating_duration_since(since) < times::STALE)
@@ -101,20 +101,20 @@ impl Bridge {
         node: NodeId,
         eligible: impl Fn(&NodeId) -> bool,
     ) -> Vec<NodeId> {
-        let mut foreign_members = Vec::new();
+        let mut introduced = Vec::new();
         for rival in self.rivals.values() {
             let ring = rival
                 .members
                 .range(node..)
                 .chain(rival.members.range(..node));
-            foreign_members.extend(
+            introduced.extend(
                 ring.filter(|other| eligible(other))
                     .take(FOREIGN_PER_HOME)
                     .copied(),
             );
         }
-        foreign_members.truncate(FOREIGN_MAX);
-        foreign_members
+        introduced.truncate(FOREIGN_MAX);
+        introduced
     }
 
     /// Removes a member.
@@ -173,7 +173,7 @@ impl Swarm {
         if !self.is_active(now) {
             return Vec::new();
         }
-        // Ranking hashes every member, so the result is reused for a while.
+        // Ranking hashes every member, so the result is reused for `times::BACKOFF`.
         if self
             .bridge
             .ranked_at
@@ -246,8 +246,9 @@ impl Swarm {
         })
     }
 
-    /// Applies another home's update, from a request or a response. Returns whether this member is
-    /// an active home that accepted it.
+    /// Applies another home's update, from a request or a response. Returns whether it was
+    /// accepted, which needs the same piece layout, a member that pulls through this home, and room
+    /// for the sender among the rivals.
     pub(in crate::home) fn apply_update(
         &mut self,
         from: NodeId,
@@ -306,7 +307,8 @@ impl Swarm {
         true
     }
 
-    /// Cedes to another home the pieces that its members hold or are fetching. `claims` includes
+    /// Records the `claims` of another home, so that this home grants no new lease for them. If the
+    /// other home ranks higher, they are also removed from the existing leases. `claims` includes
     /// `held`. `direct` is false if a third home has relayed the claims.
     fn cede_to(
         &mut self,
