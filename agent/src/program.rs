@@ -16,12 +16,14 @@ use crate::cli::{self, Args, CliCommand};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Runs the program. `commit` is passed in so that only `main.rs` is recompiled for each commit.
+/// Runs the program. `commit` is the Git commit of this build. It is passed in so that only
+/// `main.rs` is recompiled for each commit.
 #[must_use]
 pub fn main(commit: Option<&'static str>) -> ExitCode {
     version::set_commit(commit);
     disable_core_dumps();
-    // The program also acts as `install` and as `dfget`, when it is called by those names.
+    // The program also acts as two others, when it is called by their names: the Unix command
+    // `install`, which the container image lacks, and `dfget`, the client of Dragonfly v1.
     if install::is_invoked(std::env::args_os().next().as_ref()) {
         return exit_code(install::run(&InstallArgs::parse()));
     }
@@ -97,17 +99,20 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
 /// Runs the agent. An invalid configuration exits with 2, unless systemd has passed listeners. The
 /// agent then runs anyway, and only forwards requests; see `app::pass_through`.
 fn agent(args: &cli::AgentArgs) -> ExitCode {
-    // This must happen before any thread starts.
+    // This takes the listeners that systemd has passed (socket activation). It removes environment
+    // variables, so it must happen before any thread starts.
     let activated = match activation::take() {
         Ok(activated) => activated,
         Err(error) => return cli::fail_with_usage(&journal::format_fatal(&error.to_string())),
     };
     let outcome = block_on(Box::pin(launch::run(args, activated)));
     if let Err(error) = &outcome {
+        // Kubernetes shows this termination message in the pod's status.
         termination::write_error(error);
     }
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
+        // The configuration is invalid, or logging cannot be set up. Both exit with 2.
         Err(error) if error.is::<Problems>() || error.is::<LogError>() => {
             cli::fail_with_usage(&journal::format_fatal(&error.to_string()))
         }
@@ -125,6 +130,7 @@ fn run_demo(args: &cli::DemoArgs) -> ExitCode {
     };
     match block_on(async { Ok(demo::run(options).await?) }) {
         Ok(true) => ExitCode::SUCCESS,
+        // The demo has run, but one of its checks has failed.
         Ok(false) => ExitCode::from(cli::EXIT_FAILED),
         Err(error) => cli::fail(&format!("{error:#}")),
     }
@@ -148,7 +154,7 @@ const WORKERS_MIN: usize = 2;
 /// threads.
 const WORKERS_MAX: usize = 32;
 
-/// Runs a future on a new runtime.
+/// Runs a future on a new Tokio runtime.
 fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let workers = (cores / CORES_PER_WORKER).clamp(WORKERS_MIN.min(cores), WORKERS_MAX);

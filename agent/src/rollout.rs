@@ -16,7 +16,8 @@ use darter_discovery::kubernetes::{self, ApiError, Pod, PodState};
 /// The labels of the agents' pods, in the chart and in the kustomizations.
 const AGENT_LABELS: &str = "app.kubernetes.io/name=darter,app.kubernetes.io/component=agent";
 
-/// A working kubelet reports on a new pod within seconds.
+/// How long a pod may lack a status from its kubelet before its node counts as lost. A working
+/// kubelet reports on a new pod within seconds.
 const KUBELET_REPORT_MAX: Duration = Duration::from_secs(60);
 
 /// Lists the agents' pods on all nodes.
@@ -52,6 +53,8 @@ fn age(at: Option<SystemTime>, now: SystemTime) -> Duration {
     age.unwrap_or_default()
 }
 
+/// Returns a pod of one `revision` of the DaemonSet. It was created long ago, so in the state
+/// `Assigned` it is on a lost node.
 #[cfg(test)]
 fn test_pod(node: &str, revision: &str, state: PodState) -> Pod {
     Pod {

@@ -10,8 +10,8 @@ use std::time::Duration;
 /// agent.
 pub const DELAY_MIN: Duration = Duration::from_millis(250);
 
-/// The maximum delay. It matches the refresh interval of a healthy source, so a dead source causes
-/// about as many requests as a healthy one.
+/// The maximum delay. It matches the refresh interval of a list's host names and of a list on a web
+/// server, so such a source causes about as many requests when it is dead as when it is healthy.
 pub const DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// Delays that double from [`DELAY_MIN`] up to a limit of at most [`DELAY_MAX`]. Jitter scales each

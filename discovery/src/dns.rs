@@ -2,7 +2,7 @@
 //! else A and AAAA records with the gossip port.
 //!
 //! A *bootstrap address*, or *seed* in this crate, is one that an agent contacts to join the
-//! cluster.
+//! cluster. A *source* is one configured way to find such addresses.
 //!
 //! [`DnsQuery`] describes the lookup, `run` schedules it, and `lookup` performs it. A name is
 //! resolved again when its records expire. The last successful result is kept while the resolver is
@@ -29,8 +29,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(16);
 /// packet and agents that start together with the cluster's DNS depend on quick retries.
 const DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// How long an empty result is cached. Negative TTLs can be hours, but a new service's name appears
-/// within seconds.
+/// The longest time for which an empty result is cached. Negative TTLs can be hours, but a new
+/// service's name appears within seconds.
 const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(5);
 
 /// A name to resolve and the resolvers to use.
@@ -50,8 +50,8 @@ pub struct DnsQuery {
 pub type Query = DnsQuery;
 
 impl DnsQuery {
-    /// The names to query for SRV records, best first. The port-specific name comes first, because
-    /// a service with several named ports lists all of them under its plain name.
+    /// The names to query for SRV records, best first. The name with `_gossip._udp.` comes first,
+    /// because a service with several named ports lists all of them under its plain name.
     fn srv_names(&self) -> Vec<String> {
         let plain = self.name.trim_end_matches('.');
         if plain.starts_with('_') {
@@ -60,7 +60,8 @@ impl DnsQuery {
         vec![format!("_gossip._udp.{plain}."), format!("{plain}.")]
     }
 
-    /// Describes the name and the resolver, since only a cluster's own resolver knows its names.
+    /// Describes the query for the operator. The text names the resolver, since only a cluster's
+    /// own resolver knows the cluster's names.
     pub(crate) fn describe(&self) -> String {
         let (servers, owner) = match self.servers.as_slice() {
             [] => (lookup::system_servers(), "this host's resolver"),
@@ -131,7 +132,8 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
     }
 }
 
-/// Returns the delay after a round. An incomplete round is retried with backoff if that is sooner.
+/// Returns the delay after a round. A round with an unanswered query is retried with backoff,
+/// unless its records expire sooner.
 fn round_delay(round: &LookupRound, backoff: &mut Backoff, jitter: f64) -> Duration {
     let ttl = if round.seeds.is_empty() {
         round.ttl.min(NEGATIVE_TTL_MAX)

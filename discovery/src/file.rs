@@ -105,7 +105,8 @@ pub(crate) async fn run(path: PathBuf, mut list: SeedList) {
     }
 }
 
-/// Parses a changed list and logs its errors. Returns its addresses sorted and without duplicates.
+/// Parses a changed list and logs its errors. `from` is the list's path or URL, for the log.
+/// Returns its addresses sorted and without duplicates.
 pub(crate) fn parse_and_log(from: &dyn fmt::Display, text: &str) -> Vec<SeedAddress> {
     let SeedFile {
         addresses,
@@ -161,7 +162,8 @@ async fn read(path: &Path) -> io::Result<String> {
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark as PowerShell writes it, and normalises line
 /// endings. Characters from a legacy code page are harmless in comments and otherwise invalidate
-/// only their own line.
+/// only their own line. Returns `None` for invalid UTF-16, and for other bytes that include a NUL,
+/// which are taken for a binary file.
 pub(crate) fn decode(bytes: &[u8]) -> Option<String> {
     let utf16 = |unit: fn([u8; 2]) -> u16| {
         let (units, []) = bytes.as_chunks::<2>() else {
@@ -206,7 +208,7 @@ mod tests {
         let text = "\u{feff}10.77.0.1:8002,\r\n\t seed.example.org:8002 ,\u{a0}\r\n";
         let utf16 =
             |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
-        let old = [
+        let legacy_encoding = [
             b"# B\xfcro\r".to_vec(),
             text.trim_start_matches('\u{feff}')
                 .replace("\r\n", "\r")
@@ -217,7 +219,7 @@ mod tests {
             text.as_bytes().to_vec(),
             utf16(u16::to_le_bytes),
             utf16(u16::to_be_bytes),
-            old,
+            legacy_encoding,
         ] {
             let parsed = parse(&decode(&saved).unwrap());
             assert_eq!((parsed.addresses, parsed.invalid), (expected.clone(), 0));

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 /// Limit on the bootstrap addresses per source. Joining takes only a handful, and a name with ten
-/// thousand addresses must not make every agent contact them all. At the limit, the lowest
-/// addresses are kept, so all agents choose the same ones.
+/// thousand addresses must not make every agent contact them all. Of a longer update, the index
+/// keeps the lowest addresses, so all agents choose the same ones.
 pub const SEEDS_PER_SOURCE_MAX: usize = 256;
 
 /// Identifies a source by its position in the configuration.
@@ -52,7 +52,7 @@ impl SeedIndex {
         let usable: BTreeSet<_> = seeds
             .into_iter()
             .map(canonical)
-            .filter(|seed| is_reachable(seed) && self.is_foreign(seed))
+            .filter(|seed| is_dialable(seed) && self.is_another_agent(seed))
             .collect();
         if usable.len() > SEEDS_PER_SOURCE_MAX {
             tracing::debug!(
@@ -91,7 +91,7 @@ impl SeedIndex {
     }
 
     /// Whether the address appears to belong to another agent.
-    fn is_foreign(&self, seed: &SocketAddr) -> bool {
+    fn is_another_agent(&self, seed: &SocketAddr) -> bool {
         !self.own.contains(seed) && (self.loopback || !seed.ip().is_loopback())
     }
 }
@@ -103,7 +103,7 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 }
 
 /// Whether the address can belong to a peer. Dialling 0.0.0.0 would reach this host.
-fn is_reachable(address: &SocketAddr) -> bool {
+fn is_dialable(address: &SocketAddr) -> bool {
     let broadcast = matches!(address.ip(), IpAddr::V4(ip) if ip.is_broadcast());
     address.port() != 0
         && !address.ip().is_unspecified()

@@ -5,9 +5,9 @@
 //! cluster.
 //!
 //! - `api` sends requests and classifies their failures, and `types` describes the responses.
-//! - `follow` runs the list-and-watch loop, and `objects` holds its addresses.
+//! - `follow` runs the list-and-watch loop, and `objects` holds the addresses that it has found.
 //! - `node` reads the labels of the agent's own node, and removes its startup taint.
-//! - `rollout` waits for a DaemonSet that must reach every node.
+//! - `rollout` waits for a DaemonSet whose pods do a job once on each node, and then deletes it.
 //! - `namespace` reads objects in the namespace of the agent's own pod, and `pod` interprets a
 //!   pod's status.
 //!
@@ -175,7 +175,8 @@ impl SeedObject for KubernetesNode {
 /// An API client for one kind of object.
 struct ApiServer<K> {
     query: KubernetesQuery,
-    /// Dropped after a failure, since the credentials may have changed.
+    /// Created for the first request. It is dropped after a failure that may lie in the connection
+    /// or the credentials, so that the next request reads the credentials again.
     client: Option<Client>,
     kind: std::marker::PhantomData<fn() -> K>,
 }
@@ -189,7 +190,8 @@ impl<K: SeedObject> ApiServer<K> {
         }
     }
 
-    /// Fetches one page of the list.
+    /// Fetches one page of the list. `token` is the previous page's `continue` token, or `None` for
+    /// the first page.
     async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, RequestError> {
         let (client, request, label_selector) = self.request().await?;
         // The request names no resource version, so that it gets the latest state. A response from
@@ -203,7 +205,7 @@ impl<K: SeedObject> ApiServer<K> {
         body(send(&client, request.list(&list)).await?, PAGE_BYTES_MAX).await
     }
 
-    /// Starts a watch from `version`.
+    /// Starts a watch from the resource version `version`. The server ends it after `duration`.
     async fn watch(&mut self, version: &str, duration: Duration) -> Result<Body, RequestError> {
         let (client, request, label_selector) = self.request().await?;
         let seconds = u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);

@@ -9,7 +9,8 @@ use darter_exchange::pull::PullError;
 use darter_tools::revision::{RateLimited, RevisionError, WrongFile};
 use http::{StatusCode, Uri};
 
-/// The reason that a fetch failed. The request can be retried.
+/// The reason that a fetch failed. The fetch may be started again. Each `path` names the content,
+/// usually by its URL without secrets.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     /// The response has an error status.
@@ -17,6 +18,7 @@ pub(crate) enum FetchError {
     Status {
         path: String,
         status: StatusCode,
+        /// The start of the upstream's error text. It is unrelated to the excerpt of a blob.
         excerpt: String,
         /// The time until a rate limit ends.
         reset: Option<Duration>,
@@ -24,10 +26,11 @@ pub(crate) enum FetchError {
     /// The response ended early.
     #[error("{path} broke off")]
     Broken { path: String },
-    /// The response exceeds a limit.
+    /// A response that is read into memory, such as a manifest, exceeds its size limit.
     #[error("{path} is longer than the limit of {}", ByteSize(*bytes_max))]
     TooLong { path: String, bytes_max: u64 },
-    /// The response is successful, but is not the listed file.
+    /// The response is no error, but is not the requested file either. It may be a gateway's
+    /// sign-in page.
     #[error("{path} returned {status}, but not the file")]
     OtherContent { path: String, status: StatusCode },
     /// The target of a redirect has failed, or is not followed.
@@ -48,13 +51,13 @@ pub(crate) enum FetchError {
     /// The cache cannot store a small file or a listing.
     #[error(transparent)]
     Cache(#[from] PullError),
-    /// The content bypasses the swarm, so other members cannot fetch it.
+    /// Other nodes are to be preheated, but the content has no task that they could fetch.
     #[error(
         "{path} is too short for the swarm, or its source reports no length or does not allow \
          sharing: only this node fetched it"
     )]
     Unshared { path: String },
-    /// The content bypasses the swarm, so it is not cached.
+    /// The proxy has forwarded the request to the upstream as a bypass, so nothing is cached.
     #[error("{path} is not cached: {reason}")]
     Missed { path: String, reason: String },
     /// The cache has evicted some of the content to make room for the rest.
@@ -68,6 +71,7 @@ pub(crate) enum FetchError {
     Nodes {
         done: usize,
         wanted: usize,
+        /// A text that names the nodes without the content, with advice.
         missing: String,
     },
     /// The image is cached here, but could not be pinned on the requested number of nodes.

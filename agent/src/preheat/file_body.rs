@@ -26,8 +26,9 @@ const HTML_EXTENSIONS: [&str; 3] = ["htm", "html", "xhtml"];
 
 /// A successful response for a file, whose bytes have not been read.
 pub(crate) struct FileBody {
-    /// The file's length, if the response has one.
+    /// The file's length, if the response has status 200 and a known length.
     pub(crate) length: Option<u64>,
+    /// Whether the swarm serves the body, and otherwise why it does not.
     pub(crate) served_from: ServedFrom,
     /// Whether the response has an entity tag or a date that identifies its version.
     pub(crate) has_validator: bool,

@@ -22,7 +22,8 @@ const MANIFESTS_MAX: usize = 256;
 pub enum PlatformFilter {
     /// All of them.
     All,
-    /// The images for an OS, an architecture and an optional variant.
+    /// The images for one platform. The strings are its OS, its architecture and an optional
+    /// variant, in this order.
     One(Vec<String>),
 }
 
@@ -38,12 +39,16 @@ impl PlatformFilter {
             (Self::All, _) => true,
             // An entry without a platform matches any.
             (Self::One(_), None) => true,
-            (Self::One(wanted), Some(own)) => {
-                let own = [Some(&own.os), Some(&own.architecture), own.variant.as_ref()];
+            (Self::One(wanted), Some(listed)) => {
+                let listed = [
+                    Some(&listed.os),
+                    Some(&listed.architecture),
+                    listed.variant.as_ref(),
+                ];
                 wanted
                     .iter()
-                    .zip(own)
-                    .all(|(wanted, own)| Some(wanted) == own)
+                    .zip(listed)
+                    .all(|(wanted, listed)| Some(wanted) == listed)
             }
         }
     }
@@ -71,7 +76,8 @@ impl FromStr for PlatformFilter {
     }
 }
 
-/// Fetches an image through the proxy and returns its blobs. `visit` gets each manifest.
+/// Fetches an image through the proxy, and returns the task and length of each blob that the swarm
+/// shares. `visit` gets each manifest.
 pub(super) async fn fetch(
     client: &PreheatClient,
     url: &Uri,
@@ -148,6 +154,7 @@ fn preference(entry: &ManifestEntry) -> u8 {
         return 2;
     };
     let is_baseline = matches!(platform.variant.as_deref(), None | Some("" | "v1" | "v8"));
+    // An `amd64` CPU can run `386` too, so that architecture ranks with the other variants.
     u8::from(!is_baseline || platform.architecture == "386")
 }
 

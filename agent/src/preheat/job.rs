@@ -133,7 +133,7 @@ impl PreheatRequest {
 pub struct PreheatContext {
     /// Authorizes and routes the preheats' requests.
     pub proxy: Arc<Proxy>,
-    /// The model hub.
+    /// The URL of the model hub; `None` if `endpoints.hf` is null.
     pub hub: Option<Uri>,
     /// Sends commands to other members; `None` without peers.
     pub commander: Option<Commander>,
@@ -143,7 +143,8 @@ pub struct PreheatContext {
     pub names: Option<Arc<MemberNames>>,
     /// Finds the agents that replace restarted members; `None` without peers.
     pub reports: Option<Arc<MemberReports>>,
-    /// Is cancelled once this agent has joined the cluster. Preheats wait for that.
+    /// A signal that preheats wait for. Its cancellation stops nothing, and means that this agent
+    /// is ready: it has joined the cluster, or has found no member to join.
     pub ready: CancellationToken,
     /// Keeps and unpacks images.
     pub images: Arc<Images>,
@@ -165,6 +166,7 @@ impl PreheatContext {
                 cached += length;
             }
         }
+        // Content beyond the cache's size limit counts as evicted, even while it is still there.
         let cached = cached.min(self.store.max_bytes());
         if cached < all {
             return Err(FetchError::Evicted { cached, all });
@@ -204,6 +206,7 @@ impl PreheatSource {
 /// locks.
 #[derive(Default)]
 pub(crate) struct PreheatQueues {
+    /// Held while other members are told to fetch the content.
     fetch: Mutex<()>,
     unpack: unpack::NodeQueues,
 }
@@ -322,7 +325,7 @@ impl PreheatJob {
     }
 
     /// Returns the digest that the image's tag has now, if its registry reports it. The job then
-    /// fetches that digest, even if the tag moves.
+    /// fetches that digest, even if the tag moves. Content that is no image has no such digest.
     pub(crate) async fn resolve_image(&mut self) -> Result<Option<Digest>, FetchError> {
         let PreheatSource::Image(url, _) = &mut self.source else {
             return Ok(None);
@@ -344,9 +347,10 @@ impl PreheatJob {
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
         progress.nodes.store(1, Ordering::Relaxed);
-        // Before the agent has joined the cluster, it would fetch from the upstream what its peers
-        // have.
+        // This waits until the agent is ready. Before it has joined the cluster, it would fetch
+        // from the upstream what its peers have.
         context.ready.cancelled().await;
+        // The downloads are meant for the cache, so they must wait even for a slow disk.
         self.client.keeps_copy = true;
         let reports = context.reports.as_deref();
         let mut manifests = Vec::new();
@@ -428,10 +432,12 @@ impl PreheatJob {
         };
         let images = &context.images;
         let reports = context.reports.as_deref();
+        // A member that is restarting would otherwise be left out of the selection.
         if let Some(reports) = reports {
             reports.wait_for_successors().await;
         }
         let mut members = commander.select_peers(nodes, first).await;
+        // This node counts too, here and in the error below.
         let wanted = members.len() + 1;
         progress.nodes.store(wanted as u64, Ordering::Relaxed);
         let done = || _ = progress.nodes_done.fetch_add(1, Ordering::Relaxed);
@@ -461,34 +467,34 @@ impl PreheatJob {
 
 /// Describes the members that failed, with advice.
 fn describe_failures(report: &CommandReport) -> String {
-    let others: Vec<_> = report
+    let retryable: Vec<_> = report
         .failed
         .iter()
         .filter(|member| !report.unsupported.contains(member))
         .collect();
-    let others = (!others.is_empty()).then(|| {
+    let retryable = (!retryable.is_empty()).then(|| {
         format!(
             "not on {}: ask again to retry those nodes",
-            abbreviated_list(others)
+            abbreviated_list(retryable)
         )
     });
-    let earlier = (!report.unsupported.is_empty()).then(|| {
+    let outdated = (!report.unsupported.is_empty()).then(|| {
         let members = abbreviated_list(&report.unsupported);
         format!(
             "not on {members}: an earlier release runs there, which does not support this \
              preheat and fetches it on the first pull"
         )
     });
-    others
+    retryable
         .into_iter()
-        .chain(earlier)
+        .chain(outdated)
         .collect::<Vec<_>>()
         .join("; ")
 }
 
-/// Derives an ID from the content and the request's headers, so that no user gets another's result.
-/// IDs are logged, and the secret `salt` keeps a reader of the log from testing guessed passwords
-/// against them.
+/// Derives a preheat's ID from `content`, which is the result of `content_id`, and from the
+/// request's headers, so that no user gets another's result. IDs are logged, and the secret `salt`
+/// keeps a reader of the log from testing guessed passwords against them.
 pub(super) fn preheat_id(content: &str, request: &PreheatRequest, salt: &[u8; 32]) -> String {
     if request.headers.is_empty() {
         return content.to_owned();
@@ -497,7 +503,8 @@ pub(super) fn preheat_id(content: &str, request: &PreheatRequest, salt: &[u8; 32
     blake3::keyed_hash(salt, described.as_bytes()).to_hex()[..32].to_owned()
 }
 
-/// Derives an ID from the requested content.
+/// Derives an ID from everything in a request but its headers. `unpacks` says whether the image is
+/// unpacked, which the configuration may have decided.
 pub(super) fn content_id(request: &PreheatRequest, unpacks: bool) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("darter: a preheat");
     let options = [&request.filter, &request.identifier, &request.platform]
@@ -532,11 +539,11 @@ mod tests {
     #[test]
     fn retryable_and_outdated_members_are_reported_separately() {
         let member = |last: u8| std::net::SocketAddr::from(([10, 0, 0, last], 1));
-        let describe = |failed: &[u8], earlier: &[u8]| {
+        let describe = |failed: &[u8], outdated: &[u8]| {
             let members = |all: &[u8]| all.iter().copied().map(member).collect();
             describe_failures(&CommandReport {
                 failed: members(failed),
-                unsupported: members(earlier),
+                unsupported: members(outdated),
                 ..CommandReport::default()
             })
         };

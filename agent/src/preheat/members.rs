@@ -1,5 +1,7 @@
 //! Sends a preheat's commands to members. If a member restarts meanwhile, the command is repeated
 //! for its *successor*, which is the new agent at the same gossip address.
+//!
+//! The parameter `reports` is the means to wait for successors. It is `None` without peers.
 
 use darter_exchange::command::{CommandReport, Commander};
 use darter_exchange::gossip::Member;
@@ -12,7 +14,7 @@ use futures_util::future::join_all;
 const REPEATS_MAX: usize = 8;
 
 /// Has `members` fetch `tasks`, and replaces each member that restarts meanwhile with its successor
-/// in `members`.
+/// in `members`. `on_done` is called for each member that has fetched them all.
 pub(super) async fn fetch(
     commander: &Commander,
     reports: Option<&MemberReports>,
@@ -47,8 +49,9 @@ pub(super) async fn fetch(
     report
 }
 
-/// Has `copies` nodes keep an image pinned. A failure is retried if a new member has appeared
-/// meanwhile.
+/// Has `copies` nodes keep an image pinned. A failure is retried if a new member, such as a
+/// successor, has appeared meanwhile. It is not retried if a later request to keep or release the
+/// image has superseded this one.
 pub(super) async fn keep(
     images: &Images,
     reports: Option<&MemberReports>,
@@ -95,6 +98,7 @@ pub(super) async fn unpack(
         let state = images.unpack(node, plan, on_progress).await;
         let failed = node.filter(|_| matches!(state, UnpackState::Failed(_)));
         node = successors(reports, Vec::from_iter(failed)).await.pop();
+        // Here `None` means that no successor has appeared, so the state is final.
         if node.is_none() {
             return state;
         }

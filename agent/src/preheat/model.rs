@@ -4,6 +4,7 @@
 //!
 //! Besides its files, a revision needs the model hub's *documents*: the listing of its files, and
 //! the API's descriptions of it. Without them, no client can load the model while the hub is down.
+//! Files that are too short for the swarm are saved as documents too.
 
 mod api;
 
@@ -31,7 +32,8 @@ use super::error::FetchError;
 /// fetched. The public hub has 1,000 entries on each page.
 const ROOT_PAGES_MAX: usize = 100;
 
-/// The file that the public hub puts into every new repository.
+/// The file that `HubModel::commit` asks for if it knows no other. The public hub puts it into
+/// every new repository.
 const USUAL_FILE: &str = ".gitattributes";
 
 /// A model on the agent's hub, as one set of credentials sees it.
@@ -79,8 +81,8 @@ impl<'a> HubModel<'a> {
         self.document_names.as_ref()
     }
 
-    /// Returns the commit that the model's branch or tag has now. `known_file` is the path of a
-    /// file that the model has had.
+    /// Returns the commit that the model's branch or tag has now, or `None` if the hub names no
+    /// commit. `known_file` is the path of a file that the model has had.
     ///
     /// The hub names the commit in its response for any file, even a missing one. Such requests
     /// have a higher rate limit than those to its API:
@@ -93,6 +95,8 @@ impl<'a> HubModel<'a> {
         let url = self.file_url(None, file)?;
         let response = self.api.client.head(&url).await;
         let status = response.status();
+        // The hub gives the reason for a refusal in `x-error-code`. After a 403 without it, which
+        // may come from a gateway, the commit is still looked for below.
         let is_refused = status == StatusCode::UNAUTHORIZED
             || status == StatusCode::FORBIDDEN && response.headers().contains_key("x-error-code");
         if is_refused || status == StatusCode::TOO_MANY_REQUESTS {
@@ -109,8 +113,8 @@ impl<'a> HubModel<'a> {
         }
     }
 
-    /// Words an error status in terms of the model, since the user has not asked for its URL. The
-    /// hub sends the same status for a missing and for a private model.
+    /// Words an error status in terms of the model, since the user has named a model and not a URL.
+    /// The hub sends the same status for a missing and for a private model.
     fn explain(&self, mut error: FetchError) -> FetchError {
         let FetchError::Status {
             path,
@@ -161,16 +165,18 @@ impl<'a> HubModel<'a> {
         Ok(revision)
     }
 
-    /// Returns the advice for a revision that has several formats of its weights, or none.
+    /// Returns advice if the selected files have the weights in several formats, or have no weights
+    /// at all.
     pub(crate) fn format_advice(&self, revision: &Revision) -> Option<String> {
         let advice = self.repository().format_advice(revision)?;
         Some(advice.to_string())
     }
 
-    /// Has the hub check the credentials, by requesting a byte of a file, which should be the
-    /// largest. Listing the files is not enough, because the hub lists even a gated model, which
-    /// only approved users may download, without checking credentials. The request also refreshes
-    /// the grant, which is the stored confirmation that these credentials may read the model. In an
+    /// Has the hub check the credentials, by requesting a byte of a file. That should be the
+    /// largest file, because the hub may serve a small one, such as the model card, to anyone.
+    /// Listing the files is not enough, because the hub lists even a gated model, which only
+    /// approved users may download, without checking credentials. The request also refreshes the
+    /// grant, which is the stored confirmation that these credentials may read the model. In an
     /// outage, the model is served on that grant.
     pub(crate) async fn authorize(
         &self,
@@ -178,6 +184,7 @@ impl<'a> HubModel<'a> {
         path: &str,
         size: Option<u64>,
     ) -> Result<(), FetchError> {
+        // An empty file has no byte to request.
         if size == Some(0) {
             return Ok(());
         }
@@ -194,7 +201,7 @@ impl<'a> HubModel<'a> {
     }
 
     /// Reads the documents that the hub's own clients ask for, and that listing the files has not
-    /// needed. A mirror may not have them all, so a failure is no error.
+    /// needed. A third-party copy of the hub may not have them all, so a failure is no error.
     async fn read_other_documents(&self, commit: &str) {
         if self.document_names.is_none() {
             return;
@@ -204,6 +211,7 @@ impl<'a> HubModel<'a> {
                 let _ = self.api.get(&url).await;
             }
         }
+        // An empty path selects the whole repository, whose listing has been read already.
         if self.model.path().is_empty() {
             return;
         }
@@ -215,7 +223,7 @@ impl<'a> HubModel<'a> {
         }
     }
 
-    /// Returns the documents that have been read so far.
+    /// Removes and returns the documents that have been read so far.
     pub(crate) fn take_documents(&self) -> BTreeMap<TaskId, Bytes> {
         std::mem::take(&mut lock(&self.api.documents))
     }
@@ -285,9 +293,9 @@ impl<'a> HubModel<'a> {
         let revision = despite_rate_limit(resolve, progress).await?;
         *lock(&progress.notice) = self.format_advice(&revision);
         self.api.client.add_to_total(revision.bytes(), progress)?;
-        // The hub's list of branches and tags (its refs) names the newest commit of `main`. It is
-        // saved only by a preheat of `main`, because no other preheat brings that commit's files
-        // into the cluster.
+        // The hub's list of branches and tags (its refs) names the newest commit of `main`. The
+        // proxy saves the list when it is requested. Only a preheat of `main` requests it, because
+        // a preheat of another revision may not bring that commit's files into the cluster.
         if self.model.revision() == "main"
             && let Some(refs) = self.model.refs_url(&self.hub)
         {

@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PreheatReply {
-    /// The preheat, if it runs or has just finished.
+    /// The preheat's ID, if it runs or has just finished.
     #[serde(rename = "ID", skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The HTTP status, unless a preheat has started.
+    /// The HTTP status. It is absent if the preheat is running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<u16>,
-    /// The reason that no preheat has started.
+    /// The reason that the request has failed, or that a finished preheat is not repeated.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -50,13 +50,13 @@ pub struct PreheatStatus {
     pub status: PreheatPhase,
     /// The reason of a failure, or empty.
     pub error_msg: String,
-    /// The total bytes known so far.
+    /// The size of the content, as far as it is known yet.
     #[serde(default)]
     pub bytes: u64,
-    /// The bytes received.
+    /// The bytes that this node has received.
     #[serde(default)]
     pub done: u64,
-    /// The number of target nodes.
+    /// The number of target nodes, including this one.
     #[serde(default)]
     pub nodes: u64,
     /// The number of those that have everything.

@@ -32,7 +32,8 @@ pub(super) type ImagePlans = Result<Vec<UnpackPlan>, PlanError>;
 pub(super) type NodeQueues = Mutex<BTreeMap<Option<NodeId>, Arc<tokio::sync::Mutex<()>>>>;
 
 /// Makes the plan for unpacking each manifest of an image. Only the `tasks` that the preheat has
-/// fetched with its own credentials can become layers.
+/// fetched with its own credentials can become layers. The outer error means that an image's config
+/// blob could not be read.
 pub(super) async fn plan(
     client: &PreheatClient,
     name: &ImageName,
@@ -47,6 +48,7 @@ pub(super) async fn plan(
     let mut plans = Vec::new();
     let mut first_error = None;
     for manifest in manifests {
+        // An index, or a manifest that is no container image, has nothing to unpack.
         let config = UnpackPlan::config_of(manifest).ok();
         let Some(url) = config.and_then(|(digest, _)| sibling_url(url, Resource::Blob(digest)))
         else {
@@ -93,8 +95,8 @@ pub(super) async fn list_nodes(
 /// Has the nodes from [`list_nodes`] unpack the plan for their platform, until `deadline`.
 ///
 /// # Errors
-/// Fails if a node has tried and failed. A node that cannot unpack at all is only marked as skipped
-/// in `progress`.
+/// Fails if a node has tried and failed. A node that cannot unpack at all, or has not finished by
+/// `deadline`, is only marked as skipped in `progress`.
 pub(super) async fn run(
     images: &Images,
     reports: Option<&MemberReports>,

@@ -1,9 +1,9 @@
 //! Lets a rollout proceed on a full node.
 //!
 //! With `maxSurge`, the new pod starts beside the old one. The new pod, called the *successor*,
-//! evicts no other pod, so on a full node it stays pending and holds up the rollout. The old agent
-//! then fails its readiness probe on purpose. The DaemonSet controller deletes an unready old pod,
-//! and the new one gets its place.
+//! evicts no other pod, because its PriorityClass forbids preemption. So on a full node it stays
+//! pending and holds up the rollout. The old agent then fails its readiness probe on purpose. The
+//! DaemonSet controller deletes an unready old pod, and the new one gets its place.
 //!
 //! The node has no agent for some seconds, so the old agent waits until its clients are idle.
 
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::{all_pods, is_on_lost_node, unscheduled_pods};
 use crate::admin::AdminState;
 
-/// How long no client must have used the agent.
+/// How long the agent must have been without a client's transfer before it makes room.
 const IDLE_MIN: Duration = Duration::from_secs(30);
 
 /// The shortest time between two checks. The kubelet needs 15 s to see that a pod is unready.
@@ -52,7 +52,7 @@ pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
     }
 }
 
-/// Asks the API server whether the pod `own_name` should make room now.
+/// Lists the agents' pods, and returns whether the pod `own_name` on `node` should make room now.
 async fn check_pods(own_name: &str, node: &str) -> Result<bool, ApiError> {
     // The list of all pods is large, so only a node that holds up a rollout asks for it.
     if unscheduled_pods().await?.iter().all(|pod| pod.node != node) {
@@ -117,14 +117,15 @@ mod tests {
         test_pod(node, "new", PodState::Unschedulable)
     }
 
-    fn is_due_beside(others: &[Pod]) -> bool {
+    /// Returns whether the old pod on node `a` makes room, given the cluster's other agent pods.
+    fn makes_room_beside(others: &[Pod]) -> bool {
         let mut pods = vec![test_pod("a", "old", PodState::Ready)];
         pods.extend_from_slice(others);
         should_make_room("a-old", &pods, SystemTime::now())
     }
 
     #[test]
-    fn a_full_node_makes_room_unless_the_new_revision_is_on_trial() {
+    fn a_full_node_makes_room_unless_the_new_revision_is_starting_elsewhere() {
         let leaving = |state| Pod {
             is_terminating: true,
             ..test_pod("b", "old", state)
@@ -141,7 +142,7 @@ mod tests {
             (test_pod("b", "new", crashing), false),
         ] {
             let pods = [pending("a"), other];
-            assert_eq!(is_due_beside(&pods), should_make_room, "{:?}", pods[1]);
+            assert_eq!(makes_room_beside(&pods), should_make_room, "{:?}", pods[1]);
         }
     }
 
@@ -153,7 +154,7 @@ mod tests {
         };
         let starting = test_pod("a", "new", PodState::NotReady);
         for successor in [larger, starting, pending("b")] {
-            assert!(!is_due_beside(&[successor]));
+            assert!(!makes_room_beside(&[successor]));
         }
     }
 }

@@ -12,7 +12,8 @@ use super::{age, is_on_lost_node};
 /// container within five minutes, so a crash loop is reported without gaps.
 const CRASH_WINDOW: Duration = Duration::from_secs(6 * 60);
 
-/// containerd's reason for a container that was running when its node restarted.
+/// containerd's reason for a container that was running when its node restarted. Such an exit is
+/// not reported as a crash.
 const NODE_RESTARTED: &str = "Unknown";
 
 /// The most of a termination message to show. The container's log has all of it.
@@ -59,7 +60,8 @@ fn node_problem(pods: &[&Pod], now: SystemTime) -> Option<String> {
     })
 }
 
-/// Describes the problem of one pod. `old` is another agent pod on the same node.
+/// Describes the problem of one pod. `old` is any other agent pod on the same node. If `pod` has no
+/// room there, that is the pod which it is to replace.
 fn pod_problem(pod: &Pod, old: Option<&Pod>, now: SystemTime) -> Option<String> {
     let name = &pod.name;
     let crash = pod.last_crash.as_ref();

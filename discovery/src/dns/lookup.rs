@@ -29,16 +29,17 @@ const SRV_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many rounds in a row a name's SRV query may fail while its last records stay in use. After
 /// that, the round goes on to the next SRV name or to the address records. Their results replace
-/// the old records, although they may not have the gossip port.
+/// the old records, although such a result may have another port than the gossip port.
 const SRV_FAILURES_MAX: u32 = 5;
 
 /// Concurrent lookups of SRV targets whose addresses were not included in the response.
 const CONCURRENT_LOOKUPS: usize = 8;
 
-/// The TTL of a result that specifies none.
+/// The TTL of a result that specifies none. While a round is assembled, a TTL of `Duration::MAX`
+/// means that no response has specified one yet.
 const TTL_DEFAULT: Duration = Duration::from_secs(5);
 
-/// A failed lookup. The resolver or the network is at fault, so a retry may succeed.
+/// A failed lookup. Usually the resolver or the network is at fault, so a retry may succeed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LookupError {
     #[error("the host's resolver configuration cannot be used: {0}")]
@@ -47,7 +48,8 @@ pub(super) enum LookupError {
     Resolver(#[from] NetError),
     #[error("the resolver refuses to answer for this name")]
     Refused,
-    /// Every response was too large. The operator must fix this.
+    /// The records do not fit in a response, and no other query has found addresses. The operator
+    /// must fix this.
     #[error(
         "the name has more records than fit in a DNS response; publish some of them under a \
          separate name, or use another source"
@@ -63,7 +65,8 @@ pub(super) struct LookupRound {
     pub(super) seeds: BTreeSet<SocketAddr>,
     /// How long the whole result is valid.
     pub(super) ttl: Duration,
-    /// Whether every query was answered. Earlier results fill in for those that were not.
+    /// Whether every A and AAAA query was answered. The last round's addresses fill in for those
+    /// that were not.
     pub(super) complete: bool,
 }
 
@@ -120,8 +123,9 @@ impl DnsClient {
         self.resolver = None;
     }
 
-    /// Runs one round of queries for a name. A failed query fails the round only if no later query
-    /// finds addresses.
+    /// Runs one round of queries for a name. A failed SRV query fails the round if no later query
+    /// finds addresses. It does so at once if the name is SRV-only, or if its last records stay in
+    /// use (see `SRV_FAILURES_MAX`).
     pub(super) async fn resolve(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
         let mut skipped = None;
         let round = self.first_records(query, &mut skipped).await?;
@@ -202,7 +206,8 @@ impl DnsClient {
         Ok(self.assemble_round(vec![target], ttl))
     }
 
-    /// Counts a failed SRV query for `name`, and returns whether its last records stay in use.
+    /// Counts a failed SRV query for `name`, and returns whether its last records stay in use. The
+    /// round must then fail, because a failed round leaves the known addresses as they are.
     fn keeps_srv_records(&mut self, name: &str) -> bool {
         match &mut self.last_srv {
             Some((used, failures)) if used == name => {
@@ -271,11 +276,11 @@ impl DnsClient {
             if !target.complete {
                 round.complete = false;
                 // Earlier addresses fill in only for an address family that has none in this round.
-                let answered = BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
+                let families = BTreeSet::from_iter(target.addresses.iter().map(IpAddr::is_ipv4));
                 let earlier = self.last_addresses.get(&target.name).into_iter().flatten();
                 target
                     .addresses
-                    .extend(earlier.filter(|ip| !answered.contains(&ip.is_ipv4())));
+                    .extend(earlier.filter(|ip| !families.contains(&ip.is_ipv4())));
             }
             round.ttl = round.ttl.min(target.ttl);
             round.seeds.extend(
@@ -305,13 +310,14 @@ fn resolver(servers: &[SocketAddr]) -> Result<TokioResolver, LookupError> {
                     connection.port = server.port();
                     connection
                 });
+            // With `true`, this server's answer that a name does not exist is trusted.
             NameServerConfig::new(server.ip(), true, connections.into())
         };
         let config =
             ResolverConfig::from_parts(None, Vec::new(), servers.iter().map(server).collect());
         TokioResolver::builder_with_config(config, TokioRuntimeProvider::default())
     };
-    options(builder.options_mut());
+    set_options(builder.options_mut());
     builder.build().map_err(LookupError::System)
 }
 
@@ -333,7 +339,7 @@ pub(super) fn system_servers() -> Vec<SocketAddr> {
     servers
 }
 
-fn options(options: &mut ResolverOpts) {
+fn set_options(options: &mut ResolverOpts) {
     options.cache_size = 0;
     options.timeout = RESPONSE_TIMEOUT;
     options.attempts = 1;
@@ -377,7 +383,8 @@ async fn look_up(
     }
 }
 
-/// Resolves both address families of a name. Fails if neither query was answered.
+/// Resolves both address families of a name. Fails if neither query was answered, or if one
+/// response is too large and the other has no addresses.
 async fn addresses(
     resolver: &TokioResolver,
     name: Name,

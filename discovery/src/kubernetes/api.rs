@@ -24,8 +24,8 @@ pub(super) const OBJECT_BYTES_MAX: usize = 2 << 20;
 /// The connect timeout, which counts towards `RESPONSE_TIMEOUT`.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for one page or for the start of a watch. A slower server is overloaded, and retrying
-/// later puts less load on it.
+/// Timeout for a single request, for one page of a list, or for the start of a watch. A slower
+/// server is overloaded, and retrying later puts less load on it.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A failed request to the API server. The list-and-watch loop retries after every failure, though
@@ -35,14 +35,15 @@ pub(super) enum RequestError {
     /// The server's address is not configured, or the credentials cannot be read.
     #[error("the Kubernetes API cannot be used from here: {0}")]
     Configuration(String),
-    /// The agent's account lacks permission. The operator must fix this.
+    /// The server rejects the agent's credentials (401), or its account lacks permission (403). The
+    /// operator must fix this.
     #[error("the API server denied access to the agent's account ({code}): {message}")]
     Forbidden { code: u16, message: String },
     /// The resource version has expired. This is normal, since the API server keeps its history for
     /// only a few minutes.
     #[error("the version is too old")]
     Expired,
-    /// The server returned another error.
+    /// The server returned an error other than `Forbidden` and `Expired`, such as 404, 429 or 500.
     #[error("the API server refused the request ({code}): {message}")]
     Refused {
         code: u16,
@@ -70,7 +71,7 @@ impl RequestError {
         matches!(self, Self::Configuration(_) | Self::Forbidden { .. })
     }
 
-    /// The backoff that the server asked for.
+    /// The backoff that the server asked for, or zero if it asked for none.
     pub(super) fn retry_after(&self) -> Duration {
         let Self::Refused {
             retry_after: Some(retry_after),
@@ -83,7 +84,8 @@ impl RequestError {
     }
 }
 
-/// Creates a client. Its default namespace comes from the credentials.
+/// Creates a client. Its default namespace comes from the credentials. Without `kubeconfig`, it
+/// uses the defaults of `kubectl`, or else the pod's service account.
 pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, RequestError> {
     let unusable = |error: &dyn std::error::Error| RequestError::Configuration(chain(error));
     let mut config = match kubeconfig {

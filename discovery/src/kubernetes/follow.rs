@@ -68,7 +68,7 @@ pub(super) async fn run<K: SeedObject>(
     updates: mpsc::Sender<SourceUpdate>,
     joined: watch::Receiver<bool>,
 ) {
-    let listening = updates.clone();
+    let close_detector = updates.clone();
     let mut follower = Follower {
         server: ApiServer::<K>::new(query),
         source,
@@ -82,16 +82,18 @@ pub(super) async fn run<K: SeedObject>(
     };
     tokio::select! {
         () = follower.run() => {}
-        () = listening.closed() => {}
+        () = close_detector.closed() => {}
     }
 }
 
-/// The state of the list-and-watch loop for one source.
+/// The state of the list-and-watch loop for one *source*, which is one configured way to find
+/// seeds.
 struct Follower<K> {
     server: ApiServer<K>,
     source: SourceId,
     updates: mpsc::Sender<SourceUpdate>,
-    /// Whether the agent has joined a cluster.
+    /// Whether the agent has joined a cluster. `Seeds::refresh` asks for a new list by notifying
+    /// this channel without changing its value.
     joined: watch::Receiver<bool>,
     objects: AddressesByObject,
     /// The last known resource version. `None` before the first list and after a change may have
@@ -137,6 +139,8 @@ impl<K: SeedObject> Follower<K> {
     async fn run(&mut self) {
         loop {
             let ended = self.follow().await;
+            // A normal end is delayed like a failure, so that a server that ends each watch at once
+            // is not flooded. A watch with an event or of some length has reset the backoff.
             let wait = self.backoff.failed(rand::random());
             let retry_after = match &ended {
                 Ok(()) => Duration::ZERO,
@@ -159,6 +163,7 @@ impl<K: SeedObject> Follower<K> {
                 Ok(listed) => listed,
                 Err(failure) => {
                     tracing::debug!(%failure, "cannot relist the seed objects");
+                    // The next list waits for the longest backoff that a server may ask for.
                     self.resync_at = Instant::now() + RETRY_AFTER_MAX;
                     known
                 }
@@ -186,7 +191,8 @@ impl<K: SeedObject> Follower<K> {
         }
     }
 
-    /// Reads all pages, then replaces the known objects.
+    /// Reads pages until the list ends or has enough addresses, and then replaces the known
+    /// objects. Returns the list's resource version.
     async fn list(&mut self) -> Result<String, RequestError> {
         let mut objects = AddressesByObject::default();
         let mut token: Option<String> = None;
@@ -203,7 +209,7 @@ impl<K: SeedObject> Follower<K> {
             }
             version = page.metadata.resource_version.unwrap_or_default();
             token = page.metadata.continue_.filter(|token| !token.is_empty());
-            if token.is_none() || objects.addresses() >= SEEDS_PER_SOURCE_MAX {
+            if token.is_none() || objects.address_count() >= SEEDS_PER_SOURCE_MAX {
                 break;
             }
             if pages == PAGES_MAX {
@@ -306,7 +312,7 @@ impl<K: SeedObject> Follower<K> {
             seeds: self.objects.seeds(),
             complete: true,
         };
-        // `run` handles a closed channel.
+        // A closed channel ends the whole loop, in this module's function `run`.
         let _ = self.updates.send(update).await;
     }
 
@@ -344,8 +350,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_failure_warns_once_per_outage() {
-        let away = RequestError::Timeout;
+    fn each_kind_of_failure_warns_once_until_a_success() {
+        let timed_out = RequestError::Timeout;
         let forbidden = RequestError::Forbidden {
             code: 401,
             message: String::new(),
@@ -356,11 +362,11 @@ mod tests {
                 .map(|_| failures.record_failure(failure))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(warns(&away), [false, false, true, false, false]);
+        assert_eq!(warns(&timed_out), [false, false, true, false, false]);
         assert_eq!(warns(&forbidden), [false, false, true, false, false]);
         assert!(failures.end() && !failures.end());
         assert!(
-            !failures.record_failure(&away) && !failures.end(),
+            !failures.record_failure(&timed_out) && !failures.end(),
             "a hiccup"
         );
     }

@@ -33,7 +33,7 @@ impl ApiError {
         matches!(self.0, RequestError::Refused { code: 404, .. })
     }
 
-    /// Returns whether the API server has denied access.
+    /// Returns whether the API server has denied access, with 401 or 403.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {
         matches!(self.0, RequestError::Forbidden { .. })

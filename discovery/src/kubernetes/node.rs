@@ -28,8 +28,9 @@ const UNREGISTERED: &str = "karpenter.sh/unregistered";
 /// The longest interval between two checks of a node that Karpenter has not registered yet.
 const REGISTRATION_POLL_MAX: Duration = Duration::from_secs(5);
 
-/// The number of refusals that triggers a warning. A freshly started API server refuses all
-/// requests for a second.
+/// The number of *refusals* that triggers a warning. A refusal is a failure that points to a wrong
+/// setup: unusable credentials, denied access, or a node that the server does not know. The first
+/// few are tolerated, because a freshly started API server refuses all requests for a second.
 const WARN_THRESHOLD: u32 = 5;
 
 /// Returns a node's zone, or `None` if it has no such label. `kubeconfig` is as in
@@ -92,10 +93,10 @@ async fn remove_taint(
     )
     .await?;
     let taints = object.spec.and_then(|spec| spec.taints).unwrap_or_default();
-    let (ours, others): (Vec<_>, Vec<_>) =
+    let (matching, others): (Vec<_>, Vec<_>) =
         taints.into_iter().partition(|taint| taint["key"] == key);
     let is_registered = others.iter().all(|taint| taint["key"] != UNREGISTERED);
-    if ours.is_empty() {
+    if matching.is_empty() {
         return Ok(is_registered);
     }
     // The patch replaces the whole list. The version makes the server reject it after a concurrent

@@ -21,14 +21,14 @@ impl AddressesByObject {
     pub(super) fn set(&mut self, name: String, seeds: BTreeSet<SocketAddr>) -> bool {
         let before = self.0.remove(&name).unwrap_or_default();
         let changed = before != seeds;
-        if !seeds.is_empty() && self.addresses() + seeds.len() <= ADDRESSES_MAX {
+        if !seeds.is_empty() && self.address_count() + seeds.len() <= ADDRESSES_MAX {
             self.0.insert(name, seeds);
         }
         changed
     }
 
     /// The total number of addresses, counting duplicates.
-    pub(super) fn addresses(&self) -> usize {
+    pub(super) fn address_count(&self) -> usize {
         self.0.values().map(BTreeSet::len).sum()
     }
 
@@ -55,10 +55,14 @@ mod tests {
         let one = BTreeSet::from([address(1)]);
         assert!(objects.set("a".into(), many));
         objects.set("b".into(), one.clone());
-        assert_eq!(objects.addresses(), ADDRESSES_MAX, "no room for the second");
+        assert_eq!(
+            objects.address_count(),
+            ADDRESSES_MAX,
+            "no room for the second"
+        );
         // An object's old addresses do not count against its new ones.
         assert!(objects.set("a".into(), other.clone()) && !objects.set("a".into(), other));
-        assert_eq!(objects.addresses(), ADDRESSES_MAX);
+        assert_eq!(objects.address_count(), ADDRESSES_MAX);
         assert!(
             objects.set("a".into(), BTreeSet::new()) && !objects.set("a".into(), BTreeSet::new())
         );
@@ -86,7 +90,7 @@ mod tests {
                 let expected: BTreeSet<_> = last.values().flatten().copied().map(address).collect();
                 prop_assert_eq!(objects.seeds(), expected);
                 prop_assert_eq!(
-                    objects.addresses(),
+                    objects.address_count(),
                     last.values().map(BTreeSet::len).sum::<usize>()
                 );
             }

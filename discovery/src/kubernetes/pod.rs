@@ -26,7 +26,7 @@ pub struct Pod {
     pub name: String,
     /// The pod's namespace.
     pub namespace: String,
-    /// The node that it runs on, or is meant for.
+    /// The node that it runs on, or is meant for. It is empty if the pod names neither.
     pub node: String,
     /// The address of its node, once the kubelet has reported it.
     pub host_ip: Option<IpAddr>,

@@ -76,6 +76,7 @@ impl<'a> SharedApi<'a> {
                     Some(saved) => Ok(saved),
                     None => self.client.call_hub(url).await,
                 };
+                // An empty text clears the note, which ends the wait of the other nodes.
                 self.pulls.note(note, Some(Vec::new())).await;
                 return response;
             }
@@ -89,6 +90,7 @@ impl<'a> SharedApi<'a> {
     /// Returns whether a node is fetching the document. A note older than `WAIT_MAX` is taken to be
     /// from a node that has died.
     async fn is_claimed(&self, note: TaskId) -> bool {
+        // Without a new text, the note is only read.
         let (text, age) = self.pulls.note(note, None).await;
         !text.is_empty() && age < WAIT_MAX
     }
@@ -98,11 +100,12 @@ impl<'a> SharedApi<'a> {
         if self.is_claimed(note).await {
             return false;
         }
+        // A random text tells this node's note from those of other nodes.
         let own = rand::random::<[u8; 16]>().to_vec();
         self.pulls.note(note, Some(own.clone())).await;
         sleep(SETTLE_TIME).await;
         let (last, _age) = self.pulls.note(note, None).await;
-        // The note is empty if its home does not respond.
+        // The note is empty if its home does not respond, or if another node has cleared it.
         last == own || last.is_empty()
     }
 }
@@ -111,6 +114,7 @@ impl HubApi for SharedApi<'_> {
     type Error = FetchError;
 
     async fn get(&self, url: &Uri) -> Result<ApiResponse, FetchError> {
+        // Only a response about a commit never changes, so no other is read from the cluster.
         let is_at_commit = url.path().split('/').any(is_commit);
         // `names` gives the task under which a document is saved, which depends on its repository.
         // It is looked up for each URL, because the later pages of a renamed repository's listing
