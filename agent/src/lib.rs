@@ -5,8 +5,8 @@
 //! The libraries are in `crates/`. `proxy` accepts a request. `exchange` pulls the data, from other
 //! members through `transport` and from registries through `upstream`. `store` verifies and caches
 //! it. `config` parses the configuration, and `runtimes` configures container runtimes. `tools` has
-//! the commands that need no agent and the helpers that commands share, and `common` has utilities
-//! for all crates.
+//! the commands that run outside the agent and the helpers that commands share, and `common` has
+//! utilities for all crates.
 //!
 //! In this crate, [`app`] starts and stops the components, [`admin`] serves operators and their
 //! tools, [`preheat`] fetches images ahead of time, and [`hold`] keeps on the node the images,

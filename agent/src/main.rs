@@ -1,12 +1,13 @@
-//! The `darter` binary. It is recompiled for every commit, so all logic is in the library.
+//! The `darter` binary. It embeds the ID of the git commit, and so is recompiled for every commit.
+//! All logic is therefore in the library.
 
 mod commit;
 
 use std::process::ExitCode;
 
-/// mimalloc returns memory to the system after a pull. With glibc's allocator, an idle agent holds
-/// twice as much. musl's allocator, the default for static builds, spends twice the time in the
-/// kernel.
+/// mimalloc returns memory to the system after a pull. With glibc's allocator, an idle agent uses
+/// twice as much memory. musl's allocator, the default for static builds, spends twice as much time
+/// in the kernel as mimalloc.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -37,7 +37,8 @@ pub use self::job::{PreheatContext, PreheatKind, PreheatRequest};
 use self::job::{PreheatJob, PreheatQueues, content_id, preheat_id};
 pub use self::status::{NodeUnpack, PreheatPhase, PreheatReply, PreheatStatus};
 
-/// The most concurrent preheats. Further ones are refused and can be retried.
+/// The most concurrent preheats, where those of the same content count once. Further ones are
+/// refused and can be retried.
 const RUNNING_MAX: usize = 16;
 
 /// The most preheats that may wait for nodes to unpack their image into containerd's snapshots
@@ -47,7 +48,7 @@ const UNPACKING_MAX: usize = 256;
 /// The most unfinished preheats of all kinds.
 const UNFINISHED_MAX: usize = 512;
 
-/// The most preheats to remember. The oldest is forgotten, whatever its state.
+/// The most preheats to remember. The least recently used one is forgotten, whatever its state.
 const HISTORY_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// For this long after a preheat has succeeded, an identical request is answered without running it
@@ -95,7 +96,7 @@ impl PreheatError {
 pub enum PreheatOutcome {
     /// The preheat is running.
     Started(String),
-    /// The same preheat finished recently.
+    /// The same preheat has succeeded recently.
     Done(String),
 }
 
@@ -118,7 +119,7 @@ pub struct Preheats {
     records: Mutex<LruCache<String, PreheatRecord>>,
     /// The IDs of preheats that were cancelled while they ran.
     cancelled: Mutex<LruCache<String, ()>>,
-    /// A secret for the IDs; see [`preheat_id`].
+    /// A secret that is hashed into the IDs; see [`preheat_id`].
     salt: [u8; 32],
     jobs: TaskTracker,
     stopping: CancellationToken,
@@ -148,13 +149,14 @@ impl Preheats {
         &self.context
     }
 
-    /// Returns the URL of the model hub that models come from.
+    /// Returns the URL of the model hub that models come from, without its secrets, or `None` if
+    /// the agent has no hub.
     #[must_use]
     pub fn hub(&self) -> Option<String> {
         self.context.hub.as_ref().map(redact)
     }
 
-    /// Starts a preheat, unless an identical one is running or finished recently.
+    /// Starts a preheat, unless an identical one is running or has succeeded recently.
     ///
     /// # Errors
     /// See [`PreheatError`]. Nothing is started on error.
@@ -183,6 +185,7 @@ impl Preheats {
             }
         }
         let running = records.iter().filter(|(_, record)| record.ended.is_none());
+        // `progress.unpack` is empty until a preheat begins to unpack.
         let running = running
             .map(|(_, record)| (&*record.content, !lock(&record.progress.unpack).is_empty()));
         if !has_room(running.collect(), &content) {
@@ -212,6 +215,7 @@ impl Preheats {
             let work = job.run(&this.context, &queues, &progress);
             let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
+                // A failure during a stop is reported as the stop, which may have caused it.
                 Some(Ok(Err(_))) if stop.is_cancelled() => Err(STOPPED.to_owned()),
                 Some(Ok(ended)) => ended.map(drop).map_err(|failure| failure.to_string()),
                 Some(Err(_)) => Err(format!(
@@ -270,7 +274,8 @@ impl Preheats {
         })
     }
 
-    /// Returns the full ID of the preheat with this prefix.
+    /// Returns the full ID of a preheat whose ID has this prefix. Of several, it is the most
+    /// recently used.
     #[must_use]
     pub fn find(&self, prefix: &str) -> Option<String> {
         lock(&self.records)

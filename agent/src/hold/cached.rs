@@ -1,5 +1,7 @@
 //! Holds an entry of `hold` in the cache. The entry is preheated on this node, which downloads it
 //! into the cache. Its blobs are then *pinned*, which exempts them from eviction.
+//!
+//! A *download* is one blob or file of the entry, given by its task and its length.
 
 use std::collections::BTreeSet;
 
@@ -14,18 +16,18 @@ use crate::preheat::client::{PreheatClient, PreheatProgress};
 use crate::preheat::error::FetchError;
 use crate::preheat::job::{PreheatJob, PreheatQueues};
 
-/// Prepares a client for an entry's downloads. `name` is the entry's name. `before` has the
+/// Prepares a client for an entry's downloads. `name` is the entry's name. `previous` has the
 /// downloads of the entry's previous revision, which are not read again if they are still cached.
 pub(super) fn prepare(
     context: &HoldContext,
     name: &str,
     client: &mut PreheatClient,
-    before: &[(TaskId, u64)],
+    previous: &[(TaskId, u64)],
 ) {
     let preheats = &context.preheats;
     let is_cached =
         |(task, length): &&(TaskId, u64)| preheats.pulls.cached_tasks(*task, *length).is_some();
-    client.cached = before
+    client.cached = previous
         .iter()
         .filter(is_cached)
         .map(|(task, _)| *task)
@@ -34,8 +36,9 @@ pub(super) fn prepare(
     client.keeps_copy = true;
 }
 
-/// Returns the error for an entry of which the cache has got nothing.
-pub(super) fn unshared() -> HoldError {
+/// Returns the error for an entry of which the cache has got nothing, because its files are too
+/// short for the swarm or their upstream reports no length.
+pub(super) fn uncacheable_error() -> HoldError {
     "the cache cannot share it, so it needs folder: true"
         .to_owned()
         .into()
@@ -53,11 +56,13 @@ pub(super) async fn fetch(
     let mut downloads = job
         .run(preheats, &PreheatQueues::default(), progress)
         .await?;
+    // An image is exempt, because its manifests are added below.
     if downloads.is_empty() && !matches!(source, HoldSource::Image(_)) {
-        return Err(unshared());
+        return Err(uncacheable_error());
     }
     let unpacked = lock(&progress.unpack).clone();
     if unpacked.iter().any(|node| node.state != UnpackState::Done) {
+        // This node is the only one that unpacks, so its name is cut from the summary.
         let summary = NodeUnpack::summary(&unpacked).join("; ");
         let reason = summary
             .split_once(": ")
@@ -65,8 +70,8 @@ pub(super) async fn fetch(
         return Err(reason.to_owned().into());
     }
     if let HoldSource::Image(image) = source {
-        let name = image.full_name();
-        downloads.extend(preheats.images.manifests(&name, &*preheats.proxy).await);
+        let image = image.full_name();
+        downloads.extend(preheats.images.manifests(&image, &*preheats.proxy).await);
     }
     pin_and_write(context, name, downloads).await
 }

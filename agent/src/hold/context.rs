@@ -71,6 +71,7 @@ impl HoldError {
 }
 
 impl RateLimited for HoldError {
+    /// Returns the time until a rate limit ends, if this is a 429 that names it.
     fn reset(&self) -> Option<Duration> {
         match self {
             Self::Fetch(error) => error.reset(),
@@ -128,9 +129,9 @@ impl HoldContext {
         work: impl FnOnce(&FolderDisk) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
         let disk = self.disk.clone();
-        let token = lock(&self.recent_jobs).token();
+        let in_progress = lock(&self.recent_jobs).token();
         let job = self.jobs.spawn_blocking(move || {
-            let _token = token;
+            let _in_progress = in_progress;
             work(&disk)
         });
         job.await.map_err(io::Error::from)?
@@ -144,15 +145,16 @@ impl HoldContext {
         jobs.wait().await;
     }
 
-    /// Waits until no other download writes the file `key`; see `HeldFile::key`.
+    /// Waits until no other download writes the file `key`, and locks it. A key is the name under
+    /// which a file is stored once for all held folders.
     pub(super) async fn lock_file(&self, key: &str) -> OwnedMutexGuard<()> {
         let lock = self.file_locks.get_or_insert(key.to_owned(), Arc::default);
         lock.lock_owned().await
     }
 
-    /// Returns the preheat that fetches an entry to this node, and an image's current digest. The
-    /// credentials are read anew each time. Like the kubelet, this tries each password of a pull
-    /// Secret until one works.
+    /// Returns the preheat that fetches an entry to this node. For an image it also returns the
+    /// current digest, if the registry reports it. The credentials are read anew each time. Like
+    /// the kubelet, this tries each password of a pull Secret until one works.
     pub(super) async fn job(
         &self,
         entry: &HoldEntry,
@@ -186,7 +188,8 @@ impl HoldContext {
                 Err(error) => failures.push(error),
             }
         }
-        // The entry counts as refused only if all of its passwords are.
+        // The entry counts as refused only if all of its passwords are, so any other failure is
+        // returned in preference to a refusal.
         let failure = failures.into_iter().min_by_key(HoldError::is_refusal);
         Err(failure.unwrap_or_else(|| "the login has no password".to_owned().into()))
     }

@@ -17,9 +17,9 @@ use crate::preheat::docker_credentials::basic;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The Helm chart sets an entry's `login_file` to ENTRY/SECRET/KEY below this directory, which
-/// names a Secret and a key in it. When the chart runs an earlier release, it mounts the Secret
-/// there. This release asks the API server if the file is missing, because a new mount would need a
-/// new pod.
+/// names a Secret and a key in it. The chart mounts the Secret there only for earlier releases of
+/// the agent, because a new mount needs a new pod. If the file is missing, the agent reads the
+/// Secret from the API server.
 const CHART_CREDENTIALS: &str = "/etc/darter/logins/";
 
 /// The key under which a pull Secret has its data. It is the chart's default key for an image.
@@ -76,10 +76,10 @@ impl EntryCredentials {
         if key == PULL_SECRET_KEY && matches!(response, Ok(None)) {
             response = kubernetes::secret_value(name, LEGACY_PULL_SECRET_KEY).await;
         }
-        let mut known = self.secrets.lock();
-        let missing = match response {
+        let mut cached = self.secrets.lock();
+        let reason = match response {
             Ok(Some(value)) => {
-                known.put(file.to_owned(), value.clone());
+                cached.put(file.to_owned(), value.clone());
                 return Ok(value);
             }
             Ok(None) => format!("it has no key {key}"),
@@ -87,10 +87,10 @@ impl EntryCredentials {
                 "it was not found in the agents' namespace".to_owned()
             }
             Err(error) if error.is_forbidden() => error.to_string(),
-            Err(error) => return known.get(file).cloned().ok_or_else(|| error.to_string()),
+            Err(error) => return cached.get(file).cloned().ok_or_else(|| error.to_string()),
         };
-        known.pop(file);
-        Err(missing)
+        cached.pop(file);
+        Err(reason)
     }
 }
 

@@ -19,12 +19,14 @@
 //! .darter/entries/NAME/trash           a revision that is being deleted
 //! ```
 //!
-//! NAME is the name of an entry of `hold`, and a revision is one version of its files. KEY is the
-//! name under which a file is stored once for all folders (`HeldFile::key`). SLOT is the hash of a
-//! file's path in the folder, and REV is a hash of the revision's file list. A file is *staged*
-//! when it is linked into `staged` for the next revision. A revision is *published* when the link
-//! NAME points at it. A complete file and a revision never change. A file is deleted once no
-//! revision links to it. Outside `.darter`, only the symlinks that point into it are ever removed.
+//! The paths are relative to the *root*, the directory of all folders (`cache.folders`). NAME is
+//! the name of an entry of `hold`, and a revision is one version of its files. NAMESPACE is a
+//! Kubernetes namespace whose pods may mount the folder. KEY is the name under which a file is
+//! stored once for all folders (`HeldFile::key`). SLOT is the hash of a file's path in the folder,
+//! and REV is a hash of the revision's file list. A file is *staged* when it is linked into
+//! `staged` for the next revision. A revision is *published* when the link NAME points at it. The
+//! contents of a complete file and of a revision never change. A file is deleted once nothing links
+//! to it. Outside `.darter`, only the symlinks that point into it are ever removed.
 //!
 //! The module `progress` records the complete files of an unfinished revision, and `retention`
 //! deletes old revisions.
@@ -156,7 +158,8 @@ impl FolderDisk {
         })
     }
 
-    /// Returns the SHA-256 of each file that any entry has, where the file's hub lists one.
+    /// Returns the SHA-256 of each complete file that any entry's folder has, in hexadecimal, where
+    /// the file's hub lists one.
     pub(super) fn digests(&self) -> io::Result<BTreeSet<String>> {
         let records = self
             .names()?
@@ -169,7 +172,7 @@ impl FolderDisk {
             .collect())
     }
 
-    /// Returns the key of each complete file, by the hash of its contents.
+    /// Returns the key of each complete file, by the BLAKE3 hash of its contents.
     pub(super) fn keys_by_hash(&self) -> io::Result<BTreeMap<Vec<u8>, String>> {
         let with_hash = |path: PathBuf| {
             path.extension()
@@ -422,6 +425,8 @@ impl FolderDisk {
         let id = &id.finalize().to_hex()[..32];
         let revision = entry.join("revisions").join(id);
         let next = self.entry(name).join("next");
+        // The revision exists already if it is the current one, or an old one that has not been
+        // deleted yet. It then only gets the files that it has lost.
         if self.root.join(&revision).exists() {
             self.assemble(name, files, &self.root.join(&revision))?;
         } else {
@@ -546,7 +551,7 @@ impl FolderDisk {
     }
 
     /// Moves everything that an entry has to `new_name`, which has nothing yet. Existing mounts
-    /// keep working.
+    /// keep working. New pods get no folder until a revision is published under `new_name`.
     pub(super) fn rename_entry(&self, name: &str, new_name: &str) -> io::Result<()> {
         let _revisions = lock(&self.revisions);
         self.unpublish(name)?;

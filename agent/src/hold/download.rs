@@ -38,12 +38,21 @@ pub(super) struct Download<'a> {
     pub(super) name: &'a str,
     client: &'a PreheatClient,
     pub(super) progress: &'a PreheatProgress,
-    /// Names the tasks of a model's small files.
+    /// Computes the tasks of a model's small files. It is `None` for an entry that is a single URL,
+    /// and if the cluster saves no small files of the hub.
     pub(super) document_names: Option<&'a HubDocuments>,
     /// The files of the entry's last revision, by their paths.
     previous: BTreeMap<&'a str, &'a HeldFile>,
     /// The keys of the node's files, by the hashes of their contents.
     keys_by_hash: BTreeMap<Vec<u8>, String>,
+}
+
+/// Whether a file must still be compared with its saved hash before the swarm serves it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HashCheck {
+    Needed,
+    /// The file has been hashed just now, while it was written.
+    Done,
 }
 
 /// A file that is being written.
@@ -54,8 +63,8 @@ struct FileWriter {
     reserved: u64,
     /// The hash with which the file is checked later.
     hash: blake3::Hasher,
-    /// Computes the file's SHA-256. It is set in two cases: for a small file, and for a file whose
-    /// listed digest the proxy does not check.
+    /// Computes the file's SHA-256. It is set in two cases: for a small file, and for a file with a
+    /// listed digest but no task, because the proxy does not check the digest of such a file.
     sha256: Option<DigestHasher>,
     /// Whether the swarm serves the written bytes from this file.
     is_served: bool,
@@ -91,6 +100,7 @@ impl Destination for Download<'_> {
         let is_small = listed.size.is_some_and(HubDocuments::is_small_file);
         let known_key = known_key(&listed.url, &held).filter(|_| !is_small);
         let key = known_key.clone().filter(|_| is_the_file);
+        // A random key is temporary, until `finish` gives the file its final one.
         held.key = key.unwrap_or_else(|| format!("{:x}", rand::random::<u128>()));
         let _writing = self
             .context
@@ -108,11 +118,12 @@ impl Destination for Download<'_> {
             // The node has the complete file already.
             drop(body);
             self.progress.done.fetch_add(held.length, Ordering::Relaxed);
-            serve_from_file(self.context, &held, false).await?;
+            serve_from_file(self.context, &held, HashCheck::Needed).await?;
             return Ok(held);
         };
         // A hub's file without a digest has a different task in each commit, even if it is
-        // unchanged. Its key is therefore the hash of its contents.
+        // unchanged. Its key is therefore the hash of its contents. A file without a listed size is
+        // taken for an entry that is a single URL, which has no commits.
         let has_lasting_task = listed.digest.is_some() || listed.size.is_none();
         let needs_digest = is_small || listed.digest.is_some() && held.task.is_none();
         let task = held.task.filter(|_| has_lasting_task);
@@ -154,7 +165,8 @@ impl<'a> Download<'a> {
         })
     }
 
-    /// Notes the entry's last revision, unless it is of a different model or URL than `next`.
+    /// Notes the entry's last revision, unless it is of a different model or URL than `next`, the
+    /// revision that is being fetched.
     pub(super) fn set_previous(&mut self, previous: &'a HoldRecord, next: &HoldRecord) {
         let files = previous
             .files
@@ -164,7 +176,7 @@ impl<'a> Download<'a> {
     }
 
     /// Returns whether the entry's last revision consists of the same stored files.
-    pub(super) fn had_exactly(&self, files: &[HeldFile]) -> bool {
+    pub(super) fn matches_previous_revision(&self, files: &[HeldFile]) -> bool {
         let had = |file: &HeldFile| {
             let previous = self.previous.get(file.path.as_str());
             previous.is_some_and(|previous| previous.key == file.key)
@@ -222,6 +234,7 @@ impl<'a> Download<'a> {
 
     /// Makes a written file durable under its final key, and lets the swarm serve it. If the node
     /// has the same bytes already, whichever credentials have fetched them, only that copy stays.
+    /// Otherwise the final key is `known_key`, or without one the hash of the contents.
     async fn finish(
         &self,
         mut held: HeldFile,
@@ -229,26 +242,26 @@ impl<'a> Download<'a> {
         known_key: Option<String>,
     ) -> Result<HeldFile, HoldError> {
         let hash = writer.hash.finalize();
-        let twin = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
-        let key = twin.or(known_key).unwrap_or_else(|| hash.to_string());
+        let existing = self.keys_by_hash.get(hash.as_bytes().as_slice()).cloned();
+        let key = existing.or(known_key).unwrap_or_else(|| hash.to_string());
         let written_as = std::mem::replace(&mut held.key, key);
         let name = self.name.to_owned();
-        let whole = held.clone();
+        let renamed = held.clone();
         let pulls = self.context.preheats.pulls.clone();
         let finished = self.context.on_disk(move |disk| {
-            disk.finish(&written_as, &writer.file, whole.length, &hash)?;
+            disk.finish(&written_as, &writer.file, renamed.length, &hash)?;
             // The swarm may be serving the file from the path of its temporary key, which the
             // rename removes.
-            if let Some(task) = whole
+            if let Some(task) = renamed
                 .task
-                .filter(|_| written_as != whole.key && writer.is_served)
+                .filter(|_| written_as != renamed.key && writer.is_served)
             {
-                pulls.stop_serving_from_file(task, whole.length);
+                pulls.stop_serving_from_file(task, renamed.length);
             }
-            disk.rename(&name, &whole.path, &written_as, &whole.key)
+            disk.rename(&name, &renamed.path, &written_as, &renamed.key)
         });
         finished.await?;
-        serve_from_file(self.context, &held, true).await?;
+        serve_from_file(self.context, &held, HashCheck::Done).await?;
         Ok(held)
     }
 
@@ -289,7 +302,8 @@ impl<'a> Download<'a> {
                 return Ok(writer);
             }
             let end = from + length as u64;
-            // A response without a length must not fill the disk.
+            // A response without a length must not fill the disk, so `verify` fails it as soon as
+            // it exceeds the listed size.
             if listed.size.is_some_and(|size| end > size) {
                 listed.verify(Some(end), None)?;
             }
@@ -343,13 +357,13 @@ fn known_key(url: &Uri, file: &HeldFile) -> Option<String> {
     Some(blake3::hash(name.as_bytes()).to_string())
 }
 
-/// Lets the swarm serve a complete file from the folder, and drops the cache's copy. Unless the
-/// file `is_verified`, it is hashed first, because this node will sign the hashes of its pieces,
-/// and peers rely on those signatures.
+/// Lets the swarm serve a complete file from the folder, and drops the cache's copy. If `check`
+/// asks for it, the file is hashed first, because this node will sign the hashes of its pieces, and
+/// peers rely on those signatures. Does nothing if the file has no task, or is served already.
 pub(super) async fn serve_from_file(
     context: &HoldContext,
     held: &HeldFile,
-    is_verified: bool,
+    check: HashCheck,
 ) -> Result<(), HoldError> {
     let pulls = &context.preheats.pulls;
     let path = context.disk.file(&held.key);
@@ -362,7 +376,7 @@ pub(super) async fn serve_from_file(
     };
     let key = held.key.clone();
     let shared_pulls = pulls.clone();
-    let is_intact = is_verified
+    let is_intact = check == HashCheck::Done
         || context
             .on_disk(move |disk| {
                 let is_intact = disk.is_intact(&key);

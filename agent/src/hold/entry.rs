@@ -29,7 +29,7 @@ use crate::preheat::PREHEAT_TIMEOUT;
 use crate::preheat::client::{PreheatClient, PreheatProgress, StaleResponses};
 use crate::preheat::model::HubModel;
 
-/// The pause after the first failure. It doubles with each further one, up to [`RETRY_MAX`].
+/// The delay after the first failure. It doubles with each further one, up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
@@ -84,6 +84,7 @@ impl HeldEntry {
         let entry = self.entry.clone();
         let is_selected = async || context.status.labels.is_selected(&entry.selector()?).await;
         let deselected = async || {
+            // The node's labels are cached for `LABELS_TTL`, so a faster poll would learn nothing.
             while is_selected().await != Ok(false) {
                 sleep(LABELS_TTL).await;
             }
@@ -123,8 +124,8 @@ impl HeldEntry {
     /// returns.
     async fn hold(&mut self) {
         self.update_state(|state| state.problem = None);
-        // Before the agent has joined the cluster, it would fetch from the upstream what its peers
-        // have.
+        // The token `ready` is cancelled once the agent has joined the cluster. Before that, the
+        // agent would fetch from the upstream what its peers have.
         self.context.preheats.ready.cancelled().await;
         let mut due = Instant::now();
         let mut retry = RETRY_MIN;
@@ -134,37 +135,41 @@ impl HeldEntry {
             self.update_state(|state| state.is_ready = is_ready);
             if Instant::now() >= due || was_ready && !is_ready {
                 let outcome = self.attempt().await;
-                let pause = match &outcome {
+                let delay = match &outcome {
                     Ok(()) => {
                         retry = RETRY_MIN;
                         self.entry.refresh
                     }
                     Err(error) => {
-                        let pause = if error.is_refusal() {
+                        let delay = if error.is_refusal() {
                             retry.max(REFUSED_RETRY_MIN)
                         } else {
                             retry
                         };
-                        retry = RETRY_MAX.min(pause * 2);
-                        pause
+                        retry = RETRY_MAX.min(delay * 2);
+                        delay
                     }
                 };
                 // The nodes of a cluster start together, so jitter spreads their requests.
-                due = Instant::now() + pause.mul_f64(rand::random_range(0.9..=1.0));
+                due = Instant::now() + delay.mul_f64(rand::random_range(0.9..=1.0));
+                // An error has a pause if it is a rate limit that names its end.
                 if let Some(pause) = outcome.err().and_then(|error| error.pause()) {
                     let jitter = RATE_LIMIT_JITTER.min(pause).mul_f64(rand::random());
                     due = Instant::now() + pause + jitter;
                     self.update_state(|state| state.rate_limited_until = Some(due));
                 }
             }
-            let pause = CHECK_INTERVAL.min(due.saturating_duration_since(Instant::now()));
-            if timeout(pause, self.state.wake.notified()).await.is_ok() {
+            let delay = CHECK_INTERVAL.min(due.saturating_duration_since(Instant::now()));
+            // `darter hold --wait` wakes the entry when it needs a more recent check of the
+            // upstream.
+            if timeout(delay, self.state.wake.notified()).await.is_ok() {
                 due = Instant::now();
             }
         }
     }
 
-    /// Returns whether the node still has all of the recorded revision.
+    /// Returns whether the node still has all of the recorded revision. This also renews its pins,
+    /// or has the swarm serve its folder's files again.
     async fn check(&self) -> bool {
         let context = &self.context;
         let name = &self.entry.name;
@@ -226,6 +231,8 @@ impl HeldEntry {
             state.progress = None;
             state.last_attempt_at = Some(began);
             state.is_refused = outcome.as_ref().is_err_and(HoldError::is_refusal);
+            // A failure means that the node's revision may be outdated. An outage is the exception,
+            // unless the upstream has shown another revision or the entry was behind already.
             state.is_behind = outcome
                 .as_ref()
                 .is_err_and(|error| has_upstream_moved || !error.is_outage() || state.is_behind);
@@ -252,13 +259,14 @@ impl HeldEntry {
             );
         }
         if matches!(error, HoldError::Disk(DiskError::Space { .. })) {
-            let old = self.context.status.space().describe_old();
+            let old_revisions = self.context.status.space().describe_old();
+            // The advice says how the entry could take less space.
             let advice = self
                 .state
                 .advice
                 .as_ref()
                 .map(|advice| format!("Also, {advice}"));
-            let sentences = [Some(format!("{error}.")), old, advice];
+            let sentences = [Some(format!("{error}.")), old_revisions, advice];
             return Vec::from_iter(sentences.into_iter().flatten()).join(" ");
         }
         if !error.is_refusal() {
@@ -308,6 +316,7 @@ impl HeldEntry {
             cached::prepare(context, name, &mut job.client, &self.record.cached);
         }
         record.commit = digest.map(hex_digits);
+        // A model always has a hub here, because `context.job` fails without one.
         match (&source, &context.preheats.hub) {
             (HoldSource::Model(model), Some(hub)) => {
                 return self
@@ -338,7 +347,7 @@ impl HeldEntry {
         Ok(())
     }
 
-    /// Returns whether the node has the commit that `next` names.
+    /// Returns whether the node already has the commit of `next`, the record that is being fetched.
     fn holds(&self, next: &HoldRecord) -> bool {
         self.state.is_ready && next.commit.is_some() && next.commit == self.record.commit
     }
@@ -360,7 +369,11 @@ impl HeldEntry {
             .iter()
             .filter(|_| self.record.content_id == record.content_id);
         let largest = held.max_by_key(|file| file.length);
+        // The hub names the commit in its response for any file, so the path of a held one is
+        // passed.
         record.commit = model.commit(largest.map(|file| file.path.as_str())).await?;
+        // If the node has this commit already, one byte of its largest file is requested. That
+        // checks the credentials, and renews the grant on which the model is served in an outage.
         if let Some(file) = largest.filter(|_| self.has_checked_listing && self.holds(record)) {
             model
                 .authorize(record.commit.as_deref(), &file.path, Some(file.length))
@@ -423,6 +436,8 @@ impl HeldEntry {
                 "an entry is ready"
             );
         }
+        // A new entry had no directory when the attempt began, so its settings for old revisions
+        // can only be saved now.
         self.activate().await?;
         let entry = self.entry.clone();
         self.context

@@ -10,7 +10,7 @@ use darter_tools::revision::Revision;
 use darter_tracker::TaskId;
 
 use super::context::{HoldContext, HoldError};
-use super::download::{self, Download};
+use super::download::{self, Download, HashCheck};
 use super::record::{HeldFile, HoldRecord, hex_digits};
 use super::resume::Resumption;
 
@@ -22,14 +22,14 @@ pub(super) async fn fetch(
     resumption: &Resumption<'_>,
 ) -> Result<Vec<HeldFile>, HoldError> {
     let context = download.context;
-    let known = context.on_disk(|disk| Ok(disk.digests()?)).await?;
+    let stored_digests = context.on_disk(|disk| Ok(disk.digests()?)).await?;
     let lacking = revision.files().iter().filter(|file| {
-        let is_known = file
+        let is_stored = file
             .digest
-            .is_some_and(|digest| known.contains(&hex_digits(digest)));
-        !is_known && !resumption.has(file)
+            .is_some_and(|digest| stored_digests.contains(&hex_digits(digest)));
+        !is_stored && !resumption.was_complete_in_folder(file)
     });
-    let lacking = lacking
+    let lacking_bytes = lacking
         .filter_map(|file| file.size)
         .fold(0, u64::saturating_add);
     download
@@ -38,12 +38,12 @@ pub(super) async fn fetch(
         .store(revision.bytes(), Ordering::Relaxed);
     let name = download.name.to_owned();
     context
-        .on_disk(move |disk| disk.begin(&name, lacking))
+        .on_disk(move |disk| disk.begin(&name, lacking_bytes))
         .await?;
 
     let files = resumption.complete(revision, download).await?;
     let name = download.name.to_owned();
-    let is_unchanged = download.had_exactly(&files);
+    let is_unchanged = download.matches_previous_revision(&files);
     let publish = context.on_disk(move |disk| {
         if !is_unchanged || !disk.has_folder(&name, &files) {
             disk.publish(&name, &files)?;
@@ -65,6 +65,7 @@ pub(super) async fn store_documents(
     let keys = context.on_disk(move |disk| Ok(disk.store_documents(&name, &contents)?));
     let mut stored = Vec::new();
     for ((task, bytes), key) in documents.into_iter().zip(keys.await?) {
+        // A document has no path, because pods do not see it. Its key is its name on the disk.
         let document = HeldFile {
             path: String::new(),
             key,
@@ -73,29 +74,30 @@ pub(super) async fn store_documents(
             task: Some(task),
             has_version: true,
         };
-        download::serve_from_file(context, &document, false).await?;
+        download::serve_from_file(context, &document, HashCheck::Needed).await?;
         stored.push(document);
     }
     Ok(stored)
 }
 
 /// Returns whether the folder has all its files, and none is known to be damaged. If the swarm has
-/// stopped serving one of the files from the folder, this makes it serve the file again.
+/// stopped serving one of the files from the folder, this hashes the file and makes the swarm serve
+/// it again. Fails if that file is damaged.
 pub(super) async fn check(
     context: &HoldContext,
     name: &str,
     record: &HoldRecord,
 ) -> Result<bool, HoldError> {
-    for file in record.stored_files() {
-        download::serve_from_file(context, file, false).await?;
+    for file in record.files_outside_cache() {
+        download::serve_from_file(context, file, HashCheck::Needed).await?;
     }
     let name = name.to_owned();
     let record = record.clone();
-    let is_whole = context.on_disk(move |disk| {
+    let is_intact = context.on_disk(move |disk| {
         let is_complete = record
-            .stored_files()
+            .files_outside_cache()
             .all(|file| disk.is_complete(&file.key));
         Ok(is_complete && disk.has_folder(&name, &record.files))
     });
-    Ok(is_whole.await?)
+    Ok(is_intact.await?)
 }

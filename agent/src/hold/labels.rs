@@ -22,14 +22,16 @@ const LABELS_GRACE: Duration = Duration::from_secs(300);
 pub(super) struct NodeLabels {
     is_seed: bool,
     configured: Labels,
-    /// The Kubernetes node, and the kubeconfig.
+    /// The name of the Kubernetes node, and the kubeconfig for its API server if one is configured.
+    /// It is `None` if the agent knows of no Kubernetes node.
     node: Option<(String, Option<PathBuf>)>,
     /// The time of the last request to the API server, and the last labels that any request has
-    /// returned.
-    read: Mutex<Option<(Instant, Result<Labels, String>)>>,
+    /// returned. It has an error only while no request has succeeded.
+    cached: Mutex<Option<(Instant, Result<Labels, String>)>>,
 }
 
 impl NodeLabels {
+    /// `pod_node` is the Kubernetes node of the agent's pod, if the agent runs in one.
     pub(super) fn new(config: &Config, pod_node: Option<String>) -> Self {
         let mut configured = config.node.labels.clone();
         configured.extend(config.node.zone.clone().map(|zone| (ZONE.to_owned(), zone)));
@@ -38,7 +40,7 @@ impl NodeLabels {
             is_seed: config.node.role == Role::Seed,
             configured,
             node: node.map(|node| (node, config.kubeconfig())),
-            read: Mutex::default(),
+            cached: Mutex::default(),
         }
     }
 
@@ -52,6 +54,7 @@ impl NodeLabels {
             return Ok(true);
         }
         let mut labels = self.kubernetes_labels().await?;
+        // A selector may name Kubernetes' `topology.kubernetes.io/zone` as just `zone`.
         if let Some(zone) = labels.get(kubernetes::ZONE).cloned() {
             labels.insert(ZONE.to_owned(), zone);
         }
@@ -74,15 +77,16 @@ impl NodeLabels {
         let Some((node, kubeconfig)) = &self.node else {
             return Ok(Labels::new());
         };
-        let mut read = self.read.lock().await;
-        if let Some((_, labels)) = read.as_ref().filter(|(at, _)| at.elapsed() < LABELS_TTL) {
+        let mut cached = self.cached.lock().await;
+        if let Some((_, labels)) = cached.as_ref().filter(|(at, _)| at.elapsed() < LABELS_TTL) {
             return labels.clone();
         }
-        let before = read.as_ref().and_then(|(_, labels)| labels.clone().ok());
+        let last_known = cached.as_ref().and_then(|(_, labels)| labels.clone().ok());
         let labels = kubernetes::labels(node, kubeconfig.as_deref()).await;
-        let labels = labels
-            .or_else(|error| before.ok_or(format!("the node's labels cannot be read: {error}")));
-        *read = Some((Instant::now(), labels.clone()));
+        let labels = labels.or_else(|error| {
+            last_known.ok_or(format!("the node's labels cannot be read: {error}"))
+        });
+        *cached = Some((Instant::now(), labels.clone()));
         labels
     }
 }

@@ -60,7 +60,7 @@ fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()
     Ok(())
 }
 
-/// Removes the entries that an earlier configuration had.
+/// Removes the entries that are on the disk, but not in the current list.
 pub(super) async fn remove_unlisted(context: &HoldContext) {
     let names = context.on_disk(|disk| Ok(disk.names()?));
     for name in names.await.unwrap_or_default() {
@@ -93,6 +93,8 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
             .await;
             upkeep::sweep(context).await;
             if record.is_some() {
+                // The sweep above deletes the old revisions of folders. This one is the cache's own
+                // eviction.
                 context.preheats.store.sweep().await;
                 tracing::info!(entry = name, "an entry was removed");
             }

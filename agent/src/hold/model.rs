@@ -6,7 +6,7 @@
 use darter_tools::revision::{Revision, RevisionFile};
 
 use super::context::{HoldContext, HoldError};
-use super::download::Download;
+use super::download::{Download, HashCheck};
 use super::record::{HeldFile, HoldRecord};
 use super::resume::{Destination, Resumption};
 use super::{cached, folder};
@@ -26,7 +26,8 @@ pub(super) struct ModelFetch<'a> {
 }
 
 impl ModelFetch<'_> {
-    /// Writes a revision to the entry's folder, and describes it in `record`.
+    /// Writes a revision to the entry's folder, and adds its files and documents to `record`, which
+    /// has its commit already.
     pub(super) async fn into_folder(
         self,
         revision: &Revision,
@@ -42,6 +43,8 @@ impl ModelFetch<'_> {
         } = self;
         let resumption = Resumption::load(context, name, progress, previous, record).await?;
         let mut download = Download::new(context, name, client, progress).await?;
+        // This lets the download compute the task of each file that is too short for the swarm. The
+        // cluster saves such files as documents.
         download.document_names = self.model.document_names();
         download.set_previous(previous, record);
         record.files = folder::fetch(&download, revision, &resumption).await?;
@@ -50,12 +53,13 @@ impl ModelFetch<'_> {
         // In the background, the proxy also caches each file that is too short for the swarm. Those
         // files are served from the folder instead, and the cache drops its copies.
         for file in &record.files {
-            super::download::serve_from_file(context, file, false).await?;
+            super::download::serve_from_file(context, file, HashCheck::Needed).await?;
         }
         Ok(())
     }
 
-    /// Pins a revision in the cache, and describes it in `record`.
+    /// Pins a revision in the cache, and adds its files and pinned tasks to `record`, which has its
+    /// commit already.
     pub(super) async fn into_cache(
         self,
         revision: &Revision,
@@ -77,7 +81,7 @@ impl ModelFetch<'_> {
             .filter_map(|file| Some((file.task?, file.length)));
         let mut downloads = Vec::from_iter(files);
         if downloads.is_empty() {
-            return Err(cached::unshared());
+            return Err(cached::uncacheable_error());
         }
         downloads.extend(self.model.cache_documents().await?);
         context.preheats.ensure_cached(&downloads).await?;
@@ -90,17 +94,21 @@ impl Destination for ModelFetch<'_> {
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
         let pulls = &self.context.preheats.pulls;
         let is_cached = |task| pulls.cached_tasks(task, file.length).is_some();
-        Ok(!file.is_stored() && file.task.is_none_or(is_cached))
+        // The cache keeps nothing of a file without a task, such as an empty one, so such a file
+        // cannot have been evicted.
+        Ok(!file.is_outside_cache() && file.task.is_none_or(is_cached))
     }
 
     async fn fetch(&self, file: &RevisionFile) -> Result<HeldFile, HoldError> {
         let (task, length) = self.model.cache_file(file, self.progress).await?.unzip();
         Ok(HeldFile {
             path: file.path.clone(),
+            // Only a file of a folder has a key, which is its name on the disk.
             key: String::new(),
             length: length.or(file.size).unwrap_or(0),
             sha256: None,
             task,
+            // The commit identifies the version of a model's file.
             has_version: true,
         })
     }

@@ -24,7 +24,7 @@ pub(super) struct MountTable(pub(super) Option<PathBuf>);
 
 /// The mounted revisions.
 pub(super) struct Mounts {
-    /// Their IDs.
+    /// Their IDs, which are the names of their directories.
     pub(super) revisions: BTreeSet<String>,
     pub(super) visibility: Visibility,
 }
@@ -47,9 +47,10 @@ impl MountTable {
             return Mounts::of_processes();
         };
         let table = read_table(path).unwrap_or_default();
-        // The agent's own pod has volumes. If they are missing, the kubelet runs in another mount
-        // namespace, as on OpenShift. The file must also have the format of `mountinfo`, whose
-        // lines contain " - ", because that of /proc/mounts lacks the mounted directories.
+        // The agent's own pod has volumes. If the table shows no pod's volume, the kubelet
+        // therefore runs in another mount namespace, as on OpenShift. The file must also have the
+        // format of `mountinfo`, whose lines contain " - ". The format of /proc/mounts does not say
+        // which directory of a file system is mounted.
         let shows_claims =
             table.contains(POD_VOLUME) && table.lines().all(|line| line.contains(" - "));
         Mounts {
@@ -65,14 +66,14 @@ impl MountTable {
 
 impl Mounts {
     fn of_processes() -> Self {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let tables = entries.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
+        let in_proc = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let tables = in_proc.filter_map(|entry| read_table(&entry.path().join("mountinfo")));
         // The agent sees all processes of the host only if it can read process 1, and that is
         // another program. In a container, process 1 is the agent itself. Under systemd's
         // `ProtectProc`, process 1 is hidden.
-        let first = fs::read("/proc/1/comm");
+        let init = fs::read("/proc/1/comm");
         let sees_host =
-            first.is_ok_and(|first| fs::read("/proc/self/comm").is_ok_and(|own| own != first));
+            init.is_ok_and(|init| fs::read("/proc/self/comm").is_ok_and(|own| own != init));
         Self {
             revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),
             visibility: if sees_host {
@@ -96,8 +97,8 @@ fn mounted_revisions(table: &str) -> BTreeSet<String> {
     let mut revisions = BTreeSet::new();
     for directory in table.lines().filter_map(|line| line.split(' ').nth(3)) {
         for (at, _) in directory.match_indices(ENTRIES) {
-            let mut segments = directory[at + ENTRIES.len()..].split('/');
-            if let (Some("revisions"), Some(id)) = (segments.nth(1), segments.next()) {
+            let mut components = directory[at + ENTRIES.len()..].split('/');
+            if let (Some("revisions"), Some(id)) = (components.nth(1), components.next()) {
                 revisions.insert(id.to_owned());
             }
         }
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_of_a_revision_or_of_a_part_of_it_counts() {
+    fn a_mount_of_a_revision_or_of_its_subdirectory_counts() {
         let table = "\
 21 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw
 90 21 8:1 /var/lib/darter/folders/.darter/entries/llama/revisions/aa /var/lib/kubelet/pods/1 ro - ext4 /dev/sda1 rw

@@ -30,9 +30,10 @@ pub(super) struct HoldRecord {
     /// `status::content_id`.
     #[serde(rename = "subject")]
     pub(super) content_id: [u8; 32],
-    /// A model's commit, or the hexadecimal part of an image's digest.
+    /// A model's commit, or the hexadecimal part of an image's digest. It is `None` for a single
+    /// file, and if the upstream reports neither.
     pub(super) commit: Option<String>,
-    /// The downloads that stay in the cache, with their lengths.
+    /// The tasks that the entry pins in the cache, with their lengths.
     pub(super) cached: Vec<(TaskId, u64)>,
     /// The files of its folder, or those of a model that stays in the cache.
     pub(super) files: Vec<HeldFile>,
@@ -43,11 +44,11 @@ pub(super) struct HoldRecord {
 
 impl HoldRecord {
     /// Returns the files and documents that lie in `.darter/files`.
-    pub(super) fn stored_files(&self) -> impl Iterator<Item = &HeldFile> {
+    pub(super) fn files_outside_cache(&self) -> impl Iterator<Item = &HeldFile> {
         self.files
             .iter()
             .chain(&self.documents)
-            .filter(|file| file.is_stored())
+            .filter(|file| file.is_outside_cache())
     }
 
     /// Returns whether the entry has a file that is too large to download again at each refresh,
@@ -68,9 +69,9 @@ pub(super) struct HeldFile {
     /// is empty for a file in the cache.
     pub(super) key: String,
     pub(super) length: u64,
-    /// The SHA-256 that its hub lists.
+    /// The SHA-256 that its hub lists, in hexadecimal. It is not recorded for a file in the cache.
     pub(super) sha256: Option<String>,
-    /// The task under which the swarm shares it.
+    /// The task under which the swarm shares it, or `None` if peers cannot get it from this node.
     pub(super) task: Option<TaskId>,
     /// Whether its upstream identifies its version, so that a change shows without a download.
     pub(super) has_version: bool,
@@ -78,7 +79,7 @@ pub(super) struct HeldFile {
 
 impl HeldFile {
     /// Returns whether the file lies in `.darter/files`, and not in the cache.
-    pub(super) fn is_stored(&self) -> bool {
+    pub(super) fn is_outside_cache(&self) -> bool {
         !self.key.is_empty()
     }
 }

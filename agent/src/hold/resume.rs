@@ -18,8 +18,8 @@ use crate::preheat::client::{CONCURRENT_DOWNLOADS, PreheatProgress};
 
 /// The place where an entry keeps its files: a folder, or the cache.
 pub(super) trait Destination: Sync {
-    /// Adds a file that was complete earlier to the new revision. Returns `false` if the file is
-    /// gone.
+    /// Adds a file that was complete earlier to the new revision. Returns `false` if this
+    /// destination does not have the file.
     fn reuse(&self, file: &HeldFile) -> impl Future<Output = Result<bool, HoldError>> + Send;
 
     /// Downloads a file.
@@ -35,14 +35,15 @@ pub(super) struct Resumption<'a> {
     /// The entry's name.
     name: &'a str,
     progress: &'a PreheatProgress,
-    /// The files by their paths. It is `None` if the revision has no commit, because a file may
-    /// then change between two attempts.
+    /// The files by their paths. It is `None` if the revision has no commit. A file may then change
+    /// between two attempts, so none is reused and no progress is recorded.
     earlier: Option<BTreeMap<String, HeldFile>>,
 }
 
 impl<'a> Resumption<'a> {
-    /// Finds the complete files of the revision that `next` names. `previous` is the entry's last
-    /// complete revision.
+    /// Finds the complete files of the revision that is about to be fetched. Only the content ID
+    /// and the commit of its record `next` are used. `previous` is the entry's last complete
+    /// revision.
     pub(super) async fn load(
         context: &'a HoldContext,
         name: &'a str,
@@ -59,16 +60,17 @@ impl<'a> Resumption<'a> {
         let Some(commit) = &next.commit else {
             return Ok(resumption);
         };
-        let revision = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
+        let revision_id = blake3::keyed_hash(&next.content_id, commit.as_bytes()).to_string();
         let name = name.to_owned();
-        let staged = context.on_disk(move |disk| Ok(disk.resume(&name, &revision)?));
-        let is_same = previous.content_id == next.content_id && previous.commit == next.commit;
-        let held = previous.files.iter().filter(|_| is_same).cloned();
+        let resumed = context.on_disk(move |disk| Ok(disk.resume(&name, &revision_id)?));
+        let is_same_revision =
+            previous.content_id == next.content_id && previous.commit == next.commit;
+        let held = previous.files.iter().filter(|_| is_same_revision).cloned();
         // A file's task is the ID under which the swarm shares it. Peers cannot get a file without
         // a task from this node, so it is requested again. The new download may give it a task.
         let files = held
             .filter(|file| file.task.is_some() || file.length == 0)
-            .chain(staged.await?);
+            .chain(resumed.await?);
         resumption.earlier = Some(files.map(|file| (file.path.clone(), file)).collect());
         Ok(resumption)
     }
@@ -78,8 +80,8 @@ impl<'a> Resumption<'a> {
     }
 
     /// Returns whether a file was complete in a folder before this attempt.
-    pub(super) fn has(&self, file: &RevisionFile) -> bool {
-        self.earlier(file).is_some_and(HeldFile::is_stored)
+    pub(super) fn was_complete_in_folder(&self, file: &RevisionFile) -> bool {
+        self.earlier(file).is_some_and(HeldFile::is_outside_cache)
     }
 
     /// Brings all files of `revision` to `destination`, and returns them in the order of their
@@ -90,8 +92,8 @@ impl<'a> Resumption<'a> {
         destination: &impl Destination,
     ) -> Result<Vec<HeldFile>, HoldError> {
         let files = revision.files();
-        let downloads =
-            stream::iter(0..files.len()).map(|index| self.file(&files[index], destination));
+        let downloads = stream::iter(0..files.len())
+            .map(|index| self.reuse_or_fetch(&files[index], destination));
         let mut held: Vec<_> = downloads
             .buffer_unordered(CONCURRENT_DOWNLOADS)
             .try_collect()
@@ -100,7 +102,7 @@ impl<'a> Resumption<'a> {
         Ok(held)
     }
 
-    async fn file(
+    async fn reuse_or_fetch(
         &self,
         file: &RevisionFile,
         destination: &impl Destination,

@@ -1,8 +1,9 @@
 //! The state of each entry of `hold` on this node, for operators and other members.
 //!
 //! An *entry* is an image, a model or a file that chosen nodes must always have, and a *revision*
-//! is one version of its content. A *wait* is a run of `darter hold --wait`. Its queries have an
-//! `age_max`, which is how old the entry's last check of the upstream may be.
+//! is one version of its content. An *attempt* checks the upstream for the entry's newest revision,
+//! and fetches it. A *wait* is a run of `darter hold --wait`. Only its queries have an `age_max`,
+//! which is how long ago the entry's last attempt may have begun.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -28,11 +29,11 @@ use crate::preheat::client::PreheatProgress;
 /// message to another member.
 const REASON_CHARS_MAX: usize = 400;
 
-/// The shortest pause after an upstream has refused an entry. Repeated wrong passwords can lock an
+/// The shortest delay after an upstream has refused an entry. Repeated wrong passwords can lock an
 /// account.
 pub(super) const REFUSED_RETRY_MIN: Duration = Duration::from_secs(30);
 
-/// The shortest pause between the checks with which a wait looks for the end of a rate limit.
+/// The shortest delay between the attempts with which a wait looks for the end of a rate limit.
 const RATE_LIMITED_RETRY_MIN: Duration = Duration::from_secs(5);
 
 /// One version of the section `hold`.
@@ -80,7 +81,8 @@ pub(super) struct EntryState {
     /// Whether the upstream has refused the last attempt.
     pub(super) is_refused: bool,
     /// Whether the revision on this node may be outdated. That is so if the last attempt failed
-    /// after the upstream had named another revision, or for any reason but an outage.
+    /// after the upstream had named another revision, or for any reason but an outage. Once set, it
+    /// stays set until an attempt succeeds.
     pub(super) is_behind: bool,
     /// Whether the last attempt got a stale response, because the upstream was down.
     pub(super) got_stale_response: bool,
@@ -102,7 +104,7 @@ impl EntryState {
     }
 
     /// Returns the state for a query. If the last attempt is older than the query allows, this
-    /// starts a new one.
+    /// starts a new one, unless one is running or a refusal or a rate limit delays it.
     fn report(&self, query: &HoldQuery) -> HoldState {
         let truncated = |text: &String| text.chars().take(REASON_CHARS_MAX).collect();
         let (done, bytes) = self.bytes();
@@ -111,11 +113,11 @@ impl EntryState {
         // A rate limit ends within minutes, unlike an outage. So a wait does not accept the last
         // known revision.
         let awaits_rate_limit = query.age_max.is_some() && self.is_check_rate_limited;
-        let is_stale = awaits_rate_limit
+        let needs_attempt = awaits_rate_limit
             || query
                 .age_max
                 .is_some_and(|max| age.is_none_or(|age| age > max));
-        let pause = if self.is_refused {
+        let delay = if self.is_refused {
             REFUSED_RETRY_MIN
         } else if awaits_rate_limit {
             RATE_LIMITED_RETRY_MIN
@@ -126,7 +128,7 @@ impl EntryState {
             .rate_limited_until
             .is_some_and(|until| Instant::now() < until);
         let may_start = self.progress.is_none() && !is_rate_limited;
-        if is_stale && may_start && age.is_some_and(|age| age >= pause) {
+        if needs_attempt && may_start && age.is_some_and(|age| age >= delay) {
             self.wake.notify_one();
         }
         if awaits_rate_limit && self.is_ready && !self.is_behind && done == 0 {
@@ -134,9 +136,10 @@ impl EntryState {
                 "it keeps its last revision, and waits for the end of the hub's rate limit".into(),
             );
         }
-        let awaits_check = is_stale && self.is_ready && !self.is_behind && !is_rate_limited;
+        // A node that has a revision counts as working until a recent attempt has confirmed it.
+        let awaits_attempt = needs_attempt && self.is_ready && !self.is_behind && !is_rate_limited;
         let is_downloading = done > 0 && done < bytes;
-        if awaits_check || is_downloading {
+        if awaits_attempt || is_downloading {
             return HoldState::Working { done, bytes };
         }
         match problem {
@@ -149,10 +152,10 @@ impl EntryState {
                     .commit
                     .as_ref()
                     .map(|commit| commit.chars().take(7).collect());
-                let is_down = || {
+                let outage_note = || {
                     "its source is down or rate-limited, and may have a newer revision".to_owned()
                 };
-                let problem = problem.or_else(|| self.got_stale_response.then(is_down));
+                let problem = problem.or_else(|| self.got_stale_response.then(outage_note));
                 let problem = problem.or_else(|| self.advice.as_ref().map(truncated));
                 HoldState::Ready { commit, problem }
             }
@@ -195,7 +198,8 @@ impl HoldStatus {
         *lock(&self.rejection) = Some(message);
     }
 
-    /// Returns whether the entries are those of the configuration file with this hash.
+    /// Returns whether the applied list is that of the configuration file with this hash, which is
+    /// in hexadecimal.
     #[must_use]
     pub fn follows(&self, file_hash: &str) -> bool {
         let applied = lock(&self.applied).file_hash;
@@ -240,16 +244,17 @@ impl HoldStatus {
     async fn state(&self, query: &HoldQuery) -> HoldState {
         let entries = self.entries();
         let entry = entries.iter().find(|entry| entry_id(entry) == query.entry);
-        let known =
+        let reported =
             entry.and_then(|entry| Some(lock(&self.states).get(&entry.name)?.report(query)));
         let is_selected = match query.nodes.parse::<LabelSelector>() {
             Ok(selector) => self.labels.is_selected(&selector).await,
             Err(error) => Err(format!("nodes: {error}")),
         };
-        match (is_selected, known) {
+        match (is_selected, reported) {
             (Ok(false), _) => HoldState::Unselected,
-            (_, Some(known)) => known,
+            (_, Some(reported)) => reported,
             (Err(error), None) => HoldState::Failed(error.chars().take(REASON_CHARS_MAX).collect()),
+            // The entry is in this node's list, but has not begun yet.
             (Ok(true), None) if entry.is_some() => HoldState::Working { done: 0, bytes: 0 },
             (Ok(true), None) => HoldState::Unlisted,
         }

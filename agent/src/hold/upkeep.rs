@@ -37,6 +37,7 @@ pub(super) async fn sweep(context: &HoldContext) {
         // The cache forgets the blobs that it served from the deleted files.
         context.preheats.store.sweep().await;
     }
+    // The space is logged only when the entries whose old revisions must stay have changed.
     if (&space.mounted, &space.unknown) != (&before.mounted, &before.unknown) {
         tracing::info!("{space}");
     }
@@ -50,13 +51,14 @@ pub(super) async fn keep_sweeping(context: &HoldContext) {
     }
 }
 
-/// Rereads each file of the folders once per `interval`, because pods read the files directly, and
-/// the agent would otherwise never notice damage. A damaged file is fetched again when the agent
-/// next checks the file's entry. Never returns.
+/// Rereads each file of the folders once per `interval`, or never if that is `None`. Pods read the
+/// files directly, so the agent would otherwise not notice damage. A damaged file is fetched again
+/// when the agent next checks the file's entry. Never returns.
 pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Duration>) {
     let Some(interval) = interval else {
         return std::future::pending().await;
     };
+    // The folders are read at as many bytes per second as the cache's own scrub reads its blobs.
     let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_RATE)));
     loop {
         sleep(interval).await;
@@ -70,7 +72,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
     let by_key = context.on_disk(|disk| {
         let mut by_key = BTreeMap::<String, Vec<HeldFile>>::new();
         for record in disk.names()?.iter().filter_map(|name| disk.record(name)) {
-            for file in record.stored_files() {
+            for file in record.files_outside_cache() {
                 by_key
                     .entry(file.key.clone())
                     .or_default()

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::{HoldStatus, entry_id};
 
+/// The line for an agent that has not applied the newest list of entries yet.
 const OUTDATED: &str = "this agent does not follow the newest ConfigMap yet. That takes up to two \
     minutes, or a new pod if more than hold has changed";
 
@@ -63,8 +64,12 @@ impl EntryView {
         self.states.push(OUTDATED.to_owned());
     }
 
-    /// Summarises the nodes' states for one entry.
-    fn summarise(entry: &HoldEntry, nodes: Vec<(&str, HoldState)>, is_settled: bool) -> Self {
+    /// Summarises the nodes' states for one entry. `knows_all_members` is as in `views`.
+    fn summarise(
+        entry: &HoldEntry,
+        nodes: Vec<(&str, HoldState)>,
+        knows_all_members: bool,
+    ) -> Self {
         let selected = Vec::from_iter(
             nodes
                 .iter()
@@ -76,6 +81,8 @@ impl EntryView {
             HoldState::Working { done, bytes } if *bytes > 0 => Some((*done, *bytes)),
             _ => None,
         });
+        // The text describes the node that has downloaded the least. A total of 0 bytes means that
+        // a node does not know yet what it must download.
         let working = match fetching.min() {
             None => "asking its source".to_owned(),
             Some((done, bytes)) if done >= bytes => "writing or unpacking".to_owned(),
@@ -108,7 +115,7 @@ impl EntryView {
             },
             nodes: selected.len(),
             ready,
-            is_ready: is_settled && ready > 0 && ready == selected.len(),
+            is_ready: knows_all_members && ready > 0 && ready == selected.len(),
             states,
         }
     }
@@ -128,19 +135,21 @@ fn describe(state: &HoldState, working: &str) -> String {
         }
         HoldState::Working { .. } => working.to_owned(),
         HoldState::Failed(reason) => reason.clone(),
+        // `Unselected` does not occur, because the caller leaves those nodes out.
         HoldState::Unlisted | HoldState::Unselected => {
             "its configuration does not have this entry yet".to_owned()
         }
     }
 }
 
-/// Asks all members about this node's entries. `is_settled` says that this node knows all members,
-/// and that none of them is in a hot restart. If `age_max` returns a time for an entry's name,
-/// members first check that entry's upstream, unless they have done so within that time.
+/// Asks all members about this node's entries. `commander` is `None` if the agent runs without
+/// peers. `knows_all_members` says that this node's list of members is complete, and that none of
+/// them is in a hot restart. If `age_max` returns a time for an entry's name, members start a check
+/// of that entry's upstream, unless they have made one within that time.
 pub(crate) async fn views(
     status: &HoldStatus,
     commander: Option<&Commander>,
-    is_settled: bool,
+    knows_all_members: bool,
     age_max: impl Fn(&str) -> Option<Duration>,
 ) -> Vec<EntryView> {
     let query = |entry: &HoldEntry| HoldQuery {
@@ -155,6 +164,7 @@ pub(crate) async fn views(
     let (own, others) = tokio::join!(status.report(&queries), others);
     let mut nodes = vec![(own.name, own.states)];
     let others = others.into_iter().flatten();
+    // No entry selects a seed, so even one that does not reply is not counted.
     for (member, response) in others.filter(|(member, _)| member.role != Role::Seed) {
         let unknown = |reason: &str| {
             let states = vec![HoldState::Failed(reason.to_owned()); queries.len()];
@@ -170,7 +180,7 @@ pub(crate) async fn views(
         let states = nodes
             .iter()
             .filter_map(|(name, states)| Some((name.as_str(), states.get(index)?.clone())));
-        EntryView::summarise(entry, states.collect(), is_settled)
+        EntryView::summarise(entry, states.collect(), knows_all_members)
     };
     entries.iter().enumerate().map(view).collect()
 }

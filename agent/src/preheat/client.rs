@@ -52,7 +52,7 @@ pub(crate) struct PreheatProgress {
     pub(crate) total: AtomicU64,
     /// The bytes received.
     pub(crate) done: AtomicU64,
-    /// The number of target nodes.
+    /// The number of nodes that are to get the content.
     pub(crate) nodes: AtomicU64,
     /// The number of nodes that have everything.
     pub(crate) nodes_done: AtomicU64,
@@ -73,13 +73,14 @@ pub(crate) struct PreheatClient {
     /// Whether this client has got stale responses, which the agent builds from stored content
     /// while the upstream is down or rate-limited.
     pub(crate) stale_responses: Arc<StaleResponses>,
-    /// The most bytes to download. A download of known length that would exceed this is refused
-    /// before it starts.
+    /// The most bytes to download, or `u64::MAX` for no limit. A download of known length that
+    /// would exceed this is refused before it starts.
     pub(crate) room: u64,
     /// The tasks that are known to be cached. Their request is still sent, so that the upstream
     /// authorizes it, but the body is not read.
     pub(crate) cached: BTreeSet<TaskId>,
-    /// Whether this node is meant to keep the downloads in its cache.
+    /// Whether the downloads are meant to fill this node's cache. They then wait for a slow disk,
+    /// and do not become stream-only.
     pub(crate) keeps_copy: bool,
 }
 
@@ -96,7 +97,7 @@ impl PreheatClient {
         }
     }
 
-    /// Fetches a document of the accepted media types, of up to `bytes_max`.
+    /// Fetches a body of the accepted media types, such as a manifest, of up to `bytes_max`.
     pub(crate) async fn read(
         &self,
         url: &Uri,
@@ -131,9 +132,14 @@ impl PreheatClient {
     /// Sends a HEAD for a file of the hub, and returns the response whatever its status.
     pub(super) async fn head(&self, url: &Uri) -> Response<ResponseBody> {
         let headers = self.headers.clone();
-        let sent = self
-            .proxy
-            .fetch(Method::HEAD, url.clone(), headers, false, false);
+        let (keeps_copy, agent_signs_in) = (false, false);
+        let sent = self.proxy.fetch(
+            Method::HEAD,
+            url.clone(),
+            headers,
+            keeps_copy,
+            agent_signs_in,
+        );
         let response = match sent.await {
             Ok(reply) => reply.response,
             Err(failure) => self.proxy.response_to(url, failure),
@@ -142,7 +148,7 @@ impl PreheatClient {
         response
     }
 
-    /// Requests a document, and follows redirects on its server. Returns the last URL too.
+    /// Requests `url`, and follows redirects on its server. Returns the last URL too.
     async fn open(
         &self,
         url: &Uri,
@@ -213,7 +219,9 @@ impl PreheatClient {
         }
     }
 
-    /// Downloads one blob or file into the cache, and returns its task and length.
+    /// Downloads one blob or file into the cache, and returns its task and length. Returns `None`
+    /// if it is too short for the swarm, or its upstream reports no length. Fails if it bypasses
+    /// the swarm for another reason. `length` is its length, if a listing has it.
     pub(super) async fn download(
         &self,
         url: &Uri,
@@ -222,7 +230,7 @@ impl PreheatClient {
     ) -> Result<Option<(TaskId, u64)>, FetchError> {
         let reply = self.get(url, self.headers.clone()).await?;
         let mut body = FileBody::new(url, reply, length.is_some());
-        let size = body.length;
+        let sent_length = body.length;
         let missed = |reason| FetchError::Missed {
             path: redact(url),
             reason,
@@ -230,19 +238,20 @@ impl PreheatClient {
         let task = match body.served_from.clone() {
             ServedFrom::Swarm(task) => task,
             ServedFrom::Missed(MissReason::Small, _) => None,
-            _ if size.or(length) == Some(0) => None,
+            _ if sent_length.or(length) == Some(0) => None,
             ServedFrom::Missed(reason, detail) => return Err(missed(reason.with_detail(&detail))),
             ServedFrom::Other => return Err(missed(MissReason::Unusual.to_string())),
         };
-        if let (None, Some(size)) = (length, size) {
+        if let (None, Some(size)) = (length, sent_length) {
             self.add_to_total(size, progress)?;
         }
-        if let Some((task, size)) = task.filter(|task| self.cached.contains(task)).zip(size) {
+        let cached = task.filter(|task| self.cached.contains(task));
+        if let Some((task, size)) = cached.zip(sent_length) {
             progress.done.fetch_add(size, Ordering::Relaxed);
             return Ok(Some((task, size)));
         }
         while body.next(&progress.done).await?.is_some() {}
-        Ok(task.zip(size))
+        Ok(task.zip(sent_length))
     }
 
     /// Returns the digest of a manifest, if its registry reports it in response to a `HEAD`. Unlike
@@ -282,11 +291,11 @@ impl PreheatClient {
     }
 
     /// Requests a file, and follows the redirects that the proxy leaves to its clients.
-    async fn get_file(&self, first: &Uri, mut headers: HeaderMap) -> Result<Reply, FetchError> {
-        let mut url = first.clone();
+    async fn get_file(&self, original: &Uri, mut headers: HeaderMap) -> Result<Reply, FetchError> {
+        let mut url = original.clone();
         for _ in 0..=REDIRECTS_MAX {
             let next = match self.get(&url, headers.clone()).await {
-                Ok(Reply { response, .. }) if url != *first && is_html_page(&response) => {
+                Ok(Reply { response, .. }) if url != *original && is_html_page(&response) => {
                     // A redirect to an HTML page is taken for a sign-in page.
                     let path = redact(&url);
                     let status = response.status();
@@ -315,7 +324,7 @@ impl PreheatClient {
             url = next;
         }
         Err(FetchError::Redirects {
-            path: redact(first),
+            path: redact(original),
         })
     }
 
@@ -324,7 +333,8 @@ impl PreheatClient {
     }
 
     /// Sends a request with the headers as they are. Once an upstream has asked for a token, the
-    /// proxy is told to sign in, for this request and all later ones.
+    /// proxy is told to sign in, for this request and all later ones. The last argument of
+    /// `Proxy::fetch` tells it so.
     async fn send(
         &self,
         method: Method,
@@ -371,6 +381,7 @@ impl PreheatClient {
         };
         let seen = &self.stale_responses;
         seen.has_any.store(true, Ordering::Relaxed);
+        // The header begins with the verdict: `down`, or `limiting` for a rate limit.
         let is_rate_limit = reason.as_bytes().starts_with(b"limiting");
         seen.has_rate_limit
             .fetch_or(is_rate_limit, Ordering::Relaxed);
@@ -382,7 +393,7 @@ impl PreheatClient {
     }
 }
 
-/// Whether a client has got stale responses.
+/// Whether a `PreheatClient` has got stale responses.
 #[derive(Default)]
 pub(crate) struct StaleResponses {
     pub(crate) has_any: AtomicBool,
@@ -448,6 +459,7 @@ pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) ->
     }
     let status = response.status();
     let reset = rate_limit_reset(&response);
+    // The error quotes the reason that a hub gives in a header, or else the start of the body.
     let explanation = hub::explanation(response.headers());
     let text = collect(url, response, MESSAGE_BYTES_MAX).await;
     FetchError::Status {

@@ -29,7 +29,8 @@ pub(crate) async fn authorization_for(image: &ImageReference) -> Option<String> 
     run_with_timeout(HELPER_TIMEOUT, look_up).await
 }
 
-/// Returns docker's file and those of containers-auth.json(5), in the order of their use.
+/// Returns docker's file and those of containers-auth.json(5), in the order in which they are
+/// searched. `variable` reads an environment variable.
 fn credential_files(variable: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
     let join_to = |name, path| Some(variable(name)?.join(path));
     if let Some(file) = join_to("DOCKER_CONFIG", "config.json") {
@@ -54,11 +55,12 @@ pub(crate) fn basic(user: &str, password: &str) -> String {
 }
 
 /// Returns the keys under which an image's credentials may be stored. podman's keys may include a
-/// namespace, so the longest comes first.
+/// *namespace*, which is a prefix of the repository's path, as in `r.example/team`. The longest
+/// such key comes first.
 fn lookup_keys(image: &ImageReference) -> Vec<String> {
     let name = image.full_name();
-    let written = image.registry.iter().map(ToString::to_string);
-    let hosts = written.chain([name.registry().to_owned()]);
+    let as_written = image.registry.iter().map(ToString::to_string);
+    let hosts = as_written.chain([name.registry().to_owned()]);
     let keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
     let docker_hub_key = (name.registry() == DOCKER_HUB[0]).then(|| DOCKER_HUB_KEY.to_owned());
     let paths = iter::successors(Some(name.repository()), |path| {
@@ -104,16 +106,16 @@ fn read_stored(path: &Path, keys: &[String]) -> Option<String> {
         ));
         return None;
     };
-    let mut file = json!({"auths": config.get_mut("auths").map(Value::take)});
-    remove_unused(&mut file);
-    let own_helper = keys
+    let mut auths = json!({"auths": config.get_mut("auths").map(Value::take)});
+    remove_unused(&mut auths);
+    let registry_helper = keys
         .iter()
         .find_map(|key| config["credHelpers"][key].as_str());
-    let found = match own_helper.or(config["credsStore"].as_str()) {
-        None | Some("") => first_match(&file, keys),
+    let found = match registry_helper.or(config["credsStore"].as_str()) {
+        None | Some("") => first_match(&auths, keys),
         Some(helper) => match first_match(&json!({"credsStore": helper}), keys) {
             Ok(found) => Ok(found),
-            Err(helper_problem) => match first_match(&file, keys) {
+            Err(helper_problem) => match first_match(&auths, keys) {
                 Ok(None) => Err(helper_problem),
                 from_file => from_file,
             },
@@ -163,7 +165,7 @@ fn first_match(config: &Value, keys: &[String]) -> Result<Option<String>, String
                 stderr,
             }) => {
                 // A helper may fail after it has printed the credentials, which must not appear in
-                // the message.
+                // the message. It prints them as JSON, with the password in the field `Secret`.
                 let output = stdout + "\n" + &stderr;
                 if output.to_ascii_lowercase().contains("\"secret") {
                     format!("{helper} failed after it printed a login")
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn podmans_credentials_come_after_dockers_unless_a_variable_decides() {
+    fn podmans_credentials_come_after_dockers_unless_the_environment_names_a_file() {
         let files =
             |set: &[&str]| credential_files(|name| set.contains(&name).then(|| name.into()));
         let usual = [

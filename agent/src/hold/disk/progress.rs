@@ -17,18 +17,22 @@ impl FolderDisk {
         self.entry(name).join("progress")
     }
 
-    /// Returns the files of `revision` that earlier attempts have completed. The progress of any
-    /// other revision is discarded.
-    pub(in crate::hold) fn resume(&self, name: &str, revision: &str) -> io::Result<Vec<HeldFile>> {
+    /// Returns the files that earlier attempts have completed of the revision that `revision_id`
+    /// identifies. The progress of any other revision is discarded.
+    pub(in crate::hold) fn resume(
+        &self,
+        name: &str,
+        revision_id: &str,
+    ) -> io::Result<Vec<HeldFile>> {
         let text = fs::read_to_string(self.progress(name)).unwrap_or_default();
         let mut lines = text.lines();
-        if lines.next() == Some(revision) {
+        if lines.next() == Some(revision_id) {
             return Ok(lines
                 .filter_map(|line| serde_json::from_str(line).ok())
                 .collect());
         }
         make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
-        fs::write(self.progress(name), revision)?;
+        fs::write(self.progress(name), revision_id)?;
         Ok(Vec::new())
     }
 

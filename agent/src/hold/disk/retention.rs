@@ -37,6 +37,8 @@ struct Retention {
     /// Whether pods mount the folder through persistent volume claims. The host's mount table shows
     /// those mounts, but not the mounts of `hostPath` volumes.
     has_claims: bool,
+    /// How long an old revision stays if it is not seen mounted. With `None`, an unused one stays
+    /// for `GRACE_PERIOD`, and one of unknown use until the node reboots.
     keep_old: Option<Duration>,
 }
 
@@ -55,8 +57,8 @@ struct OldRevision {
     age: Duration,
     /// Whether this sweep is the first to see it as old.
     is_first_sweep: bool,
-    /// Whether its entry has no current revision yet, as after a rename or damage. The next one
-    /// may reuse its files.
+    /// Whether its entry has no current revision yet, as after a rename or damage. The entry's next
+    /// revision may reuse this one's files.
     awaits_next_revision: bool,
     /// Whether the node has rebooted since the revision was replaced.
     has_rebooted: bool,
@@ -78,6 +80,9 @@ pub(crate) struct FolderSpace {
 }
 
 impl Retention {
+    /// Returns what is known about the use of the old revision `id`. `mounts.visibility` says of
+    /// which kind of mounts the agent has seen every one: those of persistent volume claims, those
+    /// of all containers, or neither.
     fn usage(&self, id: &str, is_removed: bool, mounts: &Mounts) -> Usage {
         match mounts.visibility {
             _ if mounts.revisions.contains(id) => Usage::Mounted,
@@ -90,7 +95,8 @@ impl Retention {
         }
     }
 
-    /// Decides whether to delete an old revision. `needs_space` ends the grace period.
+    /// Decides whether to delete an old revision. With `needs_space`, an unused one is deleted
+    /// whatever its age.
     fn is_due(&self, revision: OldRevision, usage: Usage, needs_space: bool) -> bool {
         let is_older_than = |limit| revision.age >= limit;
         match usage {
@@ -167,6 +173,8 @@ impl FolderDisk {
         if !entry.folder || fs::read(&path).is_ok_and(|saved| saved == retention) {
             return Ok(());
         }
+        // An entry has no directory before its first fetch. The settings are then saved by the call
+        // that follows the fetch.
         unless_missing(fs::write(path, retention))
     }
 
@@ -179,6 +187,7 @@ impl FolderDisk {
 
     /// Deletes the old revisions that are due, and returns the space that the folders take then.
     pub(in crate::hold) fn sweep(&self) -> io::Result<FolderSpace> {
+        // No room means that the disk has no more than `cache.min_free` left.
         let needs_space = self.room().is_ok_and(|room| room == 0);
         let mut space = self.delete_due_revisions(needs_space)?;
         let files = list(&self.files())?.into_iter();
@@ -190,7 +199,8 @@ impl FolderDisk {
         Ok(space)
     }
 
-    /// Deletes the old revisions that are known to be unused, whatever their age.
+    /// Deletes the old revisions that are due when space is needed, so that the age of an unused
+    /// one does not count.
     pub(super) fn delete_unused_revisions(&self) -> io::Result<()> {
         self.delete_due_revisions(true).map(drop)
     }
@@ -199,23 +209,23 @@ impl FolderDisk {
     fn delete_due_revisions(&self, needs_space: bool) -> io::Result<FolderSpace> {
         let _revisions = lock(&self.revisions);
         let mounts = LazyCell::new(|| self.mount_table.read());
-        let mut kept = FolderSpace::default();
+        let mut staying = FolderSpace::default();
         for name in self.names()? {
-            if let Err(error) = self.sweep_entry(&name, needs_space, &mounts, &mut kept) {
+            if let Err(error) = self.sweep_entry(&name, needs_space, &mounts, &mut staying) {
                 tracing::warn!(entry = name, %error, "old revisions cannot be deleted");
             }
         }
         self.remove_unlinked()?;
-        Ok(kept)
+        Ok(staying)
     }
 
-    /// Deletes one entry's old revisions that are due, and notes in `kept` why the others stay.
+    /// Deletes one entry's old revisions that are due, and records in `staying` why others stay.
     fn sweep_entry(
         &self,
         name: &str,
         needs_space: bool,
         mounts: &LazyCell<Mounts, impl FnOnce() -> Mounts>,
-        kept: &mut FolderSpace,
+        staying: &mut FolderSpace,
     ) -> io::Result<()> {
         let directory = self.entry(name);
         let saved = fs::read(directory.join("retention")).unwrap_or_default();
@@ -239,9 +249,9 @@ impl FolderDisk {
                 remove_tree(&trash)?;
                 unless_missing(fs::remove_file(&marker))?;
             } else if usage == Usage::Mounted {
-                kept.mounted.insert(name.to_owned());
+                staying.mounted.insert(name.to_owned());
             } else if usage == Usage::Unknown {
-                kept.unknown.insert(name.to_owned());
+                staying.unknown.insert(name.to_owned());
             }
         }
         if is_removed && list(&directory.join("revisions"))?.is_empty() {
@@ -256,7 +266,7 @@ impl FolderDisk {
         self.current_directory(name).is_none()
             && self
                 .record(name)
-                .is_some_and(|record| record.stored_files().next().is_some())
+                .is_some_and(|record| record.files_outside_cache().next().is_some())
     }
 
     /// Returns the directory of an entry's current revision.
@@ -268,6 +278,7 @@ impl FolderDisk {
         let current = match self.current(name) {
             Ok(current) => current.map(|revision| self.root.join(revision)),
             Err(super::DiskError::Io(error)) => return Err(error),
+            // Something else has the folder's name, so none of the revisions is current.
             Err(_) => None,
         };
         let mut revisions = list(&self.entry(name).join("revisions"))?;
@@ -296,16 +307,17 @@ impl FolderDisk {
     }
 }
 
-/// Reads when a revision was replaced. `marker` is the revision's file in `retired`, which has the
-/// boot ID and the time of that moment. If the file is missing, the revision counts as replaced
-/// just now, and the file is written.
+/// Reads when a revision was replaced. `marker` is the revision's file in `retired`. It contains
+/// the boot ID of that moment, and its modification time is that moment. If the file is missing,
+/// the revision counts as replaced just now, and the file is written.
 fn old_revision(marker: &Path) -> OldRevision {
     let boot = fs::read(BOOT_ID_FILE).unwrap_or_default();
     let mut is_first_sweep = false;
     // A full disk or a power loss may have left the marker empty.
     let is_marked = fs::read(marker).is_ok_and(|marked| marked.len() == boot.len());
     if !is_marked && let Some(retired) = marker.parent() {
-        // This fails on a full disk, where deleting the revision is all the more urgent.
+        // On a full disk the write fails in every sweep. No such sweep counts as the first, because
+        // the revision would then never be deleted.
         let written =
             make_directory(retired, PRIVATE_DIRECTORY_MODE).and_then(|()| fs::write(marker, &boot));
         is_first_sweep = written.is_ok();
