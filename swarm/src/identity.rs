@@ -156,12 +156,12 @@ impl ClusterKeys {
     }
 
     /// Returns a stored proof in a form that every member accepts, whichever secret it was made
-    /// under.
+    /// under. A proof with a wrong signature is returned unchanged.
     ///
-    /// A proof from an earlier secret is signed again, with a key that is derived from the current
-    /// secret. That key belongs to no member, so the sender takes no blame for another member's
-    /// bytes. The proof's original signer does not get a new tag instead, because that would let it
-    /// join the cluster without the current secret.
+    /// A proof from any other secret than the sending one is signed again, with a key that is
+    /// derived from the sending secret. That key belongs to no member, so the sender takes no blame
+    /// for another member's bytes. The proof's original signer does not get a new tag instead,
+    /// because that would let it join the cluster without the sending secret.
     #[must_use]
     pub fn renew_proof(
         &self,
@@ -177,6 +177,7 @@ impl ClusterKeys {
         if verify_signature(&proof.signer, &message, &proof.signature()).is_err() {
             return proof;
         }
+        // The key belongs to no start of an agent, so its epoch is 0.
         match NodeKey::new(self, &self.secrets[0].proof_renewal_seed, 0) {
             Some(key) => key.sign_piece(task, geometry, piece, proof.digest),
             None => proof,
@@ -257,7 +258,7 @@ impl NodeKey {
         Ok(self.pair.to_pkcs8v1()?.as_ref().to_vec())
     }
 
-    /// Signs a piece that was fetched from the registry.
+    /// Returns this key's proof that `piece` has the hash `digest`.
     #[must_use]
     pub fn sign_piece(
         &self,
@@ -323,7 +324,7 @@ pub enum ProofError {
     /// The signature does not match the data.
     #[error("the signature does not match")]
     Signature,
-    /// The event's author is not its signer.
+    /// The event's author or epoch is not that of its signer.
     #[error("the event was not signed by its author")]
     Author,
     /// A voucher (one signature for the proofs of a batch) covers more pieces than a batch can

@@ -2,7 +2,7 @@
 //!
 //! A node that fails to reach several members in a row has a bad link, is behind a firewall or runs
 //! a different version. Every further attempt delays its clients. The node therefore isolates
-//! itself: it uses only the registry, and retries its peers after a backoff. A response from any
+//! itself: it uses only the upstream, and retries its peers after a backoff. A response from any
 //! member ends the isolation.
 //!
 //! [`crate::task`] decides which individual peers to avoid, and [`crate::home`] handles complaints
@@ -26,7 +26,7 @@ const THRESHOLD_MIN: usize = 2;
 /// A node's isolation state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Isolation {
-    /// Members that have failed since the last response.
+    /// Members that have failed since the last response, and since the last isolation began.
     failed: BTreeSet<NodeId>,
     until: Option<Instant>,
     /// Isolation periods since the last response.
@@ -50,6 +50,7 @@ impl Isolation {
         if self.failed.len() < threshold {
             return false;
         }
+        // The first period lasts `times::STALE`, and each further one twice as long.
         self.until = Some(now + backoff(times::STALE, self.periods, times::BACKOFF_MAX));
         self.periods = self.periods.saturating_add(1);
         self.failed.clear();
@@ -67,7 +68,7 @@ impl Isolation {
         self.until
     }
 
-    /// Whether the node should use only the registry.
+    /// Whether the node should use only the upstream.
     #[must_use]
     pub fn is_isolated(&self, now: Instant) -> bool {
         self.until.is_some_and(|until| now < until)
@@ -109,9 +110,9 @@ mod tests {
     fn one_response_resets_the_failure_count() {
         let now = Instant::now();
         let mut isolation = Isolation::default();
-        for turn in 0..10 {
+        for round in 0..10 {
             for member in 0..4 {
-                assert!(!isolation.record_failure(node(turn * 4 + member), 100, now));
+                assert!(!isolation.record_failure(node(round * 4 + member), 100, now));
             }
             assert!(!isolation.record_response());
         }

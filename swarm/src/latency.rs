@@ -1,5 +1,5 @@
-//! Estimates how many pieces could be sent during one round trip. That many more must be in flight
-//! to keep fast or long links busy.
+//! Estimates how many pieces could be sent during one round trip. To keep fast or long links busy,
+//! that many *extra* pieces must be in flight, beyond those that a link without latency needs.
 //!
 //! The estimate is based on how long peers take to respond to a turn, which is this node's offer to
 //! upload a piece. The estimate also sets the number of extra download slots
@@ -24,8 +24,9 @@ pub(crate) struct LatencyEstimator {
     /// Each peer's fastest response. Slower responses include waiting for the CPU and queueing at a
     /// busy link, which grows with the number of pieces in flight.
     min_response: BTreeMap<NodeId, Duration>,
+    /// The number of responses that `min_response` is based on.
     samples: usize,
-    /// Average interval between two completed uploads.
+    /// The *piece interval*: the average time between two completed uploads, or zero if unknown.
     interval: Duration,
 }
 
@@ -66,7 +67,7 @@ impl LatencyEstimator {
         extra_pieces(self.response_time(), self.interval).min(self.extra_max)
     }
 
-    /// The number of extra turns to offer.
+    /// The number of turns to offer ahead of the active uploads, beyond `upload::TURNS_AHEAD`.
     pub(crate) fn extra_turns(&self) -> usize {
         // Add one as soon as a response takes a quarter of the piece interval, since the response
         // to a turn may come later than the fastest one did.

@@ -13,7 +13,7 @@
 //! - A *session* is the stream on which two neighbours tell each other which pieces they have. A
 //!   peer *offers* the pieces that it has named there.
 //! - A *sign of life* is any packet from a member. A member is *silent* if it owes a response and
-//!   sends none.
+//!   sends no packet.
 //! - A *pulse* is a node's periodic tick ([`times::PULSE`]).
 //! - A *pause* is a backoff that an upstream has asked for, usually with `Retry-After`.
 //! - A *call* is a request to a home, such as Register, PullPiece or ReportPiece ([`wire::Call`]).
@@ -29,10 +29,11 @@
 //! - [`task`] is the downloader, and [`pull`] adds its sessions. [`scatter`] lets one lease cover
 //!   many short ranges.
 //! - [`retry`] classifies an upstream's failures and decides when a pull gives up, [`verdict`]
-//!   tracks its health, and [`concurrency`] adapts the number of runs.
+//!   tracks an upstream's health, and [`concurrency`] adapts the number of runs.
 //! - [`upload`] schedules uploads, [`download_slots`] limits downloads, and [`prefetch`] decides
 //!   which layers start early.
-//! - [`batch`] decides how many pieces travel on one turn, and [`voucher`] signs for them.
+//! - [`batch`] decides how many pieces travel on one turn, and [`voucher`] covers their proofs
+//!   with one signature.
 //! - [`liveness`] tracks which members respond, and [`isolation`] detects that this node is the one
 //!   failing.
 //! - [`wire`] defines the messages between peers.

@@ -18,15 +18,17 @@ pub struct SilentMembers {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct SilentMember {
+    /// Until when the member is skipped.
     until: Instant,
-    /// The member's packet count, if no packet arrived after the call.
+    /// The member's packet count at the time of the call. `None` means that the member has sent
+    /// packets since, but no answer. Further packets then do not end the skipping.
     packet_count: Option<u64>,
 }
 
 impl SilentMembers {
     /// Records that `member` did not answer a call. `packet_count` is its packet count at the time
     /// of the call, if no packet has arrived since. One more packet then shows that it was slow
-    /// rather than dead.
+    /// rather than dead. Otherwise it is skipped for `times::STALE`, or until it answers a call.
     pub fn record_silence(&mut self, member: NodeId, packet_count: Option<u64>, now: Instant) {
         self.members.retain(|_, silent| now < silent.until);
         self.members.insert(
@@ -75,11 +77,11 @@ impl PacketCounts {
         members: impl IntoIterator<Item = NodeId>,
         packet_count: impl Fn(NodeId) -> u64,
     ) -> Vec<NodeId> {
-        let now = members
+        let counts = members
             .into_iter()
             .map(|member| (member, packet_count(member)))
             .collect();
-        let before = std::mem::replace(&mut self.packet_count, now);
+        let before = std::mem::replace(&mut self.packet_count, counts);
         let increased = |(member, packets): &(&NodeId, &u64)| {
             before.get(*member).is_some_and(|before| *packets > before)
         };
@@ -99,7 +101,7 @@ pub struct WakeMonitor {
     due: Option<Instant>,
     /// The end of the grace period after a late wake-up.
     grace_until: Option<Instant>,
-    /// Until when a long stall counts as recent.
+    /// Until when a stall of at least `times::GONE` counts as recent.
     stalled_until: Option<Instant>,
 }
 
@@ -115,6 +117,8 @@ impl WakeMonitor {
             // it reconnects, it knows no holder of the pieces that its readers need.
             self.stalled_until = Some(now + times::GONE);
         }
+        // Any delay of more than one tick is a stall. The grace period gives peers their whole
+        // timeout (`times::SILENCE`) again.
         if late > times::PULSE {
             self.grace_until = self
                 .grace_until

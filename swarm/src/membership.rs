@@ -3,7 +3,7 @@
 //!
 //! The module is sans-IO. Datagrams, timers and commands go in with `now`. Datagrams, deadlines and
 //! events come out of `poll_*`. The caller supplies the randomness, so the same seed gives the same
-//! run.
+//! results.
 //!
 //! - `datagrams` sends and receives, [`seal`] encrypts and decrypts, and [`replay`] is the
 //!   per-sender replay window. `fallback` uses TCP where UDP is dropped.
@@ -16,8 +16,8 @@
 //! - `death_reports` delays reports of the death of a member that has returned before.
 //! - `member_limit` limits the number of members, and `paths` tracks which are reachable.
 //! - `limits` has the bounds that several of these modules share.
-//! - `rejoin` picks a new epoch after this member is declared dead, and `departure` announces that
-//!   it leaves.
+//! - `rejoin` picks a new epoch after this member is declared dead, and `departure` tells the
+//!   others that it leaves.
 //!
 //! An *epoch* is a number that orders the identities which claim one address.
 //!
@@ -83,8 +83,8 @@ use timers::Timers;
 const RELAY_BACKLOG_MAX: usize = 512;
 /// The number of events waiting to be gossiped at which this member's own events are refused.
 const PUBLISH_BACKLOG_MAX: usize = 1024;
-/// The number of known members that this member announces itself to while none has responded, in
-/// addition to the bootstrap addresses.
+/// The number of known members that this member announces itself to, in addition to the bootstrap
+/// addresses, while none has responded to its current epoch.
 const ANNOUNCE_TO_KNOWN: usize = 3;
 
 /// The first byte of a plaintext selects the protocol.
@@ -147,6 +147,7 @@ pub struct Membership {
     datagrams: Datagrams,
     paths: Paths,
     foca: Foca<SwimIdentity, PostcardCodec, StdRng, Relay>,
+    /// Collects foca's output: messages, timers and notifications.
     runtime: AccumulatingRuntime<SwimIdentity>,
     timers: Timers,
     schedule: ContactSchedule,
@@ -165,8 +166,8 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Creates a member with an empty view. `me.epoch` must exceed that of every known earlier run
-    /// at this address. `me.id` is taken from `node`.
+    /// Creates a member with an empty view. `me.epoch` must exceed that of every known earlier
+    /// agent at this address. `me.id` is taken from `node`.
     ///
     /// # Errors
     /// Only if the crypto library fails.
@@ -176,6 +177,7 @@ impl Membership {
         node: Arc<NodeKey>,
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
+        // The conversion and its reverse give the addresses the form in which peers see them.
         let me = SwimIdentity::from_member(&Member {
             id: node.id(),
             ..me
@@ -283,6 +285,7 @@ impl Membership {
         let sequence = self.sequence + 1;
         let event = GossipEvent {
             author: self.me.id,
+            // Receivers require the key's epoch. Unlike `me.epoch`, it stays the same at a rejoin.
             epoch: self.node.signer().epoch,
             sequence,
             body,
@@ -296,7 +299,7 @@ impl Membership {
         Ok(signed)
     }
 
-    /// Announces a new zone. Other members see the same member under a new epoch.
+    /// Moves to a new zone. Other members see the same member under a new epoch.
     pub fn set_zone(&mut self, zone: u16, now: Instant) {
         if zone != self.me.zone && !self.departure.is_leaving() {
             self.me.zone = zone;
@@ -317,8 +320,7 @@ impl Membership {
         }
     }
 
-    /// Announces this member's departure. Keep polling for half a second so that the message gets
-    /// out.
+    /// Tells others that this member leaves. Keep polling for half a second so that this gets out.
     pub fn leave(&mut self, now: Instant) {
         if self.departure.is_leaving() {
             return;
@@ -332,7 +334,8 @@ impl Membership {
     /// Handles a received datagram. `from` is used only as a return address, never as an identity.
     ///
     /// # Errors
-    /// Returns the reason for dropping the datagram. No state has changed in that case.
+    /// Returns why the datagram, or an earlier one that it released (`seal`), was dropped in whole
+    /// or in part.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,
@@ -387,7 +390,7 @@ impl Membership {
         now: Instant,
     ) -> Result<(), DropReason> {
         // At the member limit, foca must not see newcomers, since it would add them.
-        let read = match plaintext.split_first() {
+        let handled = match plaintext.split_first() {
             Some((&SWIM, message)) if self.is_full(now) => {
                 let message = self.without_newcomers(message)?;
                 self.handle_swim(from, &message, now)
@@ -396,9 +399,10 @@ impl Membership {
             Some((&COMPARISON, message)) => self.handle_comparison(from, message, now),
             _ => None,
         };
-        read.ok_or(DropReason::Malformed)
+        handled.ok_or(DropReason::Malformed)
     }
 
+    /// Passes a message to foca. Returns `None` if it is malformed or foca rejects it.
     fn handle_swim(&mut self, from: SocketAddr, plaintext: &[u8], now: Instant) -> Option<()> {
         let congested = self.foca.custom_broadcast_backlog() >= RELAY_BACKLOG_MAX;
         self.accepted.set_congested(congested);
@@ -436,14 +440,14 @@ impl Membership {
             redirected.as_deref().unwrap_or(plaintext),
             &mut self.runtime,
         );
-        let read = result.is_ok();
+        let is_accepted = result.is_ok();
         self.drain_output(now, result);
         self.defend_address(now);
-        read.then_some(())
+        is_accepted.then_some(())
     }
 
     /// Answers a summary (checksums of another member's view), or merges that member's list
-    /// (`compare`). A leaving member ignores summaries.
+    /// (`compare`). A leaving member ignores summaries. Returns `None` for a malformed message.
     fn handle_comparison(&mut self, from: SocketAddr, message: &[u8], now: Instant) -> Option<()> {
         let (comparison, []) = postcard::take_from_bytes(message).ok()? else {
             return None;
@@ -466,6 +470,7 @@ impl Membership {
                 if self.is_full(now) {
                     members.retain(|member| self.knows(member.id()));
                 }
+                // `false` keeps foca from gossiping what it learns from the list.
                 let result = self
                     .foca
                     .apply_many(members.into_iter(), false, &mut self.runtime);
@@ -493,9 +498,9 @@ impl Membership {
             .collect()
     }
 
-    /// Rewrites the destination of an announcement to this member. A newcomer may know this member
-    /// by a service address or one of the other family, and foca 2.0 would ignore such an
-    /// announcement (`Foca::accept_payload`).
+    /// Makes this member the destination of an announcement that names only an address. A newcomer
+    /// may know this member by a service address or one of the other address family, and foca 2.0
+    /// would ignore such an announcement (`Foca::accept_payload`).
     fn redirect(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
         if header.message != Message::Announce || !header.dst.is_anonymous() {
             return None;
@@ -709,8 +714,8 @@ impl Membership {
         }
     }
 
-    /// Plans a rejoin if another identity claims our address with a higher epoch, since other
-    /// members would then ignore us.
+    /// Plans a rejoin if another identity claims our address with the same or a higher epoch, since
+    /// other members may then ignore us.
     fn defend_address(&mut self, now: Instant) {
         if self.rejoin.due().is_none()
             && self

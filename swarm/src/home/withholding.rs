@@ -21,8 +21,8 @@ impl Swarm {
         now: Instant,
     ) {
         let Some(piece) = request.urgent else { return };
-        // The urgent piece is one that a reader has waited too long for. A member also lists it as
-        // lacking if the only neighbour that offers it does not deliver.
+        // The urgent piece is one that a reader has waited too long for. A member lists it as
+        // lacking if no neighbour offers it, or the only one that offers it does not deliver.
         let is_overdue = request.lacking.iter().any(|run| run.contains(piece));
         let Some(since) = self.record_overdue(requester, piece, is_overdue, now) else {
             return;
@@ -49,9 +49,10 @@ impl Swarm {
             .find(|member| *member != requester && !banned.contains(member));
         let Some(fetcher) = fetcher else { return };
         tracing::debug!(keeper = %fetcher, piece = piece.0, "a fetcher is withholding a piece");
-        self.blame(fetcher, requester, false, now);
+        let is_mere_silence = false;
+        self.blame(fetcher, requester, is_mere_silence, now);
         // The home files its own complaint under the fetcher's id, since no member can complain
         // about itself.
-        self.blame(fetcher, fetcher, false, now);
+        self.blame(fetcher, fetcher, is_mere_silence, now);
     }
 }

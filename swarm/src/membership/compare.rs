@@ -12,6 +12,8 @@
 //! A: its members in the buckets that still differ
 //! ```
 //!
+//! B also sends nothing if it knows no member in the differing buckets.
+//!
 //! The sums cover only live members. The lists include dead ones too, since a death may be the
 //! difference. Received lists are merged by SWIM's usual rules.
 
@@ -30,7 +32,7 @@ pub(super) enum Comparison {
     Summary {
         /// One sum per bucket. The count is a power of two.
         sums: Vec<u32>,
-        /// Whether this summary is a response, which must not trigger a third.
+        /// Whether this summary is a response, which is answered with lists only.
         is_response: bool,
     },
     /// A list of members in foca's encoding.
@@ -96,8 +98,8 @@ fn fingerprint(identity: &SwimIdentity) -> u32 {
 }
 
 /// Returns the `known` members in the buckets that differ from `theirs`, in messages of at most
-/// `bytes` each. The list starts at a random bucket, since not all may fit. It is empty if nothing
-/// differs, and `None` if the summary is malformed.
+/// `bytes` each. The list starts at a random bucket, since not all may fit. It is empty if no
+/// `known` member is in such a bucket, and `None` if the summary is malformed.
 pub(super) fn differing(
     theirs: &[u32],
     known: &[foca::Member<SwimIdentity>],

@@ -41,6 +41,7 @@ const GOSSIP: PeriodicParams = PeriodicParams {
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(MESSAGE_BYTES_MAX).unwrap();
 
 const _: () = assert!(PROBE_RTT.as_millis() * 2 <= PROBE_PERIOD.as_millis());
+// A probe that is repeated over TCP after `UDP_WAIT` needs time for its response (`fallback`).
 const _: () = assert!(UDP_WAIT.as_millis() * 2 <= PROBE_RTT.as_millis());
 const _: () = assert!(SUSPICION_TIMEOUT.as_millis() >= 20 * GOSSIP.frequency.as_millis());
 

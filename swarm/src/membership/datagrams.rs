@@ -54,7 +54,7 @@ impl Datagrams {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 
-    /// Seals a plaintext that expects no response, and queues it.
+    /// Seals a plaintext and queues it. Unlike a `request`, it is never repeated.
     pub(super) fn send(&mut self, to: SocketAddr, plaintext: &[u8]) {
         for transport in self.fallback.transports(to).into_iter().flatten() {
             self.send_by(transport, to, plaintext);

@@ -2,8 +2,8 @@
 //!
 //! A *request* is a SWIM message that expects a response. It always tries UDP first, and is
 //! repeated over TCP if no response arrives. Any other message uses the transport on which its
-//! receiver's last message arrived. TCP is therefore unused while UDP works, and falls out of use
-//! again once UDP recovers.
+//! receiver's last message arrived. TCP is therefore unused while responses arrive over UDP in
+//! time, and falls out of use again once UDP recovers.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -37,6 +37,8 @@ pub(super) fn is_request<T>(message: &Message<T>) -> bool {
     )
 }
 
+/// Whether `message` answers a request. In foca, `Feed` answers `Announce` with a list of members,
+/// and `TurnUndead` tells the sender of any message that it is considered dead.
 fn is_response<T>(message: &Message<T>) -> bool {
     matches!(
         message,

@@ -2,9 +2,9 @@
 
 use super::seal;
 
-/// Limit on members, including dead ones. The members that one datagram adds may exceed it.
-/// Clusters of ten thousand are supported. A member costs about 340 bytes, and the time to handle a
-/// datagram grows with their number.
+/// Limit on members, including dead ones. It is checked before each datagram, so the count may
+/// exceed it by the members that one datagram adds. Clusters of ten thousand are supported. A
+/// member costs about 340 bytes, and the time to handle a datagram grows with the member count.
 pub const MEMBERS_MAX: usize = 16_384;
 
 /// The largest message that fits in a sealed datagram, after the byte that selects the protocol.

@@ -1,8 +1,8 @@
 //! Limits the number of members, since any holder of the secret can fabricate them. At the limit,
 //! known members stay and newcomers wait.
 //!
-//! Dead members are remembered for `DOWN_RETENTION` (in `membership::config`), and are evicted
-//! first.
+//! Dead members are remembered for `DOWN_RETENTION` (in `membership::config`). At the limit, they
+//! are evicted sooner, to make room for newcomers.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +17,9 @@ use super::{Membership, paths};
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Membership {
-    /// Whether newcomers must wait. Dead members are evicted for them, unless the backlog of
-    /// updates is too long to gossip.
+    /// Whether newcomers must wait. This first evicts dead members to make room, unless
+    /// `MEMBERS_MAX` changes of membership are still waiting to be gossiped. Eviction does not
+    /// shorten that backlog, and each newcomer would add to it.
     pub(super) fn is_full(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let can_evict = self.foca.updates_backlog() < MEMBERS_MAX;

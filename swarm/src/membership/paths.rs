@@ -35,10 +35,11 @@ impl Families {
     }
 }
 
-/// The routes to members.
+/// The addresses at which this host can contact members.
 pub(super) struct Paths {
     pub(super) families: Families,
-    /// The source addresses of the datagrams of members that advertise a family this host lacks.
+    /// Maps an advertised address, of a family that this host lacks, to the source address of that
+    /// member's datagrams.
     source_addresses: BTreeMap<SocketAddr, SocketAddr>,
 }
 
@@ -102,6 +103,7 @@ pub(super) fn retain_members(
     let Some((count, mut rest)) = rest.split_first_chunk() else {
         return Ok(message.to_vec());
     };
+    // This kind of message has only broadcasts, so those two bytes are no count of members.
     if header.message == Message::Broadcast {
         return Ok(message.to_vec());
     }

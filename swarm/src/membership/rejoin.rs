@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive changes after which the step, by which the epoch grows, doubles with each change. By
 /// then, some member must remember this address with a much higher epoch, as after a clock was set
-/// back. That member's message with the epoch was lost, or its release of darter sends no such
-/// message.
+/// back. Such a member normally tells this one the epoch to exceed (`Membership::send_epoch`), but
+/// the message may be lost, and earlier releases do not send it.
 const DOUBLING_THRESHOLD: u32 = 3;
-/// A series of changes ends after this long without one.
+/// A *streak*, or several changes in a row, ends after this long without a change.
 const STREAK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The step is at most 2 to this power, which is a little over a century if epochs count seconds.
 const STEP_BITS_MAX: u32 = 32;
@@ -24,7 +24,7 @@ pub(super) struct Rejoin {
     due: Option<Instant>,
     /// When the epoch last changed.
     changed_at: Option<Instant>,
-    /// The number of changes in the current series.
+    /// The number of changes in the current streak.
     streak: u32,
 }
 

@@ -1,13 +1,13 @@
 //! Verifies, deduplicates and forwards darter's events about tasks, which foca (the library that
 //! implements SWIM) gossips as custom broadcasts.
 //!
-//! An event is encoded as a version byte followed by the signed event in postcard. Unknown
+//! An event is encoded as a format byte followed by the signed event in postcard. Unknown
 //! encodings are dropped rather than forwarded, since their signature cannot be checked.
 //!
 //! A *register* is a value that each newer event overwrites. Each author has three per task:
-//! `Holding` (Start, Progress and Remove replace each other), `Length` and `Recover`. The event
-//! with the highest (epoch, sequence) wins. Stale events are dropped before the costly signature
-//! check.
+//! `Holding` (Start, Progress and Remove replace each other), `Length` and `Recover`. An event's
+//! *version* is its (epoch, sequence), and the highest wins. Older events are dropped before the
+//! costly signature check.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,20 +28,24 @@ pub const EVENT_BYTES_MAX: usize = 400;
 /// twice, which is harmless.
 const SEEN_MAX: usize = 16_384;
 
-const VERSION: u8 = 1;
+const FORMAT: u8 = 1;
 
 /// The register that an event writes. Events with the same subject replace each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventSubject {
     author: NodeId,
     register: Register,
+    /// `None` is for a `Recover` event that concerns all tasks.
     task: Option<TaskId>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Register {
+    /// How much of the task the author has.
     Holding,
+    /// The task's geometry.
     Length,
+    /// The author's request that holders gossip what they hold again.
     Recover,
 }
 
@@ -77,7 +81,7 @@ impl foca::Invalidates for EventKey {
 
 /// Encodes an event. Returns `None` if it is longer than [`EVENT_BYTES_MAX`].
 pub(super) fn encode(event: &SignedEvent) -> Option<Vec<u8>> {
-    let bytes = postcard::to_extend(event, vec![VERSION]).ok()?;
+    let bytes = postcard::to_extend(event, vec![FORMAT]).ok()?;
     (bytes.len() <= EVENT_BYTES_MAX).then_some(bytes)
 }
 
@@ -86,7 +90,7 @@ fn decode(bytes: &[u8]) -> Option<SignedEvent> {
         return None;
     }
     match bytes.split_first()? {
-        (&VERSION, rest) => match postcard::take_from_bytes(rest) {
+        (&FORMAT, rest) => match postcard::take_from_bytes(rest) {
             Ok((event, [])) => Some(event),
             _ => None,
         },
@@ -102,6 +106,7 @@ const ACCEPTED_MAX: usize = 32;
 pub(super) struct Relay {
     keys: Arc<ClusterKeys>,
     me: NodeId,
+    /// The highest version that was accepted for each subject.
     seen: LruMap<EventSubject, (u64, u64)>,
     accepted: mpsc::SyncSender<SignedEvent>,
     /// Set while the send backlog is too long. Events are then handled but not forwarded.
@@ -179,6 +184,7 @@ impl foca::BroadcastHandler<SwimIdentity> for Relay {
         data: &[u8],
         sender: Option<&SwimIdentity>,
     ) -> Result<Option<EventKey>, Infallible> {
+        // foca names no sender for an event that this member has published.
         Ok(self.receive(data, sender.is_none()))
     }
 }
@@ -239,9 +245,12 @@ mod tests {
 
         let outsiders = ClusterKeys::new("lab", &[[9; 32]]).unwrap();
         let outsider = NodeKey::new(&outsiders, &[3; 32], 5).unwrap();
-        let foreign =
+        let outsider_event =
             encode(&outsider.sign_event(event(&outsider, 1, EventBody::Start { task }))).unwrap();
-        assert!(relay.receive(&foreign, false).is_none(), "not a member's");
+        assert!(
+            relay.receive(&outsider_event, false).is_none(),
+            "not a member's"
+        );
         let mut version = start.clone();
         version[0] = 2;
         assert!(relay.receive(&version, false).is_none(), "another version");

@@ -21,11 +21,12 @@ const ALONE_GROWTH: f64 = 1.25;
 /// Maximum retry delay while alone. It bounds the extra startup time of a node that starts before
 /// its network.
 const ALONE_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Interval between announcements after joining. A partition that SWIM has forgotten heals in about
-/// this time, since every member on both sides announces.
+/// Interval between announcements after joining. If a partition has lasted so long that the two
+/// sides have forgotten each other's members, it heals in about this time, since every member on
+/// both sides announces.
 const JOINED_INTERVAL: Duration = Duration::from_secs(30);
 /// How long views are compared frequently after joining. SWIM's updates spread slowly when a whole
-/// cluster starts at once, and at 10 % loss the last one can be missed for up to 20 s.
+/// cluster starts at once, and at 10 % loss a member can miss an update for up to 20 s.
 const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// Interval between comparisons during that period.
 const STARTUP_INTERVAL: Duration = Duration::from_millis(500);
@@ -119,7 +120,8 @@ impl ContactSchedule {
     }
 
     /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
-    /// bootstrap addresses. A joined one picks at most one that is not known to be alive.
+    /// bootstrap addresses. A joined member picks at most one, which is not that of a `live`
+    /// member.
     pub(super) fn targets(
         &mut self,
         joined: bool,

@@ -7,13 +7,14 @@
 //!
 //! The header is authenticated along with the ciphertext. The key is derived from a secret of the
 //! key ring ([`ClusterKeys`]) and a random salt, generated at each start. The counter serves as the
-//! nonce and as the position in the receiver's replay window.
+//! cipher's nonce and as the position in the receiver's replay window.
 //!
 //! A datagram with an unknown salt may be a replay from an earlier start of its sender, so the
 //! sender must first answer a challenge. The receiver holds back the datagrams, and asks the sender
-//! to seal a fresh nonce under the same salt. When that answer arrives, the salt is *proven* and
-//! the datagrams are delivered. Answering requires no trust in the challenger, so two members that
-//! challenge each other both succeed. A lost challenge is resent when the next datagram arrives.
+//! to seal a random value, the challenge's nonce, under the same salt. When that answer arrives,
+//! the salt is *proven* and the datagrams are delivered. Answering requires no trust in the
+//! challenger, so two members that challenge each other both succeed. A lost challenge is resent
+//! when the next datagram arrives.
 //!
 //! The caller provides sockets, time and randomness. Source addresses prove nothing and are not
 //! used.
@@ -68,11 +69,12 @@ pub enum DropReason {
     /// The datagram names one of our secrets but fails authentication.
     #[error("forged or damaged")]
     Forged,
-    /// The datagram is a duplicate, is too old to check, or answers no challenge of ours.
+    /// The datagram is a duplicate, is too old to check, is this node's own, answers no challenge
+    /// of ours, or challenges another salt than ours.
     #[error("replayed")]
     Replayed,
-    /// Too many datagrams are held for an unproven salt, or the sender is a newcomer and the member
-    /// limit is reached.
+    /// Too many datagrams are held for an unproven salt, the sender is a newcomer and the member
+    /// limit is reached, or this node's key is exhausted, so that it cannot reply.
     #[error("too many datagrams are held, or too many members are known")]
     Full,
 }
@@ -169,7 +171,7 @@ impl DatagramHeader {
     }
 }
 
-/// Unique per key, because the counter never repeats.
+/// Returns the cipher's nonce. It is unique per key, because the counter never repeats.
 fn nonce(counter: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&counter.to_be_bytes());
@@ -243,6 +245,7 @@ struct PendingSender {
     nonce: [u8; NONCE_BYTES],
     since: Instant,
     challenged_at: Instant,
+    /// The counter and plaintext of each datagram that waits for the answer.
     held: Vec<(u64, Vec<u8>)>,
 }
 
@@ -389,8 +392,9 @@ impl Opener {
         }
     }
 
-    /// Accepts a salt that has sealed our nonce. The window starts at the answer, which is newer
-    /// than any datagram that an attacker could have recorded.
+    /// Accepts a salt that has sealed our nonce. The answer's counter becomes the highest of the
+    /// replay window. Earlier datagrams, held or replayed, are accepted once if they are within
+    /// that window.
     fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
         let expected = self.pending.peek(&header.sender).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext

@@ -23,7 +23,7 @@ const IMPORTS_PER_HOLDER: usize = 2;
 pub(super) struct Exporters<'a> {
     swarm: &'a Swarm,
     call: &'a ZoneRequest<'a>,
-    /// The members with their pieces.
+    /// The possible exporters, each with the pieces that it holds.
     holders: Vec<(NodeId, &'a Bitmap)>,
     /// Set while the holders of the whole blob are spared.
     spared: Option<SparedHolders>,
@@ -38,10 +38,12 @@ struct SparedHolders {
 }
 
 impl<'a> Exporters<'a> {
-    /// Finds the members of other zones that hold any of `wanted`, and that are not distrusted by
-    /// the caller (`blame`). This visits every member.
+    /// Finds the members of other zones that hold any of `wanted`. It leaves out those that the
+    /// caller *distrusts*: it has complained about them, or several members have (`blame`). This
+    /// visits every member.
     pub(super) fn find(swarm: &'a Swarm, call: &'a ZoneRequest<'a>, wanted: &Bitmap) -> Self {
         let mut holders = Vec::new();
+        // One entry for each of the `holders` that has the whole blob, so a zone may repeat.
         let mut complete_zones = Vec::new();
         for (node, member) in &swarm.members {
             let Some(have) = &member.have else { continue };

@@ -34,7 +34,7 @@ const WINDOW_MAX: usize = 1024;
 
 /// Limit on the ranges of consecutive pieces that one response assigns. Each takes two entries of
 /// the response: its range, and the empty range that marks it as an import (`import_mark`).
-const RUNS_MAX: usize = SOURCES_MAX / 2;
+const RANGES_MAX: usize = SOURCES_MAX / 2;
 
 /// The state of a zone's imports, as it concerns one caller.
 #[derive(Default)]
@@ -51,12 +51,12 @@ struct ImportStatus {
     late_exporters: BTreeSet<NodeId>,
     /// The zone's other members that are importing.
     other_importers: BTreeSet<NodeId>,
-    /// Whether a reader in the zone has recently waited for a piece that only spared holders had
-    /// (`exporters`). The zone may then import from those holders.
+    /// Whether a reader in the zone has waited, within the last `times::GONE`, for a piece that
+    /// only spared holders had (`exporters`). The zone may then import from those holders.
     is_starved: bool,
 }
 
-/// The pieces to find exporters for.
+/// The pieces to find exporters for. A piece is *unassigned* if the zone has no importer for it.
 struct Candidates {
     /// An unassigned piece that the caller's reader waits for. It may exceed the window.
     urgent: Option<PieceIndex>,
@@ -181,12 +181,15 @@ impl Swarm {
         }
     }
 
+    /// Records the caller as the importer of `sources`. `starves` says that its reader waits for a
+    /// piece that only spared holders have.
     fn record_assignments(
         &mut self,
         call: &ZoneRequest<'_>,
         sources: &[PieceSource],
         starves: bool,
     ) {
+        // An importer gets as long as a fetcher gets to pass a piece on before it is blamed.
         let expires_at = call.now + self.withhold_timeout();
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return;
@@ -243,8 +246,8 @@ impl Swarm {
         if self.fetched_at(piece).is_some() || !call.local.contains(piece) {
             return None;
         }
-        // If the member asks again soon, the other zone is no faster, and the member gets its
-        // trial.
+        // If the member asks again within `times::STALE`, the other zone was no faster, so the
+        // member may have its trial.
         let bypassed_at = self.members.get(&call.from)?.zone_bypassed_at;
         if bypassed_at.is_some_and(|at| call.now < at + times::STALE) {
             return None;
@@ -280,12 +283,12 @@ fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus 
             status.arrived += usize::from(is_own && !is_late);
             return !is_own;
         }
-        let supplier = if is_own {
+        let awaited_member = if is_own {
             import.exporter
         } else {
             import.importer
         };
-        if call.distrusted.contains(&supplier) {
+        if call.distrusted.contains(&awaited_member) {
             return false;
         }
         if is_late {
@@ -331,18 +334,20 @@ fn choose_sources(
     // Returns whether the piece has found an exporter. A late exporter is better than none only for
     // a piece that a reader waits for.
     let mut add = |piece: PieceIndex, is_awaited: bool| {
-        if sources.len() >= RUNS_MAX {
+        if sources.len() >= RANGES_MAX {
             return false;
         }
-        let run = sources.last_mut().filter(|run| run.pieces.end() == piece.0);
-        let preferred = run.as_ref().map(|run| run.node);
+        let adjacent = sources
+            .last_mut()
+            .filter(|source| source.pieces.end() == piece.0);
+        let preferred = adjacent.as_ref().map(|source| source.node);
         let is_eligible = |node| is_awaited || !status.late_exporters.contains(&node);
         let Some(node) = exporters.choose(piece, preferred, is_eligible, rng) else {
             return false;
         };
         let pieces = batch::single(piece);
-        match run {
-            Some(run) if run.node == node => run.pieces.count += 1,
+        match adjacent {
+            Some(source) if source.node == node => source.pieces.count += 1,
             _ => sources.push(PieceSource { node, pieces }),
         }
         true

@@ -40,8 +40,8 @@ struct LeaseRequest<'a> {
     /// Whether the pull of `from` is a *partial read*: it wants only the pieces that it lists as
     /// lacking, and not the whole blob.
     is_partial_read: bool,
-    /// Whether the upstream may refuse any request of `from` after the next one, for example
-    /// because a token expires.
+    /// Whether `from` must get the rest of the blob with its next request. The upstream ignores
+    /// ranges, or may refuse a later request, for example because a token expires.
     is_last_request: bool,
     cluster_size: usize,
     now: Instant,
@@ -67,8 +67,8 @@ impl LeaseRequest<'_> {
 
         // Because it bypasses the limits, an urgent lease is usually a single piece. Otherwise
         // every member with a waiting reader could start a long run. It is longer for a partial
-        // read, for a member's last request, and in place of a stuck fetcher, which delivers none
-        // of its run.
+        // read, for the last request of a member that has no lease yet, and in place of a stuck
+        // fetcher, which delivers none of its run.
         let takes_over = leases.covers(first, self.distrusted) && !leases.covers(first, &ignored);
         let is_only_request = self.is_last_request && !leases.has(self.from);
         let needs_more = takes_over || self.is_partial_read || is_only_request;
@@ -101,7 +101,8 @@ impl LeaseRequest<'_> {
     }
 
     /// Returns the lacking pieces of a partial read, since a reader is waiting for each of them.
-    /// For other pulls the set is empty.
+    /// For other pulls the set is empty. `scattered` has the member's ranges if it asks for one
+    /// lease that covers them all (`scatter`).
     fn awaited_by_partial_read(&self, scattered: Option<&[PieceRange]>) -> BTreeSet<PieceIndex> {
         if !self.is_partial_read {
             return BTreeSet::new();
@@ -160,6 +161,7 @@ impl LeaseRequest<'_> {
         let total_max = total_max + usize::from(self.asked_length > usual_length);
         let is_task_full = leases.run_count() - self.stuck.len() >= total_max
             || self.swarm.is_first_alone(self.now);
+        // If a member may have several runs, those that are about to end do not count.
         let is_member_full = if member_max > 1 {
             leases.active_runs(self.from) >= member_max
         } else {
@@ -252,16 +254,18 @@ impl Swarm {
             .or_else(|| lease_request.regular_run())
     }
 
-    /// Returns the start of `run` that `from` may fetch although members hold it, to measure
-    /// whether the upstream is faster than they are (`upstream_trial`). One member at a time may do
-    /// that, and only for pieces that have not been fetched since that member registered. So
-    /// members that pull at the same time cost the upstream at most one copy.
+    /// Returns the leading pieces of `run` that `from` may fetch although members hold them, to
+    /// measure whether the upstream is faster than those members (`upstream_trial`). One member at
+    /// a time may do that, and only for pieces that have not been fetched since that member
+    /// registered. So members that pull at the same time cost the upstream at most one copy.
     pub(super) fn grant_trial(
         &mut self,
         from: NodeId,
         run: PieceRange,
         now: Instant,
     ) -> Option<PieceRange> {
+        // Trials are reserved for the member that had the last one, until it has the whole blob or
+        // has had no trial for `times::BACKOFF_MAX`.
         let is_taken = self.trial_fetcher.is_some_and(|(node, at)| {
             let is_pulling = self
                 .members
@@ -288,22 +292,22 @@ impl Swarm {
         Some(PieceRange { count, ..run })
     }
 
-    /// Returns the limits on concurrent runs, in total and per member. With few members, each may
-    /// have several. A lone member may have all, because it opens another only if that raises
-    /// throughput.
+    /// Returns the limits on concurrent runs, in total and per member. If few members are
+    /// downloading, each may have several. A lone one gets a higher limit, because it opens another
+    /// run only if that raises throughput.
     fn runs_max(&self, caller: NodeId) -> (usize, usize) {
         let total_max = if self.leases.gains_from_more_runs() && self.has_most_pieces(caller) {
             self.tuning.fetchers_max
         } else {
             self.tuning.fetchers
         };
-        let lacking = self
+        let downloaders = self
             .members
             .values()
             .filter(|member| member.registered && !member.is_complete());
-        match lacking.take(total_max).count() {
+        match downloaders.take(total_max).count() {
             0 | 1 => (RUNS_ALONE_MAX, RUNS_ALONE_MAX),
-            lacking => (total_max, total_max / lacking),
+            count => (total_max, total_max / count),
         }
     }
 
@@ -321,7 +325,7 @@ impl Swarm {
     }
 
     /// Leases all pieces of `runs` that have no holder to `node`, whose registry serves the blob
-    /// only whole. Returns `None` if another member has such a lease.
+    /// only whole. Returns `None` if there is no such piece, or such a lease exists already.
     pub(super) fn lease_whole(
         &mut self,
         node: NodeId,
@@ -351,8 +355,8 @@ impl Swarm {
 
     /// Whether the first fetcher is still fetching the first piece alone. Every client waits for
     /// that piece, so no other run should share the upstream's link with it. The rule does not
-    /// apply if another home has granted leases, because members may have pieces that they have not
-    /// reported to this home yet.
+    /// apply if another home may have granted leases (`deferred_until` is then set), because
+    /// members may have pieces that they have not reported to this home yet.
     fn is_first_alone(&self, now: Instant) -> bool {
         self.deferred_until.is_none() && !self.has_holders() && self.leases.is_first_alone(now)
     }
@@ -367,8 +371,10 @@ impl Swarm {
             // Pieces enter a zone only when one of the zone's members calls this home.
             times::PULSE
         } else {
+            // This is the ordinary interval at which a waiting member polls.
             times::SILENCE
         };
+        // The member asks sooner if the limit on concurrent runs may be about to rise.
         let base = base.min(self.leases.retry_delay_max(now).unwrap_or(base));
         // Longer delays in a large swarm bound the rate of calls to this home.
         base.max(times::PER_MEMBER * self.members.len() as u32)

@@ -10,9 +10,9 @@ use crate::home::introductions::{DEGREE, DEGREE_MAX, DEGREE_NEW};
 use crate::times;
 
 impl Swarm {
-    /// Introduces `from` to more members and returns them. Periodically returns all its neighbours,
-    /// in case it has lost one. A member is left out if `from` or several others have complained
-    /// about it (`blame`). Otherwise `from` would request pieces from that member.
+    /// Introduces `from` to more members and returns them. Once per `times::TIMEOUT`, returns all
+    /// its neighbours, in case it has lost one. A member is left out if `from` or several others
+    /// have complained about it (`blame`). Otherwise `from` would request pieces from that member.
     pub(super) fn introduce(
         &mut self,
         from: NodeId,
@@ -26,10 +26,10 @@ impl Swarm {
             .members
             .get(&from)
             .and_then(|member| member.registered_at);
-        let new = registered_at
+        let is_newcomer = registered_at
             .is_some_and(|at| now.saturating_duration_since(at) < times::SILENCE)
             && self.members.len() > DEGREE_MAX;
-        let degree = if new { DEGREE_NEW } else { DEGREE };
+        let degree = if is_newcomer { DEGREE_NEW } else { DEGREE };
         let mut neighbours = self.introductions.introduce(from, degree, &distrusted, rng);
         // The full list is sent only now and then, because neighbour ids make up most of the
         // traffic of a home with thousands of members.
@@ -41,6 +41,8 @@ impl Swarm {
             member.neighbours_sent_at = Some(now);
             neighbours = self.introductions.neighbours_of(from, &distrusted);
         }
+        // While members disagree about the membership, a task has several homes (`bridge`). `from`
+        // also gets some members of the other homes, so that pieces pass between the groups.
         let registered = |node: &NodeId| {
             self.members
                 .get(node)

@@ -32,7 +32,9 @@ impl Swarm {
         for piece in pieces {
             self.zones.add_holder(zone, piece);
         }
+        // Neighbours share a zone, so the member starts again without any.
         self.introductions.remove(node);
-        self.introductions.insert(node, zone, rng.random());
+        let sort_key = rng.random();
+        self.introductions.insert(node, zone, sort_key);
     }
 }

@@ -16,7 +16,7 @@ pub(super) struct Zones(BTreeMap<Zone, ZoneState>);
 #[derive(Debug, Default)]
 pub(super) struct ZoneState {
     members: BTreeSet<NodeId>,
-    /// The number of the zone's members that hold each piece. Pieces past the end have none.
+    /// The number of the zone's members that hold each piece. A piece without an entry has none.
     holder_counts: Vec<u32>,
     /// The pieces that are on their way into the zone.
     pub(super) imports: BTreeMap<PieceIndex, Import>,
@@ -34,7 +34,7 @@ pub(super) struct Import {
     pub(super) exporter: NodeId,
     /// When the importer was sent to that holder.
     pub(super) named_at: Instant,
-    /// When the piece is left to other members.
+    /// When the assignment ends, so that the piece can get another importer.
     pub(super) expires_at: Instant,
 }
 
