@@ -1,5 +1,5 @@
-//! A node: its pulls, its uploads and its home. Agents, the simulator and the tests in which nodes
-//! fail (`task::tests::loss`) all run this type.
+//! A node: its pulls, its uploads and its work as a home. Agents, the simulator and the tests in
+//! which nodes fail (`task::tests::loss`) all run this type.
 //!
 //! The caller transports messages and bytes, and supplies the time and a [`NodeView`]:
 //!
@@ -41,7 +41,7 @@ mod upstreams;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use darter_tracker::{NodeId, TaskId, UpstreamKey};
 
@@ -62,6 +62,9 @@ use crate::times;
 use crate::tuning::Tuning;
 use crate::upload::{TurnTicket, Uploads};
 
+/// The time between the pulses of a node that has no work.
+const IDLE_PULSE: Duration = times::BACKOFF;
+
 /// A member of the cluster.
 #[derive(Debug)]
 pub struct Node {
@@ -81,6 +84,7 @@ pub struct Node {
     /// The senders and tasks of the pieces that have arrived since the last pulse.
     deliveries: BTreeSet<(NodeId, TaskId)>,
     uploads: Uploads,
+    /// The turns that peers have requested from this node, until their uploads end.
     turns: BTreeMap<TurnTicket, UploadTurn>,
     /// The calls to homes and the offers of a session that await a response.
     requests: BTreeMap<RequestNumber, OpenRequest>,
@@ -95,7 +99,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Creates an idle node. `seed` seeds its home's random choices.
+    /// Creates an idle node. `seed` seeds the random choices that it makes as a home.
     #[must_use]
     pub fn new(id: NodeId, tuning: Tuning, seed: u64, now: Instant) -> Self {
         Self {
@@ -114,7 +118,7 @@ impl Node {
             last_request: RequestNumber(0),
             reachability: Reachability::default(),
             wake_monitor: WakeMonitor::default(),
-            next_pulse: now + times::BACKOFF,
+            next_pulse: now + IDLE_PULSE,
             was_active: false,
             outputs: VecDeque::new(),
         }
@@ -190,21 +194,16 @@ impl Node {
         self.pulse_pulls(view, now);
         self.expire_requests(view, now);
         self.expire_turns(view, now);
-        let watches_members = self.pulse_home(view, now);
+        let home_has_work = self.pulse_home(view, now);
         let was_active = std::mem::take(&mut self.was_active);
         let is_idle = !was_active
-            && !watches_members
+            && !home_has_work
             && self.pulls.is_empty()
             && self.turns.is_empty()
             && self.requests.is_empty();
         // An idle node pulses less often. Most agents are idle most of the time, and each timer
         // costs two wake-ups.
-        let next = now
-            + if is_idle {
-                times::BACKOFF
-            } else {
-                times::PULSE
-            };
+        let next = now + if is_idle { IDLE_PULSE } else { times::PULSE };
         self.next_pulse = next;
         self.home().expect_pulse_at(next);
         self.wake_monitor.wake(now);

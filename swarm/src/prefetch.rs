@@ -21,8 +21,8 @@
 //!   the registry's link with data that a client is waiting for.
 //! - A prefetch is cancelled when the client skips the layer, or leaves a *request slot* unused for
 //!   [`times::GONE`]. A slot is unused while the client has fewer requests open than at its peak.
-//!   Both show that the client already has the layer. A client with [`RequestOrder::Any`] skips
-//!   nothing, and counts as having one slot.
+//!   A skip and an unused slot both show that the client already has the layer. A client with
+//!   [`RequestOrder::Any`] skips nothing, and counts as having one slot.
 //!
 //! HEAD requests, manifests, configs and partial reads (from lazy snapshotters) do not count as
 //! layer requests.
@@ -46,8 +46,9 @@ pub const LOW_WATER_BYTES: u64 = 16 * 1024 * 1024;
 /// bytes. Layers that other members are pulling may exceed it by the size of the requested layers.
 pub const AHEAD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// Limit on prefetched layers, both per client and in total. With a limit of three, an image of 40
-/// layers of 1 MiB takes a quarter longer.
+/// Limit on the prefetched layers that one client is expected to request from one manifest, and on
+/// the running prefetches of all clients. With a limit of three, an image of 40 layers of 1 MiB
+/// takes a quarter longer.
 pub const LAYERS_MAX: usize = 10;
 
 /// Consecutive layers that a client must request before prefetching starts. docker and containerd
@@ -61,6 +62,10 @@ const IMAGES_MAX: usize = 256;
 /// How long an unused manifest is tracked. This matches the time for which a client that was served
 /// a manifest may read the blobs that it lists.
 const IMAGE_IDLE: Duration = Duration::from_secs(60);
+
+/// How long a prefetch continues after the client has requested a later layer. Concurrent requests
+/// may arrive out of order, so the request for the skipped layer may still come.
+const SKIP_GRACE: Duration = times::SILENCE;
 
 /// The order in which a client requests layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +83,9 @@ pub struct PrefetchId(u64);
 /// Identifies a client's request for a layer until [`PrefetchPlanner::record_request_end`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LayerRequest {
+    /// The id of the [`ListedManifest`].
     image: u64,
+    /// The layer's index in that manifest.
     layer: usize,
 }
 
@@ -108,7 +115,7 @@ pub enum PrefetchAction<T> {
 /// the parameters of its layer requests.
 #[derive(Debug)]
 pub struct PrefetchPlanner<C, T> {
-    /// Least recently used first.
+    /// One *image* for each client and each manifest that it was served, least recently used first.
     images: VecDeque<ListedManifest<C, T>>,
     /// The prefetches of evicted images, which must still be stopped.
     orphans: Vec<PrefetchId>,
@@ -187,8 +194,9 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         }
     }
 
-    /// Records a request for a `whole` blob or a part of it. If several manifests list the blob,
-    /// the latest one applies.
+    /// Records a request for a `whole` blob or a range of it. If several of the client's manifests
+    /// list the blob, the most recently used one applies. Prefetches reuse `template`, the
+    /// request's parameters. Returns `None` if this does not count as a layer request.
     pub fn record_request(
         &mut self,
         client: &C,
@@ -258,6 +266,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 layer.cancel(now);
             }
             Some(layer) => (layer.started, layer.stopping) = (None, false),
+            // The layer's image has been evicted.
             None => self.unread_bytes += bytes,
         }
     }
@@ -343,15 +352,15 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 .iter()
                 .filter(|layer| layer.is_prefetched())
                 .filter_map(|layer| layer.skipped_at);
-            let counted = image
+            let waste_due = image
                 .layers
                 .iter()
                 .filter_map(|layer| layer.wasted)
                 .map(|(_, since)| since + times::STALE);
             let idle = (image.open_requests() == 0).then_some(image.last_used + IMAGE_IDLE);
             skipped
-                .map(|since| since + times::SILENCE)
-                .chain(counted)
+                .map(|since| since + SKIP_GRACE)
+                .chain(waste_due)
                 .chain(free)
                 .chain(idle)
                 .min()

@@ -6,7 +6,8 @@
 
 use darter_tracker::{NodeId, Role, TaskId};
 
-/// Ranks the members as homes for `task`: seeds before nodes, each by descending weight.
+/// Ranks the members as homes for `task`: seeds before the other members, each group by descending
+/// weight.
 #[must_use]
 pub fn order(task: &TaskId, members: impl IntoIterator<Item = (NodeId, Role)>) -> Vec<NodeId> {
     let mut ranked: Vec<_> = members

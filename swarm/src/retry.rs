@@ -37,7 +37,8 @@ const FAILURES_MAX: u32 = 3;
 /// The reason that an upstream did not serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorClass {
-    /// The upstream rejects the client or its request. The same credentials are not used again.
+    /// The upstream rejects the client or its request. The pull does not use the same credentials
+    /// again.
     Refused,
     /// The upstream rate-limits this client, and asks for a pause.
     Limited(Duration),
@@ -54,7 +55,8 @@ pub enum ErrorClass {
 }
 
 impl ErrorClass {
-    /// Classifies an HTTP status. `pause` is the one that the response asks for.
+    /// Classifies an HTTP status, or returns `None` if it is no error. `pause` is the pause that
+    /// the response asks for.
     #[must_use]
     pub fn from_status(status: u16, pause: Duration) -> Option<Self> {
         match status {
@@ -68,7 +70,7 @@ impl ErrorClass {
         }
     }
 
-    /// Returns whether the upstream has neither served nor refused, so that the cluster may serve a
+    /// Returns whether the upstream is down or asks for a pause, so that the cluster may serve a
     /// stale response.
     #[must_use]
     pub fn is_outage(self) -> bool {
@@ -100,7 +102,8 @@ impl ErrorClass {
 pub struct PullConditions {
     /// Whether a client has received bytes.
     pub has_served: bool,
-    /// Whether a session with a neighbour is open.
+    /// Whether a session with a neighbour is open, or the home has named an exporter in another
+    /// zone.
     pub has_neighbours: bool,
 }
 
@@ -122,7 +125,7 @@ pub(crate) struct PullState<'a> {
     pub(crate) is_awaited: bool,
     /// Whether a call to a home is unanswered.
     pub(crate) is_home_awaited: bool,
-    /// Returns whether a neighbour offers a missing piece.
+    /// Returns whether a neighbour offers a piece that is wanted and missing.
     pub(crate) is_offered: &'a dyn Fn() -> bool,
 }
 
@@ -181,6 +184,7 @@ impl RetryPolicy {
         is_replaced: bool,
         now: Instant,
     ) {
+        // The backoff doubles from the first duration up to the second.
         let backoff = backoff(times::PULSE, self.attempts, times::TIMEOUT);
         self.attempts += 1;
         self.is_rate_limited = matches!(error_class, ErrorClass::Limited(_));
@@ -229,7 +233,7 @@ impl RetryPolicy {
         self.paused_since = None;
     }
 
-    /// Returns whether a request has failed since the last piece.
+    /// Returns whether a request has failed since the upstream last delivered a piece.
     pub(crate) fn is_retrying(&self) -> bool {
         self.attempts > 0
     }
@@ -284,24 +288,25 @@ impl RetryPolicy {
 
         let may_be_offered = || awaits_home || (pull.is_offered)();
         // The upstream keeps failing, and the pull has no piece, or has neither gained nor served
-        // any.
+        // any. It then waits for peers at most as long as it would wait out a pause.
         let is_failing = self.failure_count >= FAILURES_MAX
             && (pull.held == 0 || is_unstarted)
             && (stalled >= PAUSE_WAITED_MAX || is_unstarted && !may_be_offered());
         // The upstream has asked for one pause after another.
         let pauses_max = productive_time.clamp(PAUSE_WAITED_MAX * 2, STALL_TIMEOUT);
-        let is_limited = self
+        let is_paused_too_long = self
             .paused_since
             .is_some_and(|since| now >= since + pauses_max);
         let is_stalled = stalled >= STALL_TIMEOUT && !pull.is_receiving;
         // A client without any bytes faces a long pause, and can still be given the upstream's
         // status. Pieces that have arrived from peers do not help it unless it gets its first one.
-        let is_blocked = pull.is_awaited
+        let faces_long_pause = pull.is_awaited
             && !pull.conditions.has_served
             && now < self.started_at + FIRST_BYTES_TIMEOUT
             && self.retry_at.is_some_and(|at| at > now + PAUSE_WAITED_MAX)
             && !may_be_offered();
-        (is_failing || is_limited || is_stalled || is_blocked).then_some(GiveUpReason::Unavailable)
+        let gives_up = is_failing || is_paused_too_long || is_stalled || faces_long_pause;
+        gives_up.then_some(GiveUpReason::Unavailable)
     }
 
     /// Restarts the stall timer if the pull has gained a piece, or has a good reason not to.
@@ -360,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_without_bytes_is_passed_through_before_it_gets_a_status() {
+    fn a_pull_without_bytes_gives_up_before_its_client_gets_a_status() {
         for error_class in [
             ErrorClass::Refused,
             ErrorClass::Down,

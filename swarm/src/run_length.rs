@@ -17,42 +17,41 @@ const WAITS_PER_RUN: u32 = 4;
 /// Limit on the length that a fetcher gets by asking. It leaves most of a large blob to others.
 pub(crate) const BYTES_MAX: u64 = 128 << 20;
 
+/// The shortest time over which a rate is computed.
+const ELAPSED_MIN: Duration = times::REPEAT_DELAY_MIN;
+
 /// A PullPiece call lists the ranges of pieces that its caller lacks. It asks for a run length with
-/// an empty run at the end of that list. That run's first index is this base plus the number of
-/// pieces. A home of an earlier release ignores it.
-const MARK_BASE: u32 = 1 << 31;
+/// an empty range at the end of that list. That range's first index is this base plus the number of
+/// pieces. A home of an earlier release ignores the empty range.
+const LENGTH_REQUEST_BASE: u32 = 1 << 31;
 
 /// Returns the number of bytes that a run needs to amortise its time to first byte. A response has
 /// begun after `wait`, and then delivered `bytes` within `elapsed`. `before` is the previous
 /// estimate.
 pub(crate) fn estimate(before: u64, wait: Duration, bytes: u64, elapsed: Duration) -> u64 {
-    // The time is capped, because an upstream that takes much longer to respond is busy rather than
-    // distant.
+    // `time` is how long a run should deliver. It is capped at a second, because an upstream that
+    // takes much longer to respond is busy rather than distant.
     let time = (wait * WAITS_PER_RUN).min(times::BACKOFF);
-    let run_bytes =
-        (bytes as f64 * time.div_duration_f64(elapsed.max(times::REPEAT_DELAY_MIN))) as u64;
+    let run_bytes = (bytes as f64 * time.div_duration_f64(elapsed.max(ELAPSED_MIN))) as u64;
     // A very short measurement gives only a lower bound on the rate, so it must not lower the
     // estimate.
-    let least = if elapsed < times::REPEAT_DELAY_MIN {
-        before
-    } else {
-        0
-    };
+    let least = if elapsed < ELAPSED_MIN { before } else { 0 };
     run_bytes.max(least).min(BYTES_MAX)
 }
 
-/// Makes the lacking runs of a PullPiece ask for a lease of at least `pieces`.
+/// Appends the request for a lease of at least `pieces` to the `lacking` ranges of a PullPiece.
 pub(crate) fn request(lacking: &mut Vec<PieceRange>, pieces: u32) {
-    let first = PieceIndex(MARK_BASE | pieces);
+    let first = PieceIndex(LENGTH_REQUEST_BASE | pieces);
     if pieces > 1 {
         lacking.push(PieceRange { first, count: 0 });
     }
 }
 
-/// Returns the run length in pieces that the `lacking` runs of a PullPiece ask for, or 0.
+/// Returns the run length in pieces that the `lacking` ranges of a PullPiece ask for, or 0 if they
+/// ask for none.
 pub(crate) fn requested(lacking: &[PieceRange]) -> u32 {
-    let mark = lacking.last().filter(|run| run.count == 0);
-    mark.map_or(0, |run| run.first.0.saturating_sub(MARK_BASE))
+    let empty = lacking.last().filter(|range| range.count == 0);
+    empty.map_or(0, |range| range.first.0.saturating_sub(LENGTH_REQUEST_BASE))
 }
 
 #[cfg(test)]
@@ -76,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_request_lives_beside_other_marks() {
+    fn a_length_request_coexists_with_other_empty_ranges() {
         let mut lacking = Vec::new();
         darter_tracker::Mark::Last.put(&mut lacking);
         assert_eq!(requested(&lacking), 0);

@@ -13,26 +13,29 @@ use darter_tracker::{PieceIndex, PieceRange};
 /// <https://github.com/containers/storage/blob/02b811c7dea3/pkg/chunked/storage_linux.go>
 pub const RUNS_MAX: usize = 1024;
 
-/// The flag of a scattered pull. It is an empty run, like a [`darter_tracker::Mark`], and comes
-/// after any of those.
+/// The flag of a scattered pull. It is an empty run at the start of the call's list of the runs
+/// that the member lacks. The call's other flags ([`darter_tracker::Mark`]) are empty runs with the
+/// indices 0 to 2, and come before this one.
 const MARK: PieceRange = PieceRange {
     first: PieceIndex(3),
     count: 0,
 };
 
-/// Marks the lacking runs of a `PullPiece` call as those of a scattered pull.
+/// Adds the flag of a scattered pull to the `lacking` runs of a `PullPiece` call.
 pub(crate) fn mark(lacking: &mut Vec<PieceRange>) {
     lacking.insert(0, MARK);
 }
 
-/// Returns the runs in `lacking`, or `None` if they are not marked as scattered.
+/// Returns the runs in `lacking`, without the flags, or `None` if the flag of a scattered pull is
+/// missing.
 pub(crate) fn runs(lacking: &[PieceRange]) -> Option<&[PieceRange]> {
     let mut marks = lacking.iter().take_while(|run| run.count == 0);
     let runs = &lacking[marks.position(|run| *run == MARK)? + 1..];
     Some(&runs[..runs.len().min(RUNS_MAX)])
 }
 
-/// Returns the pieces of a lease for `span`: its first, and those among `runs`.
+/// Returns the pieces of a lease for `span`: the first piece of `span`, and those of its pieces
+/// that lie in `runs`. The first piece may appear twice.
 pub(crate) fn leased(span: PieceRange, runs: &[PieceRange]) -> impl Iterator<Item = PieceIndex> {
     let within = move |run: &PieceRange| run.first.0.max(span.first.0)..run.end().min(span.end());
     let pieces = runs.iter().flat_map(within).map(PieceIndex);

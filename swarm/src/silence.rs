@@ -4,7 +4,7 @@
 //! No fixed timeout suits every network. A gap that indicates a death on an idle network is common
 //! on a congested link, where every false alarm costs registry traffic and adds to the congestion.
 //! A sign of life after a long gap shows that such gaps are harmless here, so that peer gets a
-//! longer timeout from then on.
+//! longer timeout until the gap is forgotten.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ pub(crate) struct SilenceEstimator {
     previous: BTreeMap<NodeId, Duration>,
     /// When `recent` was started.
     window_start: Option<Instant>,
-    /// The second longest gap among all peers.
+    /// The longest gap of the peer that ranks second by that measure. It extends all timeouts.
     second_longest_gap: Duration,
     /// Peers that timed out as silent, with their last sign of life. A further sign of life would
     /// show that they were alive.
@@ -36,8 +36,8 @@ pub(crate) struct SilenceEstimator {
 }
 
 impl SilenceEstimator {
-    /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether the state
-    /// changed.
+    /// Records a sign of life from `peer` after it was overdue for `gap`. Returns whether any
+    /// timeout may have changed.
     pub(crate) fn record_gap(&mut self, peer: NodeId, gap: Duration, now: Instant) -> bool {
         let rotated = self
             .window_start
@@ -77,13 +77,13 @@ impl SilenceEstimator {
         self.timed_out.remove(&peer)
     }
 
-    /// Removes peers that have been silent for too long for their return to count.
+    /// Forgets the timed-out peers whose gap is already longer than [`Self::record_gap`] accepts.
     pub(crate) fn prune(&mut self, now: Instant) {
         self.timed_out
             .retain(|_, last_seen| now.saturating_duration_since(*last_seen) <= times::GONE);
     }
 
-    /// Recomputes the second longest gap among all peers.
+    /// Recomputes `second_longest_gap` from both windows.
     fn update_second_longest_gap(&mut self) {
         let mut gaps = self.recent.clone();
         for (peer, gap) in &self.previous {

@@ -8,17 +8,19 @@
 
 use std::time::Duration;
 
-/// From this speedup on, the upstream limits each connection.
+/// From this *speedup* on, the upstream counts as limiting each connection. The speedup is the rate
+/// of all runs together, divided by that of fewer runs.
 ///
 /// If the link is the limit, the speedup stays below this. The first runs have the link to
 /// themselves while the next ones wait for their responses, so those first runs reach at least half
 /// of the link's rate.
 const SIGNIFICANT: f64 = 2.0;
 
-/// No response arrives sooner. This lower bound keeps a rate finite.
+/// The shortest time over which a rate is computed, which keeps the rate finite.
 const ELAPSED_MIN: Duration = Duration::from_millis(1);
 
-/// Returns the rate of a run that has delivered `pieces` within `elapsed` since its request.
+/// Returns the rate, in pieces per second, of a run that has delivered `pieces` within `elapsed`
+/// since its request.
 ///
 /// The rate covers the whole run, since that of single pieces would be too high after every delay,
 /// because the bytes that have collected in the socket then arrive at once.
@@ -31,11 +33,12 @@ pub(crate) fn run_rate(pieces: u32, elapsed: Duration) -> f64 {
 pub(crate) struct Speedup {
     /// The best rate of a single run, or the rate before runs were added if that is higher.
     base: f64,
+    /// The best rate of all runs together.
     total: f64,
 }
 
 impl Speedup {
-    /// Starts to compare with `rate`.
+    /// Starts to compare with `rate`, the rate before runs are added.
     pub(crate) fn over(rate: f64) -> Self {
         Self {
             base: rate,
@@ -53,8 +56,8 @@ impl Speedup {
         self.total = self.total.max(total);
     }
 
-    /// Returns how many times as fast several runs have been as one, if the upstream limits each
-    /// connection.
+    /// Returns how many times as fast all runs together have been as `base`, if that shows that the
+    /// upstream limits each connection.
     pub(crate) fn significant_factor(&self) -> Option<f64> {
         let factor = (self.base > 0.0).then(|| self.total / self.base)?;
         (factor >= SIGNIFICANT).then_some(factor)

@@ -2,14 +2,14 @@
 //! currently resolving the tag.
 //!
 //! The home of a tag keeps this cache for the cluster, so that only one member asks the registry.
-//! Agents of earlier releases also use it while the registry is down. Entries are keyed by hashes
-//! of the tag ([`TagId`]) and of the accepted media types ([`AcceptHash`]). A registry may choose
-//! its response by those types, so different kinds of client never share an entry.
+//! Agents of earlier releases also use the cache while the registry is down. An entry is keyed by a
+//! hash of the tag ([`TagId`]), and has one *variant* for each hash of the accepted media types
+//! ([`AcceptHash`]). A registry may choose its response by those types, so clients that accept
+//! different types never share a variant.
 //!
 //! A tag's entry grants no access. A *grant* is the registry's confirmation that given credentials
 //! may read the tag. Grants have entries of their own ([`TagId::grants`]), with one variant per set
-//! of credentials. A *variant* is the part of an entry that belongs to one `AcceptHash`. Each
-//! caller specifies the maximum age that it accepts, and supplies the time.
+//! of credentials. Each caller specifies the maximum age that it accepts, and supplies the time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -29,8 +29,8 @@ pub const TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// or two.
 pub const TAGS_MAX: usize = 4096;
 
-/// Limit on `Accept` variants per tag, roughly the number of container runtimes. At the limit, the
-/// least recently used one is evicted.
+/// Limit on `Accept` variants per tag, roughly the number of container runtimes. It also limits the
+/// variants of a tag's grants. At the limit, the least recently used one is evicted.
 pub const ACCEPTS_MAX: usize = 8;
 
 /// Maximum manifest length. Registries reject larger ones.
@@ -85,8 +85,8 @@ impl AcceptHash {
         Self(hash("darter accept v1", ranges.iter().map(String::as_str)))
     }
 
-    /// The variant for clients of `tag` whose credentials have the hash `credential`. Without
-    /// `key`, the result is of no use for guessing a password.
+    /// The variant for clients of `tag` whose credentials have the hash `credential`. Someone who
+    /// lacks the secret `key` cannot use the result to guess a password.
     #[must_use]
     pub fn with_credential(&self, key: &[u8; 32], tag: &TagId, credential: &[u8; 32]) -> Self {
         Self(*blake3::keyed_hash(key, [tag.0, self.0, *credential].as_flattened()).as_bytes())
@@ -185,8 +185,9 @@ pub enum TagUpdate {
 #[derive(Debug)]
 pub struct TagCache {
     tags: LruMap<TagId, TagEntry>,
-    /// When each tag was last invalidated. Results of earlier registry requests may be stale. These
-    /// are apart from `tags`, so that requests for invented tags evict no real one.
+    /// When each tag was last invalidated. Results of registry requests before that time may be
+    /// outdated. These times are kept apart from `tags`, so that requests for invented tags evict
+    /// no real one.
     invalidated: LruMap<TagId, Instant>,
 }
 
@@ -198,7 +199,7 @@ struct TagEntry {
 #[derive(Debug, Default)]
 struct TagVariant {
     cached: Option<CachedManifest>,
-    fetcher: Option<TagFetcher>,
+    asker: Option<TagAsker>,
     /// When the last member that was sent to the registry reported a failure.
     failed_at: Option<Instant>,
 }
@@ -213,7 +214,7 @@ struct CachedManifest {
 
 /// The member that is asking the registry.
 #[derive(Debug)]
-struct TagFetcher {
+struct TagAsker {
     node: NodeId,
     since: Instant,
     /// The number of lookups that have had to wait for it.
@@ -260,18 +261,18 @@ impl TagCache {
         if variant.failed_at.is_some_and(is_recent) {
             return TagAnswer::Ask;
         }
-        match &mut variant.fetcher {
-            Some(fetcher) if is_recent(fetcher.since) => {
+        match &mut variant.asker {
+            Some(asker) if is_recent(asker.since) => {
                 // The delay grows with the number of waiting members, which bounds the rate of
                 // their calls.
                 let retry_after = times::PER_MEMBER
-                    .saturating_mul(fetcher.waiting)
+                    .saturating_mul(asker.waiting)
                     .clamp(times::REPEAT_DELAY_MIN, times::SILENCE);
-                fetcher.waiting = fetcher.waiting.saturating_add(1);
+                asker.waiting = asker.waiting.saturating_add(1);
                 TagAnswer::Wait { retry_after }
             }
-            fetcher => {
-                *fetcher = Some(TagFetcher {
+            asker => {
+                *asker = Some(TagAsker {
                     node: from,
                     since: now,
                     waiting: 0,
@@ -327,10 +328,10 @@ impl TagCache {
                         reported_at: now,
                         age,
                     });
-                    variant.fetcher = None;
+                    variant.asker = None;
                     variant.failed_at = None;
                 } else {
-                    variant.clear_fetcher(from);
+                    variant.clear_asker(from);
                 }
             }
             TagUpdate::Failed { accepts } => {
@@ -339,12 +340,12 @@ impl TagCache {
                     .get_mut(&tag)
                     .and_then(|tag| tag.accepts.get_mut(&accepts));
                 if let Some(variant) = variant
-                    && variant.clear_fetcher(from)
+                    && variant.clear_asker(from)
                 {
                     variant.failed_at = Some(now);
                 }
             }
-            // Record this even for an unknown tag, since a stale result may be on its way.
+            // Record this even for an unknown tag, since an outdated result may be on its way.
             TagUpdate::Forget => {
                 self.tags.remove(&tag);
                 self.invalidated.insert(tag, now);
@@ -362,11 +363,9 @@ impl TagEntry {
 }
 
 impl TagVariant {
-    /// Clears the fetcher if it is `node`, and returns whether it was.
-    fn clear_fetcher(&mut self, node: NodeId) -> bool {
-        self.fetcher
-            .take_if(|fetcher| fetcher.node == node)
-            .is_some()
+    /// Clears the asker if it is `node`, and returns whether it was.
+    fn clear_asker(&mut self, node: NodeId) -> bool {
+        self.asker.take_if(|asker| asker.node == node).is_some()
     }
 }
 

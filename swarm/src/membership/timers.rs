@@ -1,5 +1,6 @@
 //! The timers of foca, the library that implements SWIM, in the order that foca requires: by
-//! deadline, then by kind. A probe thus fires before its own timeout even if the caller polls late.
+//! deadline, then by kind. The timer for a member's indirect probe thus fires before the end of
+//! that probe period, even if the caller polls late.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,8 +11,8 @@ use foca::Timer;
 use super::identity::SwimIdentity;
 use super::limits::MEMBERS_MAX;
 
-/// Queue length at which timers for removing dead members are dropped. Those members are evicted
-/// when newcomers need the space.
+/// Queue length from which new timers for removing dead members are dropped. Such a member is then
+/// remembered until newcomers need the space.
 const REMOVAL_TIMERS_LIMIT: usize = 4 * MEMBERS_MAX;
 
 /// A queue of timers: a few per probe period, one per member that is suspected to be dead, and one
@@ -40,6 +41,7 @@ impl Timers {
         self.heap.pop().map(|Reverse((_, timer, _))| timer)
     }
 
+    /// The earliest deadline.
     pub(super) fn next(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse((at, ..))| *at)
     }

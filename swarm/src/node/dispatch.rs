@@ -1,4 +1,5 @@
-//! Passes each message to its handler, for a caller that has no streams, such as the simulator.
+//! Passes each message to its handler, for a driver of the node that has no streams between
+//! members, such as the simulator.
 
 use std::time::Instant;
 
@@ -20,7 +21,9 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        let is_senders_turn = |turn: &UploadTurn, first| {
+        // `first` is the first piece that `from` has chosen on its turn, or `None` if it has not
+        // chosen yet.
+        let is_requesters_turn = |turn: &UploadTurn, first| {
             (turn.to, turn.task, turn.pieces.map(|pieces| pieces.first)) == (from, task, first)
         };
         match message {
@@ -41,6 +44,7 @@ impl Node {
                     }
                 }
                 SessionAnswer::Final(theirs) => {
+                    // The peer is not pulling the task, so the session ends with its offer.
                     let serving = theirs.have.is_some();
                     if self.handle_offered(number, theirs, now) {
                         self.handle_session_ended(from, &task, serving, now);
@@ -60,7 +64,9 @@ impl Node {
                 self.handle_turn(from, &task, ticket, suggested, now);
             }
             NodeMessage::NoTurn(refusal) => self.handle_no_turn(from, &task, refusal, view, now),
-            NodeMessage::Leave => self.end_turns(|turn| is_senders_turn(turn, None), view, now),
+            NodeMessage::Leave => {
+                self.end_turns(|turn| is_requesters_turn(turn, None), view, now);
+            }
             NodeMessage::Pass(ticket) => self.handle_pass(ticket, view, now),
             NodeMessage::Take(ticket, pieces) => {
                 if let Err(refusal) =
@@ -70,7 +76,7 @@ impl Node {
                 }
             }
             NodeMessage::Cancel(piece) => {
-                self.end_turns(|turn| is_senders_turn(turn, Some(piece)), view, now);
+                self.end_turns(|turn| is_requesters_turn(turn, Some(piece)), view, now);
             }
             NodeMessage::NoPiece(piece, refusal) => {
                 self.handle_piece_failed(from, &task, piece, refusal, view, now);

@@ -32,6 +32,7 @@ impl Node {
                 task,
                 geometry: stored.as_ref().map(|blob| blob.geometry),
                 have: stored.map(|blob| blob.have).filter(|have| !have.is_empty()),
+                // Receivers ignore this field.
                 home: None,
             });
         };
@@ -98,8 +99,8 @@ impl Node {
         });
     }
 
-    /// Handles a neighbour's offer of a turn. The node takes it if a download slot is free, and
-    /// passes it up otherwise.
+    /// Handles a neighbour's offer of a turn. The node takes it if a download slot is free and the
+    /// pull wants a piece from that neighbour, and passes it up otherwise.
     pub fn handle_turn(
         &mut self,
         from: NodeId,
@@ -197,6 +198,7 @@ impl Node {
     ) {
         if let Some(at) = self.find(task) {
             self.release_slot(at, from, piece);
+            // No pull has changed, but a waiting one may take the free slot.
             self.run_actions([], now);
         }
     }
@@ -222,7 +224,8 @@ impl Node {
         });
     }
 
-    /// Handles the loss of the connection to `peer`, which ends its sessions and its turns.
+    /// Handles the loss of the connection to `peer`, which ends the sessions with it and the turns
+    /// that it has requested from this node.
     pub fn handle_disconnected(&mut self, peer: NodeId, view: &dyn NodeView, now: Instant) {
         for at in 0..self.pulls.len() {
             self.with_pull(at, now, |pull| pull.handle_disconnected(peer, now));

@@ -29,7 +29,8 @@ const DELAYED_MAX: usize = 4096;
 const UPDATES_IN_FLIGHT_MAX: usize = 64;
 
 impl Node {
-    /// The node's home, so that the caller can set the members' zones and report removed blobs.
+    /// This node's state as a home, so that the caller can set the members' zones and report
+    /// removed blobs.
     pub fn home(&mut self) -> &mut Home {
         &mut self.home.home
     }
@@ -45,8 +46,8 @@ impl Node {
         now: Instant,
     ) -> Option<Reply> {
         self.mark_active(now);
-        // Answer the member's delayed calls first. This call withdraws the member from the task,
-        // and a Register that ran after it would add the member again.
+        // Answer the member's delayed calls first. A ServiceDown withdraws the member from the
+        // task, and a Register that ran after it would add the member again.
         if let Call::ServiceDown(request) = &call {
             self.answer_delayed(
                 |call| (call.from, call.task) == (from, request.task),
@@ -96,6 +97,7 @@ impl Node {
     /// Handles gossip that a member has died or left.
     pub fn handle_member_down(&mut self, member: NodeId) {
         let HomeRole { home, searches, .. } = &mut self.home;
+        // The home is about to forget this member's pieces, so earlier searches are outdated.
         searches.record_partial_holders(|task| {
             home.swarm(task)
                 .is_some_and(|swarm| swarm.is_partial_at(member))
@@ -125,7 +127,8 @@ impl Node {
             .push_back(NodeOutput::Search { task, caller: from });
     }
 
-    /// Answers a call now. No lease is granted while the home waits for a search to find holders.
+    /// Answers a call now. A PullPiece gets no lease while the home waits for a search to find
+    /// holders.
     fn answer_call(
         &mut self,
         from: NodeId,
@@ -137,10 +140,12 @@ impl Node {
             self.add_own_copy(request.task, view, now);
         }
         let HomeRole { home, searches, .. } = &mut self.home;
-        let mut searched = None;
-        let mut reported = None;
+        // The task of a PullPiece that gets no lease because of a search.
+        let mut awaited_search = None;
+        // The task of a call that may show that `from` now holds all pieces.
+        let mut reported_task = None;
         match &mut call {
-            Call::Register(request) => reported = Some(request.task),
+            Call::Register(request) => reported_task = Some(request.task),
             Call::ServiceDown(request)
                 if home
                     .swarm(&request.task)
@@ -150,11 +155,12 @@ impl Node {
             }
             Call::PullPiece(request) if searches.is_awaited(&request.task, now) => {
                 request.can_fetch = false;
-                searched = Some(request.task);
+                awaited_search = Some(request.task);
             }
             Call::ReportPiece(request) => {
-                reported = Some(request.task);
+                reported_task = Some(request.task);
                 match request.lease {
+                    // The member gives back the rest of its lease.
                     Some(_) if request.release => searches.record_failure(&request.task),
                     Some(_) => searches.record_fetch(request.task, now),
                     None => {}
@@ -163,8 +169,10 @@ impl Node {
             _ => {}
         }
         let mut reply = home.answer(from, call, now);
-        // The search will end soon, so a member that was told to wait should retry early.
-        if let Some(swarm) = searched.and_then(|task| home.swarm(&task))
+        // The search will end soon, so a member that was told to wait should retry early, unless it
+        // waits for an upstream's pause. The delay grows with the swarm, which bounds the rate of
+        // calls.
+        if let Some(swarm) = awaited_search.and_then(|task| home.swarm(&task))
             && let Reply::Pulled(PullPieceResponse::Wait {
                 retry_after,
                 paused: Added(None),
@@ -173,7 +181,7 @@ impl Node {
         {
             *retry_after = times::PER_MEMBER * swarm.members() as u32;
         }
-        let completed = reported.and_then(|task| {
+        let completed = reported_task.and_then(|task| {
             let swarm = home
                 .swarm(&task)
                 .filter(|swarm| swarm.is_complete_at(from))?;
@@ -220,7 +228,7 @@ impl Node {
         watches_members || !self.home.delayed.is_empty()
     }
 
-    /// Adds this node's own copy of a task to a home that knows no holder.
+    /// Tells the home that this node holds all of `task`, if it does and the home knows no holder.
     fn add_own_copy(&mut self, task: TaskId, view: &dyn NodeView, now: Instant) {
         if self.home().swarm(&task).is_some_and(Swarm::has_holders) {
             return;

@@ -11,12 +11,13 @@ use crate::liveness::PacketCounts;
 use crate::tuning::Tuning;
 use crate::wire::Call;
 
-/// The home, and the state that the node keeps for it.
+/// This node's [`Home`], which answers the calls of members, and the state that the node keeps for
+/// it.
 #[derive(Debug)]
 pub(super) struct HomeRole {
     pub(super) home: Home,
     /// The number of packets received from each member that the home watches for silence, such as
-    /// the holders of leases. A rising count shows that the member is alive.
+    /// those with a lease. A rising count shows that the member is alive.
     pub(super) packets: PacketCounts,
     pub(super) searches: Searches,
     /// The calls that wait for a search, oldest first.

@@ -10,7 +10,8 @@ use crate::wire::{Call, Offer, Reply};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RequestNumber(pub u64);
 
-/// The reason a peer gives no turn or no piece. `None` means that it is busy and not to blame.
+/// The reason a peer gives no turn or no piece. `None` means that it is not to blame: it is busy,
+/// or the turn has already ended.
 pub type PeerRefusal = Option<ErrorKind>;
 
 /// A message from one node to another about a task. [`crate::wire`] has the frames that carry it
@@ -33,7 +34,7 @@ pub enum NodeMessage {
     /// Requests a turn, which is the permission to take one batch of pieces. Carries the number of
     /// pieces that the requester holds.
     Ask(u32),
-    /// Offers a turn. May suggest a piece that only the sender has.
+    /// Offers a turn. May suggest a piece that, as far as the sender knows, no other member has.
     Turn(TurnTicket, Option<PieceIndex>),
     /// Refuses a turn.
     NoTurn(PeerRefusal),
@@ -43,13 +44,13 @@ pub enum NodeMessage {
     Pass(TurnTicket),
     /// Takes a turn for these pieces.
     Take(TurnTicket, PieceRange),
-    /// Cancels the request that starts at this piece.
+    /// Cancels the `Take` whose batch starts at this piece.
     Cancel(PieceIndex),
-    /// Refuses the request that starts at this piece.
+    /// Refuses the `Take` whose batch starts at this piece.
     NoPiece(PieceIndex, PeerRefusal),
 }
 
-/// An action for the caller.
+/// An action for the code that drives the node.
 #[derive(Debug)]
 pub enum NodeOutput {
     /// Send a message. Call `Node::handle_unanswered` if a call or an offer cannot be delivered.
@@ -76,13 +77,14 @@ pub enum NodeOutput {
     Search {
         /// The task.
         task: TaskId,
-        /// The member that wants it, which need not be asked.
+        /// The member whose call has caused the search. It need not be asked.
         caller: NodeId,
     },
-    /// A member has told this home that it holds all of a task.
+    /// A member has told this node, as a home, that it holds all of a task. A seed may then store
+    /// the blob too.
     Completed(TaskId, Geometry),
-    /// An action that concerns the upstream. Pass its result to the task's downloader with
-    /// `Node::with_downloader`.
+    /// An action that concerns the upstream. Pass its result, if it has one, to the task's
+    /// downloader with `Node::with_downloader`.
     Upstream(TaskId, Action),
     /// Send pieces, then call `Node::handle_uploaded` or `Node::handle_upload_failed`.
     Serve {
@@ -108,6 +110,6 @@ pub enum SessionAnswer {
     Open(Offer),
     /// This node is not pulling the task, so no update follows this offer of its stored pieces.
     Final(Offer),
-    /// The pull has enough sessions, or uses no peers.
+    /// The pull has enough sessions, uses no peers, or has another piece layout than the peer.
     Declined,
 }

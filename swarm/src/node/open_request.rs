@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use darter_tracker::{LeaseId, NodeId, TaskId};
 
-/// A request without a response.
+/// A request whose response has not arrived yet.
 #[derive(Debug)]
 pub(super) struct OpenRequest {
     pub(super) to: NodeId,

@@ -53,7 +53,8 @@ pub struct PullStart {
 }
 
 impl PullStart {
-    /// Describes a pull of a whole blob.
+    /// Describes a pull of a whole blob, for tests and the simulator. All such pulls have the same
+    /// upstream and credentials.
     #[must_use]
     pub fn whole(task: TaskId, geometry: Geometry, have: Bitmap, seed: u64) -> Self {
         Self {
@@ -65,6 +66,7 @@ impl PullStart {
             is_scattered: false,
             file_length: None,
             upstream: UpstreamKey::default(),
+            // Any key will do that differs from the upstream's.
             credentials: UpstreamKey(1),
             seed,
         }
@@ -87,6 +89,7 @@ pub(super) struct ActivePull {
     /// The size in bytes of each transfer from a peer, by the sender and the first piece of its
     /// batch. Each transfer takes one of the node's *download slots*, which all pulls share.
     pub(super) in_flight: BTreeMap<(NodeId, PieceIndex), u32>,
+    /// The pieces that no neighbour is known to have. This node suggests them with its turns.
     pub(super) unshared: UnsharedPieces,
     /// The downloader's next deadline.
     pub(super) wake_at: Instant,
@@ -94,13 +97,15 @@ pub(super) struct ActivePull {
     pub(super) homes_stale_since: Option<Instant>,
     /// Packet counts of the members that owe a response.
     packets: PacketCounts,
+    /// The keys from [`PullStart`]. One of the two selects the controller of the pull's runs
+    /// (`node::upstreams`).
     pub(super) upstream: UpstreamKey,
     pub(super) credentials: UpstreamKey,
     /// The number of this pull's runs that the other pulls were last told about. Pulls of one
     /// upstream share a limit on their runs.
     pub(super) runs: usize,
     /// Whether the pull has no homes because the node is isolated, which means that it reaches no
-    /// peer (`isolation`). It still accepts sessions.
+    /// peer (`isolation`). Such a pull still accepts sessions.
     isolated: bool,
     /// The home that this pull alone uses, if the pull is *transient*: it keeps no pieces, because
     /// the disk is too slow (`node::transient`).
@@ -189,11 +194,12 @@ impl Node {
     pub fn poll_give_up(
         &mut self,
         task: &TaskId,
-        facts: PullConditions,
+        conditions: PullConditions,
         now: Instant,
     ) -> Option<GiveUpReason> {
         let at = self.find(task)?;
-        self.pulls[at].pull.downloader.poll_give_up(facts, now)
+        let downloader = &mut self.pulls[at].pull.downloader;
+        downloader.poll_give_up(conditions, now)
     }
 
     /// Ends a pull, and informs its neighbours and its home. Peers are then served from the cache.
@@ -219,6 +225,7 @@ impl Node {
             _ if ended.private_home.is_some() => {}
             (PullEnding::Whole, _) => self.report_whole(&mut ended.pull, view, now),
             (PullEnding::Incomplete, Some(home)) => {
+                // A ServiceDown withdraws this node from the task.
                 let call = Call::ServiceDown(ServiceDownRequest { task: *task });
                 self.call(home, *task, RequestKind::Notice, call, now);
             }
@@ -257,8 +264,8 @@ impl Node {
             };
             (home, Call::ReportPiece(request))
         } else {
-            // The pull used only the registry, so no home knows this node. An isolated node also
-            // tries to register.
+            // The pull used only the registry, so no home knows this node. Even an isolated node
+            // tries to register. The list of homes is never empty, because it includes this node.
             let have = Bitmap::full(geometry.pieces());
             let request = RegisterRequest::new(task, Some(geometry), Some(have));
             let homes = self
@@ -282,7 +289,8 @@ impl Node {
                 home.handle_pulse([], now);
             }
             let packets = &mut active.packets;
-            // This node's own home is alive, however long its calls wait in a queue.
+            // If this node is itself the pull's home, that home is alive, however long the calls
+            // wait in a queue.
             let alive = |members: Vec<NodeId>| {
                 let own = members.contains(&self.id).then_some(self.id);
                 let others = packets.active_since_last_call(members, |node| view.received(node));
@@ -305,6 +313,8 @@ impl Node {
         }
     }
 
+    /// Has the metrics count that the pull of `task` uses the upstream because the node is
+    /// isolated.
     fn count_isolation(&mut self, task: TaskId) {
         let action = Action::CountFallback(Fallback::Isolated);
         self.outputs.push_back(NodeOutput::Upstream(task, action));
@@ -331,6 +341,7 @@ impl Node {
             self.reachability
                 .responsive_homes(self.id, &task, view, now)
         };
+        // Whether the pull may stay with the home at which it has registered.
         let may_stay = |home| !isolated && view.is_member(home);
         self.with_pull(at, now, |pull| pull.handle_members(homes, may_stay, now));
     }
@@ -399,6 +410,8 @@ impl Node {
         Some(at)
     }
 
+    /// Gossips `progress`, the quarters of the task that this node holds. It is `None` if there is
+    /// nothing new to gossip.
     fn announce(&mut self, task: TaskId, geometry: Geometry, progress: Option<u8>) {
         if let Some(progress) = progress {
             self.outputs

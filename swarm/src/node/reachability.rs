@@ -34,7 +34,8 @@ impl Reachability {
         self.responsive_homes(me, task, view, now)
     }
 
-    /// Returns the homes without the members that recently failed to respond.
+    /// Returns the homes without the members that recently failed to respond, even if this node is
+    /// isolated. The list always includes `me`.
     pub(super) fn responsive_homes(
         &self,
         me: NodeId,

@@ -67,8 +67,9 @@ impl Node {
         self.deliver_reply(number, request.to, request.kind, failure, now);
     }
 
-    /// Handles a call from `expect_reply` whose reply is no longer awaited. A home that has been
-    /// silent until now counts as failed, so that the next call does not wait for it too.
+    /// Handles a call from `expect_reply` whose reply is no longer awaited. A home that has sent no
+    /// packet since the call, for at least [`times::SILENCE`], counts as failed, so that the next
+    /// call does not wait for it too.
     pub fn handle_abandoned(&mut self, number: RequestNumber, view: &dyn NodeView, now: Instant) {
         if let Some(request) = self.requests.remove(&number)
             && now >= request.sent_at + times::SILENCE
@@ -92,6 +93,7 @@ impl Node {
                     pull.handle_reply(from, lease, reply, now)
                 });
             }
+            // The response to an offer is no `Reply`, so this is a failure.
             (RequestKind::Session(task), _) => {
                 self.with_pull_of(&task, now, |pull| {
                     pull.downloader.handle_unreachable(from, now)
@@ -112,7 +114,9 @@ impl Node {
         }
     }
 
-    /// Fails the requests that have timed out. A call lasts longer while its home sends packets.
+    /// Fails the requests that have timed out. A call fails if its home sends no packet between two
+    /// checks, which are [`times::GONE`] apart. Any request fails at the first check after
+    /// [`times::TIMEOUT`].
     pub(super) fn expire_requests(&mut self, view: &dyn NodeView, now: Instant) {
         let mut expired = Vec::new();
         for (number, request) in &mut self.requests {
@@ -172,7 +176,7 @@ impl Node {
         self.last_request
     }
 
-    /// Takes the offer `number`, and returns its recipient and task.
+    /// Stops tracking the offer `number`, and returns its recipient and task.
     pub(super) fn close_offer(&mut self, number: RequestNumber) -> Option<(NodeId, TaskId)> {
         let request = self.requests.get(&number)?;
         let peer = request.to;
@@ -229,6 +233,8 @@ impl Node {
         now: Instant,
     ) {
         if member != self.id && !self.has_stalled(now) {
+            // If no packet has arrived since the call, the next one shows that the member was only
+            // slow, and ends its silence.
             let unchanged = (view.received(member) == packets_at_send).then_some(packets_at_send);
             self.reachability
                 .silent

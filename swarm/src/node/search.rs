@@ -59,7 +59,7 @@ struct RunningSearch {
     verifying_until: Instant,
     /// Whether the registry has failed meanwhile. Only a holder that answers the search late can
     /// then supply the blob, so the wait is longer.
-    has_failed: bool,
+    has_registry_failed: bool,
 }
 
 #[derive(Debug)]
@@ -77,7 +77,8 @@ struct RecentSearch {
 }
 
 impl Searches {
-    /// Whether a search for `task` is neither running nor recent.
+    /// Whether a search for `task` may begin: none is running, no earlier result is still trusted,
+    /// and the limits leave room.
     pub(super) fn may_begin(&self, task: &TaskId, now: Instant) -> bool {
         let is_over = |recent: &RecentSearch| {
             recent.is_outdated || now >= recent.valid_until.max(recent.fetched_until)
@@ -94,9 +95,10 @@ impl Searches {
         let search = RunningSearch {
             geometry,
             started_at: now,
+            // A member that takes longer to answer counts as silent.
             awaited_until: now + times::SILENCE,
             verifying_until: now,
-            has_failed: false,
+            has_registry_failed: false,
         };
         self.running.insert(task, search);
         if let Some(recent) = self.recent(task, now) {
@@ -104,8 +106,8 @@ impl Searches {
         }
     }
 
-    /// Records that a member has ended its pull with some of the pieces. Only a search tells
-    /// whether it has kept them.
+    /// Records that a member has ended its pull with some of the pieces. Only a new search tells
+    /// whether it has kept them, so the last result is no longer trusted.
     pub(super) fn record_partial_holder(&mut self, task: &TaskId) {
         if let Some(recent) = self.recent.get_mut(task) {
             recent.is_outdated = true;
@@ -124,11 +126,12 @@ impl Searches {
     pub(super) fn is_awaited(&self, task: &TaskId, now: Instant) -> bool {
         self.running.get(task).is_some_and(|search| {
             now < search.awaited_until.max(search.verifying_until)
-                || (search.has_failed && now < search.started_at + times::GONE)
+                || (search.has_registry_failed && now < search.started_at + times::GONE)
         })
     }
 
-    /// Applies a search's progress, and returns the holder that it names if its pieces are of use.
+    /// Applies a search's progress, and returns the holder that it names if that holder has the
+    /// piece layout of the pulling members.
     pub(super) fn apply(
         &mut self,
         task: TaskId,
@@ -173,7 +176,7 @@ impl Searches {
     /// registry fails.
     pub(super) fn record_failure(&mut self, task: &TaskId) {
         if let Some(search) = self.running.get_mut(task) {
-            search.has_failed = true;
+            search.has_registry_failed = true;
         }
     }
 
@@ -185,7 +188,8 @@ impl Searches {
         }
     }
 
-    /// Forgets the searches that have not been repeated.
+    /// Forgets the results that expired `times::GONE` ago without a new search. The next search of
+    /// such a task counts as its first.
     pub(super) fn expire(&mut self, now: Instant) {
         self.recent.retain(|task, recent| {
             now < recent.valid_until.max(recent.fetched_until) + times::GONE

@@ -19,8 +19,9 @@ impl Node {
     /// its neighbours need it, which is when more of them download the blob than hold it. It also
     /// stays if it needs pieces from another zone, or already uses no peers.
     ///
-    /// `choose_window` is called last. It returns how many pieces to fetch ahead of the reader, or
-    /// `None` to keep the pull as it is.
+    /// `choose_window` is called only if none of these applies, so it may have effects of its own.
+    /// It returns how many pieces to fetch ahead of the reader, or `None` to keep the pull as it
+    /// is.
     pub fn make_transient(
         &mut self,
         task: TaskId,
@@ -42,6 +43,7 @@ impl Node {
         };
         self.detach_requests(&task);
         if let Some(home) = self.pulls[at].pull.downloader.home() {
+            // A ServiceDown withdraws this node from the task.
             let call = Call::ServiceDown(ServiceDownRequest { task });
             self.call(home, task, RequestKind::Notice, call, now);
         }
@@ -57,6 +59,7 @@ impl Node {
             home.learn_holder(task, &holder, now);
         }
         active.private_home = Some(Box::new(home));
+        // The pull now addresses its calls to this node, and the private home answers them.
         active.pull.withdraw(self.id, window, now);
         self.run_actions([at], now);
         true

@@ -111,8 +111,8 @@ impl Node {
         Ok(ticket)
     }
 
-    /// Records that the offer of a turn has not left yet, because of a rate limit. Call this every
-    /// [`times::PULSE`] of the delay, and at its end.
+    /// Records that the offer of a turn has not left yet, because of this node's limit on its
+    /// upload bandwidth. Call this every [`times::PULSE`] of the delay, and at its end.
     pub fn handle_turn_delayed(&mut self, ticket: TurnTicket, now: Instant) {
         if let Some(turn) = self.turns.get_mut(&ticket)
             && turn.phase == TurnPhase::Offered
@@ -134,8 +134,9 @@ impl Node {
         }
     }
 
-    /// Uses a peer's turn for `pieces`, or for only the first ones if this node lacks a later one
-    /// or another peer can pass it on. A [`NodeOutput::Serve`] follows when a slot is free.
+    /// Uses a peer's turn for `pieces`, or for only the first ones: the batch ends before a piece
+    /// that this node lacks or that another peer can pass on. A [`NodeOutput::Serve`] follows when
+    /// a slot is free.
     ///
     /// # Errors
     /// The peer does not hold this turn, or this node lacks the first piece.
@@ -163,13 +164,14 @@ impl Node {
             turn.to == from && turn.task == task && turn.phase == TurnPhase::Offered
         });
         let Some(turn) = turn else {
+            // The turn may have expired, which is no reason to blame this node.
             return Err(None);
         };
         if !is_held(pieces.first) {
             self.end_turn(ticket, view, now);
             return Err(Some(ErrorKind::NotFound));
         }
-        let delay = now.saturating_duration_since(turn.since);
+        let response_time = now.saturating_duration_since(turn.since);
         // End the batch before a piece that another peer can pass on. The uplink is better spent on
         // pieces that only this node has.
         let pieces = batch::trim(&turn.geometry, pieces, |piece| {
@@ -182,7 +184,7 @@ impl Node {
         turn.phase = TurnPhase::Taken;
         turn.since = now;
         let bytes = turn.geometry.piece_size().bytes();
-        let steps = self.uploads.take(ticket, pieces, bytes, delay);
+        let steps = self.uploads.take(ticket, pieces, bytes, response_time);
         self.run_steps(steps, view, now);
         Ok(())
     }
@@ -206,6 +208,7 @@ impl Node {
             // download slots.
             self.download_slots
                 .adapt_to_latency(self.uploads.response_time(), now);
+            // Waiting pulls may take the download slots that this has added.
             self.run_actions([], now);
             self.with_downloader(&turn.task, now, |downloader| {
                 downloader.handle_uploaded(pieces, now)
@@ -219,8 +222,9 @@ impl Node {
         self.end_turn(ticket, view, now);
     }
 
-    /// Takes turns and slots away from peers that are silent or late. Otherwise two dead peers
-    /// would block pieces that only this node has until their connections time out.
+    /// Takes turns and slots away from peers that are silent or late. Otherwise a few dead peers
+    /// would keep all slots until their connections time out, and nobody could get the pieces that
+    /// only this node has.
     pub(super) fn expire_turns(&mut self, view: &dyn NodeView, now: Instant) {
         let is_lingering = |turn: &&UploadTurn| turn.phase == TurnPhase::Lingering;
         let mut lingering = self.turns.values().filter(is_lingering).count();

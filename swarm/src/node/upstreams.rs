@@ -2,8 +2,8 @@
 //!
 //! Each upstream has a *controller* ([`Concurrency`]) that sets the number of concurrent runs
 //! (range requests). Credentials that the upstream rate-limits get a controller of their own, so
-//! that they do not slow down other users. That does not happen while other credentials are limited
-//! too, because the limit then seems to apply to all.
+//! that they do not slow down other users. They get none while other credentials are limited too,
+//! because the limit then seems to apply to all.
 //!
 //! A *trial* is a short run that measures whether the upstream is far faster than the peers
 //! (`task::upstream_trial`). If it is, the upstream has *won*.
@@ -54,6 +54,8 @@ impl Node {
         let before = concurrency.runs(now);
         concurrency.record(sample, &rates, now);
         let has_changed = concurrency.runs(now) != before;
+        // The upstream has asked for a pause, so the credentials may get their own controller,
+        // unless they have one.
         if sample.pause.is_some()
             && key != credentials
             && let Some(limited) = concurrency.split_off_limited(now)
@@ -105,7 +107,8 @@ impl Node {
     }
 
     /// Records the results of the trials that have ended. Returns the upstreams that still have a
-    /// trial.
+    /// trial. A win counts for `times::STALE`. After a loss, the upstream gets no trial for
+    /// `times::BACKOFF_MAX`.
     fn collect_trial_results(&mut self, now: Instant) -> BTreeSet<UpstreamKey> {
         self.trial_results.retain(|_, (_, until)| now < *until);
         let mut on_trial = BTreeSet::new();
@@ -139,7 +142,8 @@ impl Node {
             .iter()
             .any(|active| active.pull.downloader.waits_for_peers(now));
         let in_flight = is_waiting.then_some(self.download_slots.bytes());
-        let Some(rate) = self.download_rate.poll(in_flight, now) else {
+        let Some(peers_rate) = self.download_rate.poll(in_flight, now) else {
+            // The peers are not slow.
             return;
         };
         for active in &mut self.pulls {
@@ -149,8 +153,9 @@ impl Node {
                 None if on_trial.contains(&active.upstream) => continue,
                 None => false,
             };
-            active.pull.downloader.handle_slow_peers(rate, has_won);
-            if active.pull.downloader.has_trial() {
+            let downloader = &mut active.pull.downloader;
+            downloader.handle_slow_peers(peers_rate, has_won);
+            if downloader.has_trial() {
                 on_trial.insert(active.upstream);
             }
         }

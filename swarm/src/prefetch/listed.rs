@@ -8,7 +8,7 @@ use darter_tracker::TaskId;
 
 use super::{
     AHEAD_BYTES_MAX, CONSECUTIVE_MIN, LAYERS_MAX, LOW_WATER_BYTES, LayerRequest, PrefetchId,
-    RequestOrder,
+    RequestOrder, SKIP_GRACE,
 };
 use crate::times;
 
@@ -46,7 +46,7 @@ pub(super) struct ListedLayer {
     pub(super) open_requests: usize,
     /// Whether the client has received a piece of the layer.
     pub(super) streaming: bool,
-    /// When a later layer was first requested.
+    /// When a client with [`RequestOrder::Manifest`] first requested a later layer.
     pub(super) skipped_at: Option<Instant>,
     /// The layer's prefetch, until the client requests the layer or the prefetch is cancelled.
     pub(super) started: Option<StartedLayer>,
@@ -97,7 +97,7 @@ impl<C, T> ListedManifest<C, T> {
     pub(super) fn has_free_slot(&self) -> bool {
         match self.order {
             RequestOrder::Manifest => self.open_requests() < self.peak_requests,
-            // containerd 2 may read a layer in chunks, whose requests overlap and inflate the peak:
+            // containerd 2 may read a layer in ranges, whose requests overlap and inflate the peak:
             // <https://github.com/containerd/containerd/blob/024775dab150/core/remotes/docker/fetcher.go>
             RequestOrder::Any => self.open_requests() == 0,
         }
@@ -155,7 +155,7 @@ impl<C, T> ListedManifest<C, T> {
         for layer in self.layers.iter_mut().filter(|layer| layer.is_prefetched()) {
             let skipped = layer
                 .skipped_at
-                .is_some_and(|since| now >= since + times::SILENCE);
+                .is_some_and(|since| now >= since + SKIP_GRACE);
             if !(layer.requested || skipped || free) {
                 continue;
             }
@@ -173,7 +173,8 @@ impl<C, T> ListedManifest<C, T> {
         None
     }
 
-    /// Returns the index from which the client is expected to request every layer.
+    /// Returns the index from which the client is expected to request every layer, or `None` if its
+    /// requests allow no prediction yet.
     fn expected_from(&self) -> Option<usize> {
         let requested = |layer: &ListedLayer| layer.requested;
         match self.order {
@@ -209,7 +210,8 @@ impl<C, T> ListedManifest<C, T> {
         self.expected_from()
     }
 
-    /// Returns the indices in `range` of the layers that are neither requested nor started.
+    /// Returns the indices in `range` of the layers that are neither requested nor started, up to
+    /// the first one whose prefetch has failed or been cancelled.
     fn unstarted(&self, range: Range<usize>) -> impl Iterator<Item = usize> {
         // After one layer fails, the next would probably fail too: the registry refuses or the disk
         // is full.
@@ -223,11 +225,13 @@ impl<C, T> ListedManifest<C, T> {
         let has_unstarted = |from| self.unstarted(from..self.layers.len()).next().is_some();
         self.prefetches_from().is_some_and(|from| match self.order {
             RequestOrder::Manifest => totals.within_limits() && has_unstarted(from),
+            // Other members may begin to pull any layer, including one before `from`.
             RequestOrder::Any => has_unstarted(0) || has_unstarted(from),
         })
     }
 
-    /// Returns the index of a layer that should start now.
+    /// Returns the index of a layer that should start now. `is_spreading` returns whether other
+    /// members are pulling a layer.
     pub(super) fn next_to_start(
         &self,
         totals: PrefetchTotals,
@@ -263,19 +267,21 @@ impl<C, T> ListedManifest<C, T> {
             self.unstarted(range)
                 .filter(move |at| self.layers[*at].length <= room)
         };
-        // Layers start early because other members pull them only if the client requests layers in
-        // any order.
-        let follows = self.order == RequestOrder::Any;
-        let may_start_expected = follows && totals.layers < LAYERS_MAX;
-        let may_guess = follows && guesses().count() < GUESSES_MAX;
+        // Only for a client that requests layers in any order does this node follow the pulls of
+        // other members.
+        let follows_peers = self.order == RequestOrder::Any;
+        let may_start_expected = follows_peers && totals.layers < LAYERS_MAX;
+        let may_guess = follows_peers && guesses().count() < GUESSES_MAX;
         let expected = may_start_expected.then(|| fitting(from..self.layers.len(), room));
         let guessed = may_guess.then(|| fitting(0..from, guess_room));
         expected.into_iter().chain(guessed).flatten()
     }
 
-    /// Sums up the requested and prefetched layers.
+    /// Sums up the requested and prefetched layers. `remaining` returns the missing bytes of a
+    /// layer that is being fetched.
     pub(super) fn totals(&self, remaining: impl Fn(&TaskId) -> Option<u64>) -> PrefetchTotals {
-        // A layer that has only just started is not being fetched yet.
+        // `remaining` does not know a layer whose prefetch has only just started, so all its bytes
+        // remain.
         let starting_bytes = |layer: &ListedLayer| {
             layer
                 .started
