@@ -1,10 +1,11 @@
 //! The shared timeouts and intervals of the swarm. They form a scale, and each rule picks the step
-//! that fits it.
+//! that fits it. The name and comment of a step describe its main use, and other rules use it only
+//! for its length.
 //!
 //! Each is at least 1.5 times the previous one. A *sign of life* (any packet) is therefore sent
 //! before a member counts as silent, a silent member is abandoned before it counts as gone, and a
-//! backoff ends before its cause is forgotten. Rules define their own durations only if something
-//! outside the swarm dictates them.
+//! backoff ends before its cause is forgotten. Some durations are not on the scale, such as those
+//! that something outside the swarm dictates, and the batching delays in `tuning`.
 
 use std::time::Duration;
 
@@ -46,8 +47,8 @@ pub const STALE: Duration = Duration::from_secs(10);
 /// members.
 pub const FORGET_AFTER: Duration = Duration::from_secs(30);
 
-/// The upper limit on any backoff, whatever its cause. It also applies to backoffs that do not
-/// begin at `BACKOFF`, such as a pause that an upstream asks for.
+/// The upper limit on long backoffs, such as an upstream's pause that a home passes on to other
+/// members, or the time for which a node stays isolated.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// How long a registry may take to start a response. Registries that first fetch a large layer from

@@ -17,8 +17,9 @@ use crate::times;
 /// The number of pieces or responses needed to estimate a rate or a latency.
 pub(crate) const SAMPLES: usize = 16;
 
-/// The number of pieces that a sender may serve to other peers before a reader's piece. On slow
-/// links, serving that many takes longer than [`Tuning::withheld`].
+/// The number of pieces that an honest sender is assumed to serve to other peers, at most, before
+/// the piece that a reader waits for. On slow links, serving that many takes longer than
+/// [`Tuning::withheld`], and a piece then counts as withheld only after that longer time.
 pub(crate) const PIECES_BEFORE: u32 = 8;
 
 /// A slow response, or the peers, are replaced only by an alternative that is this many times as
@@ -31,8 +32,8 @@ pub(crate) const FAR_FASTER: u32 = 3;
 #[serde(deny_unknown_fields)]
 pub struct Tuning {
     // === the home: leases ===
-    /// Concurrent runs of a task, unless its upstream is known to limit each connection. More would
-    /// share a slow link so thinly that each piece arrives late.
+    /// Concurrent runs of a task, over all members, unless its upstream is known to limit each
+    /// connection. More would share a slow link so thinly that each piece arrives late.
     pub fetchers: usize,
     /// Concurrent runs of a task whose upstream limits each connection. At the 85 MB/s of a
     /// connection to S3, this many fill 10 Gb/s.
@@ -42,7 +43,7 @@ pub struct Tuning {
     /// with other runs.
     pub first_alone: Duration,
     /// A piece counts as withheld if its holder has not served it to a waiting reader for this
-    /// long, provided that pieces take less than an eighth of this time. The holder is then blamed.
+    /// long. The holder is then blamed. On slow links the time is longer (`PIECES_BEFORE`).
     pub withheld: Duration,
 
     // === the home: introductions ===
@@ -99,8 +100,8 @@ pub struct Tuning {
     /// receivers can pass it on sooner if they share the link with fewer others.
     pub first_uploads: usize,
     /// Concurrent downloads. This is one more than a sender's uploads, so the link stays full even
-    /// if some senders are slow. At the limit, a turn is passed up, because holding it would idle
-    /// one of the sender's slots.
+    /// if some senders are slow. At the limit, this node declines a further turn, because keeping
+    /// that turn would idle one of the sender's slots.
     pub downloads: usize,
     /// Limit on extra pieces in flight when latency is high relative to transfer time. A 10 Gb/s
     /// link carries this many in 2.5 ms.

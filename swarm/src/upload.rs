@@ -102,7 +102,7 @@ struct UploadRequest {
     holds: u32,
     /// The piece that was suggested to the peer, or that it chose.
     piece: Option<PieceIndex>,
-    /// An upper bound on the size of the chosen piece.
+    /// An upper bound on the size of the chosen piece, or zero until the peer has chosen.
     bytes: u32,
     state: UploadState,
 }
@@ -210,19 +210,21 @@ impl Uploads {
         self.schedule()
     }
 
-    /// Returns the piece to suggest with a turn, for a task that this node is not pulling. Each
-    /// piece in `have` is suggested once before any is repeated.
+    /// Returns the piece to suggest with a turn, for a task that this node is not pulling. The
+    /// pieces in `have` are suggested in rounds, and a piece leaves the round once a peer has taken
+    /// or skipped it.
     pub fn suggest(&mut self, ticket: TurnTicket, have: &Bitmap) -> Option<PieceIndex> {
         let task = self.requests.get(&ticket)?.task;
-        // A peer that has not chosen yet may take a batch.
+        // A peer that has not chosen yet may take a batch from its suggested piece on, so no piece
+        // of that batch is suggested to another peer.
         let batch_size = self
             .suggestions
             .get(&task)
             .map_or(1, |suggestion| suggestion.batch_size);
         let claimed = |request: &UploadRequest| {
-            let is_open = request.state == UploadState::Offered;
+            let is_undecided = request.state == UploadState::Offered;
             let first = request.piece?;
-            let count = if is_open { batch_size } else { 1 };
+            let count = if is_undecided { batch_size } else { 1 };
             Some(PieceRange { first, count }.iter())
         };
         let in_flight: BTreeSet<PieceIndex> = self
@@ -299,8 +301,8 @@ impl Uploads {
         self.slots.allowed() + self.extra_slots()
     }
 
-    /// The extra slots for high latency. They are capped by the byte limit, since pieces are held
-    /// in memory.
+    /// The extra slots for high latency. Pieces are held in memory, so these slots are capped by
+    /// `BYTES_MAX`, the limit on bytes in flight that downloads use too.
     fn extra_slots(&self) -> usize {
         let bytes_max = self
             .requests
@@ -314,7 +316,7 @@ impl Uploads {
             .min(fit.saturating_sub(self.slots.max()))
     }
 
-    /// The peers' response time, or zero if unknown. Pass it to
+    /// The time that the peers take to respond to a turn, or zero if unknown. Pass it to
     /// [`crate::download_slots::DownloadSlots::adapt_to_latency`].
     #[must_use]
     pub fn response_time(&self) -> Duration {
@@ -398,6 +400,7 @@ impl Uploads {
                 .suggestions
                 .get(&request.task)
                 .is_some_and(|suggestion| suggestion.all_served);
+            // `PIECES_BEFORE` serves as a number of turns here: other tasks get that many first.
             let penalty = if all_served {
                 u64::from(PIECES_BEFORE)
             } else {
@@ -415,7 +418,8 @@ impl Uploads {
     }
 }
 
-/// The pieces that only this node has, which it suggests in rotation along with turns.
+/// The pieces of a running pull that this node has not passed on, and that no neighbour is known to
+/// have. The node suggests them in rotation along with turns.
 ///
 /// Peers choose independently. If each took a random rarest piece, many would take the same one: of
 /// thirteen pieces, the last is expected to be taken only on the forty-first turn. In a simulation
@@ -436,7 +440,7 @@ impl UnsharedPieces {
 
     /// Replaces the candidates. `pieces` must be sorted.
     pub fn set(&mut self, pieces: impl Iterator<Item = PieceIndex> + Clone) {
-        // This runs after every event, and the set rarely changes.
+        // This runs before every suggestion, and the set rarely changes.
         if self.suggested.keys().copied().eq(pieces.clone()) {
             return;
         }
@@ -449,7 +453,7 @@ impl UnsharedPieces {
         self.suggested = pieces.map(suggested).collect();
     }
 
-    /// Counts the further pieces of a batch as suggested.
+    /// Counts the pieces after the first of a batch that a peer has taken as suggested.
     pub fn record_batch(&mut self, batch: PieceRange) {
         self.batch_size = self.batch_size.max(batch.count);
         for piece in batch.iter().skip(1) {
@@ -460,8 +464,8 @@ impl UnsharedPieces {
     /// Returns the piece that was suggested least often.
     pub fn suggest(&mut self) -> Option<PieceIndex> {
         let (&piece, _) = self.suggested.iter().min_by_key(|(_, count)| **count)?;
-        // The peer may take the rest of the piece's group as a batch, so all of that counts as
-        // suggested.
+        // The peer may take a batch from this piece up to the next multiple of the batch size, so
+        // all those pieces count as suggested.
         let size = self.batch_size.next_power_of_two();
         let end = PieceIndex(piece.0 + size - piece.0 % size);
         for (_, count) in self.suggested.range_mut(piece..end) {

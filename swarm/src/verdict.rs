@@ -28,8 +28,8 @@ const FAILING_MIN: Duration = Duration::from_secs(4);
 /// An upstream that is silent for this long is suspect, and is probed.
 const SUSPECT_AFTER: Duration = Duration::from_secs(2);
 
-/// After this much silence, a request for an image's tag or a model's branch is sent again. The
-/// first attempt goes on.
+/// After this much silence, a request is sent again if its stale response may be out of date, as
+/// for an image's tag or a model's branch. The first attempt goes on.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a request waits for an upstream that is known to hang. It is short, because a pull may
@@ -67,12 +67,14 @@ impl Verdict {
     }
 }
 
-/// Consecutive requests that have failed or are still without a response.
+/// Consecutive requests that have failed or are still without a response. A streak that lasts long
+/// enough is called an outage here. For one client's `Attempts`, that says only that the upstream
+/// keeps failing that client.
 #[derive(Clone, Copy, Debug)]
 struct Streak {
     since: Instant,
     failures: u32,
-    /// When the failures became an outage.
+    /// When the failures became an outage, or the attempts were given up.
     confirmed_at: Option<Instant>,
 }
 
@@ -132,7 +134,8 @@ impl UpstreamHealth {
         self.suspected_at
     }
 
-    /// Returns when the next probe is due. The intervals grow while no client asks.
+    /// Returns when the next probe is due. The intervals grow while no client asks. `None` means
+    /// that the upstream is not suspect, and is not probed.
     #[must_use]
     pub fn next_probe(&self) -> Option<Instant> {
         let suspected_at = self.suspected_at?;
@@ -162,6 +165,7 @@ impl UpstreamHealth {
         {
             streak.on_failure(now);
             self.failed_probe_at = self.failed_probe_at.max(Some(sent_at));
+            // A probe that fails within `RETRY_INTERVAL` has not hung.
             if now < sent_at + RETRY_INTERVAL {
                 self.silent_since = None;
             }
@@ -210,8 +214,8 @@ impl UpstreamHealth {
         }
     }
 
-    /// Returns when the probes show an outage. The first probe follows [`SUSPECT_AFTER`] of
-    /// silence, which counts towards the timeout.
+    /// Returns the time, which may lie in the future, from which the probes show an outage. The
+    /// first probe follows [`SUSPECT_AFTER`] of silence, which counts towards the timeout.
     fn down_at(&self, timeout: Duration) -> Option<Instant> {
         let streak = self.streak?;
         Some(streak.outage_at(timeout.saturating_sub(SUSPECT_AFTER)))
@@ -241,6 +245,8 @@ impl ClientLimit {
 pub struct Attempts {
     /// How long the upstream may be silent, which is less than the client would wait.
     timeout: Duration,
+    /// Whether a stale response could differ from the upstream's. Only then is an attempt repeated
+    /// after mere silence.
     may_be_outdated: bool,
     /// How long the request waits for an upstream that is known to hang.
     grace: Duration,
@@ -293,7 +299,8 @@ impl Attempts {
     }
 
     /// Records that an attempt has failed, and the `pause` that the upstream has asked for. A pause
-    /// that is too long to wait for ends the attempts.
+    /// that is too long to wait for ends the attempts, and so does a retry that would fall after
+    /// the timeout.
     pub fn on_failure(&mut self, pause: Duration, is_rate_limited: bool, now: Instant) {
         self.streak.on_failure(now);
         self.is_rate_limited = is_rate_limited;
@@ -332,7 +339,8 @@ impl Attempts {
         };
         let has_given_up = self.streak.outage_at(self.timeout) <= now
             || self.earlier_limit.is_some_and(is_still_limited);
-        // Failures are a limit only if the upstream is known to work for others meanwhile.
+        // Failures are a limit only if the upstream is known to have worked for others since this
+        // client began to fail, in this request or an earlier one.
         let since = self.limit(now).since;
         let is_up = self.is_rate_limited
             || upstreams
@@ -363,6 +371,9 @@ impl Attempts {
         let has_lasted =
             |since: Option<Instant>, time| since.is_some_and(|since| now >= since + time);
 
+        // The outage still lasts if a probe from about the start of this request has failed, or if
+        // frequent probes have hung for a while. Either way, the request itself must also have
+        // failed or waited.
         let has_recent_failed_probe = upstream
             .failed_probe_at
             .is_some_and(|sent_at| sent_at + RETRY_INTERVAL >= began);
@@ -407,7 +418,7 @@ impl Attempts {
     /// event.
     #[must_use]
     pub fn deadline(&self, upstreams: &[UpstreamHealth], now: Instant) -> Option<Instant> {
-        let own = [self.grace, RETRY_INTERVAL, SUSPECT_AFTER, self.timeout]
+        let from_start = [self.grace, RETRY_INTERVAL, SUSPECT_AFTER, self.timeout]
             .map(|delay| self.started_at() + delay);
         let from_probes = upstreams.iter().flat_map(|upstream| {
             let silent_at = upstream
@@ -418,7 +429,7 @@ impl Attempts {
                 .flatten()
                 .chain(upstream.down_at(self.timeout))
         });
-        let all = from_probes.chain(own).chain(self.next_attempt);
+        let all = from_probes.chain(from_start).chain(self.next_attempt);
         all.filter(|time| *time > now).min()
     }
 }

@@ -3,8 +3,8 @@
 //! peer sends together.
 //!
 //! A member that has checked some pieces itself signs a [`Claim`] about each, all at once. Its
-//! voucher travels on with the pieces, so later members verify that one signature, and take no
-//! blame for what they have not checked.
+//! voucher travels on with the pieces, so later members verify only that one signature. If a claim
+//! is false, its signer is blamed, and not the members that have passed it on.
 
 use darter_tracker::{Geometry, PieceIndex, PieceProof, Signer, TaskId};
 use serde::{Deserialize, Serialize};
@@ -60,6 +60,7 @@ pub struct Voucher {
     pub claims: Vec<Claim>,
     /// The guarantor: the member that has checked the claims, and is blamed if one is false.
     pub signer: Signer,
+    /// The signature in two halves, because serde handles arrays of up to 32 elements.
     signature: [[u8; 32]; 2],
 }
 
@@ -115,6 +116,7 @@ mod tests {
     #[test]
     fn a_claim_is_bound_to_its_piece_its_proof_and_its_boundary_states() {
         let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
+        // Claim 0 is the reference, and each other one differs from it in one field.
         let claims = (0..8).map(|changed| {
             let [task, piece, digest, secret, signature, start, end] =
                 [1, 2, 3, 4, 5, 6, 7].map(|field| u8::from(field == changed));

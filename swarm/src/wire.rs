@@ -7,7 +7,8 @@
 //!
 //! In a *session*, two neighbours tell each other which pieces they have. A *turn* is a sender's
 //! offer to upload pieces now. The `hold` list is the configured list of images and models that a
-//! node must always have.
+//! node must always have. The *homes* of a task or tag are the members that rank highest for it:
+//! its home, and those that take over if that one fails.
 
 use std::time::Duration;
 
@@ -104,7 +105,8 @@ pub type Note = (Vec<u8>, std::time::Duration);
 /// An entry of the requester's `hold` list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldQuery {
-    /// A hash of the entry's name and content. All zeros match no entry.
+    /// A hash of the entry's name and content. All zeros match no entry, so such a query only asks
+    /// whether `nodes` selects the receiver.
     pub entry: [u8; 32],
     /// The entry's selector, which says which nodes must have the entry.
     pub nodes: String,
@@ -127,7 +129,7 @@ pub struct HoldReport {
 pub enum HoldState {
     /// The entry does not select the member.
     Unselected,
-    /// The member's configuration lacks the entry, or has another of that name.
+    /// The member's configuration lacks the entry, or has a different entry under the same name.
     Unlisted,
     /// The member is downloading the entry.
     Working {
@@ -138,7 +140,8 @@ pub enum HoldState {
     },
     /// The member has all of the entry.
     Ready {
-        /// A model's commit.
+        /// The revision that the member has: a model's commit, or the hex digits of an image's
+        /// digest. `None` for a single file, and if the upstream reports neither.
         commit: Option<String>,
         /// Why the last check of the entry's upstream has failed, if it has.
         problem: Option<String>,
@@ -154,7 +157,7 @@ pub struct NodeReport {
     pub name: String,
     /// The agent's version.
     pub version: String,
-    /// The bytes received from members.
+    /// The bytes received from members, except those downloaded only to serve other nodes.
     pub from_members: u64,
     /// The bytes that the swarm has received from upstreams.
     pub from_registries: u64,
@@ -325,7 +328,7 @@ pub struct HomeUpdate {
     pub task: TaskId,
     /// The sender's piece layout.
     pub geometry: Geometry,
-    /// The pieces that any of its members holds.
+    /// The pieces held by any of its members, which are those that use the sender as their home.
     pub held: Bitmap,
     /// The pieces that its members are fetching from the registry.
     pub leased: Vec<PieceRange>,
@@ -379,12 +382,14 @@ pub enum SessionFrame {
 /// The response to [`Open::Ask`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnReply {
-    /// The requester may take one piece if it chooses it immediately.
+    /// The requester may take one piece, or a batch if the ticket allows that. It must choose
+    /// immediately.
     Turn {
-        /// Identifies the turn in [`Open::Piece`].
+        /// Identifies the turn in [`Open::Piece`] or [`Open::Batch`]. Its magnitude also says which
+        /// features the sender supports ([`TurnTicket`](crate::upload::TurnTicket)).
         ticket: u64,
-        /// The piece that the sender prefers over equally rare ones. No other member has it, and
-        /// other peers got different suggestions.
+        /// The piece that the sender prefers over equally rare ones. The sender suggests in
+        /// rotation the pieces that it has yet to pass on, so that peers take different ones.
         preferred: Added<PieceIndex>,
     },
     /// The queue is full.
@@ -434,7 +439,8 @@ pub struct Shortcuts {
 mod tests {
     use super::*;
 
-    /// These bytes must not change. An older member sees an unknown variant.
+    /// These bytes must not change. A member of an earlier release fails to decode an appended
+    /// variant, as this release does with variant 8 in the last assertion.
     #[test]
     fn new_variants_and_fields_are_appended() {
         let tag = TagId::new("https://r:443", "a", "b");

@@ -25,12 +25,12 @@ pub struct Subjects<T> {
 /// Returns a description of the violated guarantee.
 pub async fn check<T: Tracker>(subjects: &Subjects<T>, salt: u8) -> Result<(), String> {
     let suite = Suite { subjects, salt };
-    suite.unknown_tasks_are_refused().await?;
-    suite.register_introduces_and_agrees().await?;
+    suite.unknown_tasks_and_wrong_lengths_are_refused().await?;
+    suite.register_returns_neighbours_and_geometry().await?;
     suite.leases_are_exclusive_and_reports_end_them().await?;
-    suite.service_down_frees_and_hides().await?;
+    suite.service_down_frees_pieces_and_hides_member().await?;
     suite.report_error_changes_the_source().await?;
-    suite.open_runs_stay_with_their_fetcher().await?;
+    suite.runs_under_way_stay_with_their_fetcher().await?;
     suite.all_pieces_mean_finish().await
 }
 
@@ -50,6 +50,7 @@ fn all() -> Vec<PieceRange> {
     }]
 }
 
+/// Returns the layout of each task: `PIECES` pieces, the last of them one byte short.
 fn geometry() -> Result<Geometry, String> {
     let size = PieceSize::new(PieceSize::MIN_BYTES).ok_or("the minimum piece size is valid")?;
     Geometry::new(u64::from(PIECES) * u64::from(size.bytes()) - 1, size)
@@ -82,6 +83,7 @@ impl<T: Tracker> Suite<'_, T> {
         tracker
     }
 
+    /// Registers the member with this index, and returns the neighbours that the home names.
     async fn register(
         &self,
         member: usize,
@@ -105,6 +107,7 @@ impl<T: Tracker> Suite<'_, T> {
         Ok(response.neighbours)
     }
 
+    /// Makes one PullPiece call, in which the member lacks all pieces.
     async fn pull(
         &self,
         member: usize,
@@ -155,7 +158,7 @@ impl<T: Tracker> Suite<'_, T> {
             .map_err(|error| error.to_string())
     }
 
-    async fn unknown_tasks_are_refused(&self) -> Result<(), String> {
+    async fn unknown_tasks_and_wrong_lengths_are_refused(&self) -> Result<(), String> {
         let task = self.task(1);
         let request = PullPieceRequest {
             task,
@@ -189,7 +192,7 @@ impl<T: Tracker> Suite<'_, T> {
         )
     }
 
-    async fn register_introduces_and_agrees(&self) -> Result<(), String> {
+    async fn register_returns_neighbours_and_geometry(&self) -> Result<(), String> {
         let task = self.task(2);
         ensure(
             self.register(0, task, None).await?.is_empty(),
@@ -266,7 +269,7 @@ impl<T: Tracker> Suite<'_, T> {
         }
     }
 
-    async fn service_down_frees_and_hides(&self) -> Result<(), String> {
+    async fn service_down_frees_pieces_and_hides_member(&self) -> Result<(), String> {
         let task = self.task(4);
         self.register(0, task, None).await?;
         let lease = self.lease(0, task).await?;
@@ -339,12 +342,13 @@ impl<T: Tracker> Suite<'_, T> {
         }
     }
 
-    async fn open_runs_stay_with_their_fetcher(&self) -> Result<(), String> {
+    async fn runs_under_way_stay_with_their_fetcher(&self) -> Result<(), String> {
         let task = self.task(7);
         let run = PieceRange {
             first: PieceIndex(1),
             count: 2,
         };
+        // The member comes from another home (`moved`), and is already fetching `run`.
         let request = RegisterRequest {
             moved: true,
             runs: vec![run],

@@ -115,7 +115,8 @@ fn nibble(digit: u8) -> Option<u8> {
     }
 }
 
-/// The wire form: the algorithm's number and the raw value, 34 bytes instead of 71.
+/// The wire form: the algorithm's number and the raw value, which for SHA-256 take 33 bytes instead
+/// of the 71 of the text.
 #[derive(Serialize, Deserialize)]
 enum WireDigest {
     Sha256([u8; 32]),

@@ -1,8 +1,9 @@
 //! The events about tasks that gossip delivers to every member.
 //!
 //! Events carry the state that must outlive a task's home. Each is signed by its author and is
-//! idempotent. An author's events are ordered by (epoch, sequence), and the last one wins. The
-//! availability of individual pieces is never gossiped.
+//! idempotent. An author's events are ordered by (epoch, sequence), and the last one on a subject
+//! wins. A task's progress, including its start and removal, is one subject, and its length is
+//! another. The availability of individual pieces is never gossiped.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +47,8 @@ pub enum EventBody {
         /// The task.
         task: TaskId,
     },
-    /// The length and piece layout of a task. It saves other members a registry request.
+    /// The length and piece layout of a task. A member that has not stored the task adopts this
+    /// layout.
     Length {
         /// The task.
         task: TaskId,
@@ -54,9 +56,9 @@ pub enum EventBody {
         geometry: Geometry,
     },
     /// The author has lost its state or is a new home, and asks holders to announce themselves
-    /// again.
+    /// again. Only earlier releases send it.
     Recover {
-        /// The task, or `None` for all tasks.
+        /// The task, or `None` for all tasks. The agent ignores an event with `None`.
         task: Option<TaskId>,
     },
 }

@@ -1,8 +1,9 @@
 //! An in-memory tracker: the simplest one that meets every guarantee of the interface.
 //!
 //! One [`MemoryCluster`] holds all state. [`MemoryCluster::node`] returns a member's view of it,
-//! which implements [`Tracker`]. This tracker leases one piece at a time, introduces all members to
-//! each other and never expires state. It illustrates the interface and is not meant to be fast.
+//! which implements [`Tracker`]. All homes share that state, so the `node` argument of a call is
+//! ignored. This tracker leases one piece at a time, introduces all members to each other and never
+//! expires state. It illustrates the interface and is not meant to be fast.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -34,6 +35,7 @@ struct MemoryTask {
     geometry: Option<Geometry>,
     /// The registered members, each with the pieces that it has.
     members: BTreeMap<NodeId, BTreeSet<PieceIndex>>,
+    /// The fetcher and the piece of each lease.
     leases: BTreeMap<LeaseId, (NodeId, PieceIndex)>,
     next_lease: u64,
     /// Pairs of (reporter, reported peer).
@@ -74,7 +76,7 @@ impl MemoryTask {
     /// the first piece of each run, if no member has it or has leased it. A lease covers only one
     /// piece here.
     fn adopt(&mut self, node: NodeId, runs: &[PieceRange]) -> Vec<Lease> {
-        self.leases.retain(|_, (holder, _)| *holder != node);
+        self.leases.retain(|_, (fetcher, _)| *fetcher != node);
         let mut leases = Vec::new();
         for piece in runs
             .iter()
@@ -154,12 +156,13 @@ impl Tracker for MemoryTracker {
         request: PullPieceRequest,
     ) -> Result<PullPieceResponse, TrackerError> {
         let mut tasks = self.cluster.tasks();
-        let unknown = TrackerError::NotRegistered { task: request.task };
+        let not_registered = TrackerError::NotRegistered { task: request.task };
         let task = tasks
             .get_mut(&request.task)
             .filter(|task| task.members.contains_key(&self.me))
-            .ok_or(unknown.clone())?;
-        let geometry = task.geometry.ok_or(unknown)?;
+            .ok_or(not_registered.clone())?;
+        // If no member has supplied the piece layout yet, the caller must register again too.
+        let geometry = task.geometry.ok_or(not_registered)?;
         task.merge(self.me, request.have.as_ref());
         let held = &task.members[&self.me];
         if held.len() == geometry.pieces() as usize {
@@ -215,14 +218,14 @@ impl Tracker for MemoryTracker {
         request: ReportPieceRequest,
     ) -> Result<ReportPieceResponse, TrackerError> {
         let mut tasks = self.cluster.tasks();
-        let unknown = TrackerError::NotRegistered { task: request.task };
-        let task = tasks.get_mut(&request.task).ok_or(unknown.clone())?;
+        let not_registered = TrackerError::NotRegistered { task: request.task };
+        let task = tasks.get_mut(&request.task).ok_or(not_registered.clone())?;
         let is_lease_holder = request.lease.is_some_and(|lease| {
             task.leases
                 .get(&lease)
                 .is_some_and(|(node, _)| *node == self.me)
         });
-        let held = task.members.get_mut(&self.me).ok_or(unknown)?;
+        let held = task.members.get_mut(&self.me).ok_or(not_registered)?;
         held.extend(request.pieces.iter().flat_map(|run| run.iter()));
         let held = held.clone();
         task.leases.retain(|lease, (_, piece)| {

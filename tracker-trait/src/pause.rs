@@ -8,25 +8,26 @@ use serde::{Deserialize, Serialize};
 pub use crate::added::Added;
 
 /// An opaque identifier of an upstream. Members only need to know whether they use the same one. A
-/// key may also stand for something narrower. The agent sends homes the key of a URL together with
-/// its user, since a rate limit may apply to that user alone.
+/// key may also stand for something narrower. The key that the agent sends to homes is one hash of
+/// a URL and its user, since a rate limit may apply to that user alone. The default key is a
+/// placeholder, for code that does not know the upstream.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct UpstreamKey(pub u64);
 
-/// The released name of [`UpstreamKey`].
+/// The earlier name of [`UpstreamKey`].
 pub use UpstreamKey as RegistryTag;
 
 impl UpstreamKey {
     /// Returns the key for `origin`, such as `scheme://host:port`. The text must be canonical,
-    /// since different spellings give different tags.
+    /// since different spellings give different keys.
     #[must_use]
     pub fn of(origin: &str) -> Self {
         let hash = blake3::hash(origin.as_bytes());
-        let mut tag = [0; 8];
-        tag.copy_from_slice(&hash.as_bytes()[..8]);
-        Self(u64::from_le_bytes(tag))
+        let mut key = [0; 8];
+        key.copy_from_slice(&hash.as_bytes()[..8]);
+        Self(u64::from_le_bytes(key))
     }
 }
 

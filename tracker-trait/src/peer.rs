@@ -61,6 +61,6 @@ pub enum Role {
     /// An agent that runs alongside a container runtime.
     #[default]
     Node,
-    /// A stable member that is used for bootstrapping and is preferred as a home.
+    /// A stable member that ranks first as a home, and downloads and stores blobs for the others.
     Seed,
 }

@@ -160,8 +160,8 @@ impl Signer {
     }
 }
 
-/// The digest of a piece, signed by the member that fetched it from the registry. It is sent with
-/// the piece.
+/// The digest of a piece, signed by the member that fetched it from the registry. For a blob that
+/// was imported into the cache, the importing member signs. The proof is sent with the piece.
 ///
 /// The signature covers the task, index, piece layout and digest, so a proof cannot be reused for
 /// another piece.
@@ -230,7 +230,7 @@ struct WireBitmap {
 /// Iterates over the set bits a word at a time, since a downloader scans its bitmaps on every
 /// event.
 fn ones(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
-    words.zip(0u32..).flat_map(|(mut word, at)| {
+    words.zip(0u32..).flat_map(|(mut word, index)| {
         std::iter::from_fn(move || {
             if word == 0 {
                 return None;
@@ -238,14 +238,14 @@ fn ones(words: impl Iterator<Item = u64>) -> impl Iterator<Item = PieceIndex> {
             let bit = word.trailing_zeros();
             // Clear the lowest set bit.
             word &= word - 1;
-            Some(PieceIndex(at * 64 + bit))
+            Some(PieceIndex(index * 64 + bit))
         })
     })
 }
 
 impl Bitmap {
-    /// Maximum pieces per task: an 8 KiB bitmap, or 256 GiB in 4 MiB pieces. Larger blobs bypass
-    /// the swarm.
+    /// Maximum pieces per task: an 8 KiB bitmap, or 256 GiB in 4 MiB pieces. A blob with more
+    /// pieces cannot be one task.
     pub const PIECES_MAX: u32 = 65_536;
 
     /// The empty set for a task of `pieces` pieces, at most [`Self::PIECES_MAX`].
@@ -341,12 +341,14 @@ impl Bitmap {
             .any(|(one, other)| one & other != 0)
     }
 
-    /// Adds the pieces of another set of the same length.
+    /// Adds the pieces of another set. It does nothing if the two tasks differ in their number of
+    /// pieces.
     pub fn add_all(&mut self, other: &Self) {
         self.combine(other, |one, other| one | other);
     }
 
-    /// Removes the pieces of another set of the same length.
+    /// Removes the pieces of another set. It does nothing if the two tasks differ in their number
+    /// of pieces.
     pub fn remove_all(&mut self, other: &Self) {
         self.combine(other, |one, other| one & !other);
     }

@@ -13,7 +13,8 @@ use crate::peer::NodeId;
 use crate::piece::{Bitmap, PieceIndex, PieceRange};
 use crate::task::{Geometry, TaskId};
 
-/// A flag on a list of runs, encoded as an empty run at its start.
+/// A flag on a list of runs, encoded as an empty run at the list's start. That run's `first` is the
+/// number of the variant.
 ///
 /// A member that does not know the flag sees only an empty run, so all versions interoperate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +22,8 @@ pub enum Mark {
     /// On [`PullPieceRequest::lacking`]: the caller wants only these pieces, and a reader is
     /// waiting for them.
     Only,
-    /// On [`PullPieceRequest::lacking`]: the caller's next request may be the last that the
-    /// registry allows. The lease should cover as much as one request can fetch.
+    /// On [`PullPieceRequest::lacking`]: the caller's next request to the registry may be the last
+    /// that the registry allows it. The lease should cover as much as one request can fetch.
     Last,
     /// On [`RegisterRequest::runs`]: the registry serves the blob only whole, in a single response.
     Whole,
@@ -41,7 +42,7 @@ impl Mark {
         runs.insert(0, self.run());
     }
 
-    /// Whether `runs` carries this mark.
+    /// Whether this mark is on the list `runs`.
     #[must_use]
     pub fn is_on(self, runs: &[PieceRange]) -> bool {
         runs.iter()
@@ -135,7 +136,7 @@ impl PullPieceRequest {
 /// The response to [`PullPieceRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PullPieceResponse {
-    /// Fetch these pieces from the registry. No other member will.
+    /// Fetch these pieces from the registry. Normally no other member gets a lease for them.
     Lease(Lease),
     /// Request the missing pieces from these members.
     Pieces(Vec<PieceSource>),
@@ -179,7 +180,8 @@ pub struct Lease {
 pub struct PieceSource {
     /// The member.
     pub node: NodeId,
-    /// Its pieces.
+    /// Its pieces. An empty range says that the member is in another zone. The caller then opens no
+    /// session with it, and imports only the ranges that the response lists for it.
     pub pieces: PieceRange,
 }
 
@@ -219,7 +221,7 @@ pub enum LeaseState {
     None,
     /// The caller holds the lease, and it was renewed.
     Held,
-    /// The lease was completed, was released, or expired and was reassigned. Stop fetching.
+    /// The lease was completed, was released, has expired, or is not the caller's. Stop fetching.
     Over,
 }
 

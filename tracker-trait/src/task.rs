@@ -13,14 +13,14 @@ use crate::piece::{Bitmap, PieceIndex, PieceSize};
 
 /// Prefix of the id of a file without a digest. Messages name a task only by a digest, so the id
 /// has the form of a SHA-512. No content hashes to this prefix by chance.
-const FILE_MARK: [u8; 32] = *b"darter: a file without a digest.";
+const FILE_ID_PREFIX: [u8; 32] = *b"darter: a file without a digest.";
 
 /// Prefix of a file id in text form.
-const FILE_PREFIX: &str = "file:";
+const FILE_TEXT_PREFIX: &str = "file:";
 
 /// Prefix of the id of a claimed blob ([`TaskId::claimed`]). A hash of the upstream follows, and
 /// then the blob's SHA-256, with which every member can verify the bytes.
-const CLAIM_MARK: [u8; 16] = *b"darter: a claim.";
+const CLAIM_ID_PREFIX: [u8; 16] = *b"darter: a claim.";
 
 /// Separates the digest from the upstream in the text form of a claimed blob's id.
 const CLAIM_SEPARATOR: char = '@';
@@ -35,7 +35,8 @@ const CLAIM_SEPARATOR: char = '@';
 pub struct TaskId(Digest);
 
 impl TaskId {
-    /// The task for the blob with this digest.
+    /// The task for the blob with this digest. It also restores a task of any kind from the result
+    /// of [`Self::digest`].
     #[must_use]
     pub const fn blob(digest: Digest) -> Self {
         Self(digest)
@@ -46,18 +47,18 @@ impl TaskId {
     #[must_use]
     pub fn file(version: [u8; 32]) -> Self {
         let mut name = [0; 64];
-        name[..32].copy_from_slice(&FILE_MARK);
+        name[..32].copy_from_slice(&FILE_ID_PREFIX);
         name[32..].copy_from_slice(&version);
         Self(Digest::Sha512(name))
     }
 
     /// The task for the blob that an upstream claims to serve under this SHA-256. `source` is a
-    /// hash that identifies the upstream. Only members that use the same upstream take part. No
-    /// bytes are shared with other tasks for the same blob, in either direction.
+    /// hash that identifies the upstream. Only members that use the same upstream take part. They
+    /// exchange no pieces with the members of other tasks for the same blob.
     #[must_use]
     pub fn claimed(sha256: [u8; 32], source: [u8; 16]) -> Self {
         let mut name = [0; 64];
-        name[..16].copy_from_slice(&CLAIM_MARK);
+        name[..16].copy_from_slice(&CLAIM_ID_PREFIX);
         name[16..32].copy_from_slice(&source);
         name[32..].copy_from_slice(&sha256);
         Self(Digest::Sha512(name))
@@ -84,14 +85,14 @@ impl TaskId {
         let Digest::Sha512(name) = &self.0 else {
             return None;
         };
-        let (source, sha256) = name.strip_prefix(&CLAIM_MARK)?.split_at(16);
+        let (source, sha256) = name.strip_prefix(&CLAIM_ID_PREFIX)?.split_at(16);
         Some((sha256.try_into().ok()?, source))
     }
 
     /// The version hash of a file without a digest.
     fn version(&self) -> Option<&[u8]> {
         match &self.0 {
-            Digest::Sha512(name) => name.strip_prefix(&FILE_MARK),
+            Digest::Sha512(name) => name.strip_prefix(&FILE_ID_PREFIX),
             Digest::Sha256(_) => None,
         }
     }
@@ -105,7 +106,7 @@ impl fmt::Display for TaskId {
         }
         match self.version() {
             Some(version) => {
-                f.write_str(FILE_PREFIX)?;
+                f.write_str(FILE_TEXT_PREFIX)?;
                 write_hex(f, version)
             }
             None => fmt::Display::fmt(&self.0, f),
@@ -128,7 +129,7 @@ impl FromStr for TaskId {
             };
             return Ok(Self::claimed(sha256, digest::decode_hex(source)?));
         }
-        match text.strip_prefix(FILE_PREFIX) {
+        match text.strip_prefix(FILE_TEXT_PREFIX) {
             Some(version) => digest::decode_hex(version).map(Self::file),
             None => text.parse().map(Self::blob),
         }
@@ -225,7 +226,7 @@ impl Geometry {
         left.min(u64::from(self.piece_size.bytes())) as u32
     }
 
-    /// The piece that holds the byte at `offset`.
+    /// The piece that holds the byte at `offset`, or the last piece if `offset` is past the end.
     #[must_use]
     pub fn piece_at(&self, offset: u64) -> PieceIndex {
         PieceIndex((offset.min(self.length - 1) / u64::from(self.piece_size.bytes())) as u32)
@@ -252,7 +253,8 @@ pub enum PieceSizeRule {
     /// layer thus still has several pieces, which a member can pass on while it downloads the rest.
     #[default]
     Auto,
-    /// Dragonfly v1's rule: 4 MiB up to 200 MiB, then length / 100 MiB + 2 MiB, at most 15 MiB.
+    /// Dragonfly v1's rule: 4 MiB for a blob of up to 200 MiB. A longer blob gets 2 MiB, plus 1 MiB
+    /// for each full 100 MiB of its length, and at most 15 MiB.
     Dragonfly,
     /// The same size for every task.
     Fixed(PieceSize),
@@ -362,10 +364,10 @@ mod tests {
             prop_assert_eq!(total, length);
             prop_assert!(geometry.piece_length(geometry.last()) > 0);
             prop_assert_eq!(geometry.piece_length(PieceIndex(geometry.pieces())), 0);
-            let probe = length / 3;
-            let piece = geometry.piece_at(probe);
-            prop_assert!(geometry.offset(piece) <= probe);
-            prop_assert!(probe < geometry.offset(piece) + u64::from(geometry.piece_length(piece)));
+            let byte = length / 3;
+            let piece = geometry.piece_at(byte);
+            prop_assert!(geometry.offset(piece) <= byte);
+            prop_assert!(byte < geometry.offset(piece) + u64::from(geometry.piece_length(piece)));
         }
     }
 }

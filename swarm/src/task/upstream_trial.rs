@@ -26,8 +26,9 @@ const GROWTH: u32 = 4;
 
 /// A PullPiece call to the home lists the runs that its caller lacks. This flag in that list
 /// precedes the run that is requested as a trial. It is an empty run, like a
-/// [`darter_tracker::Mark`]. A home of an earlier release ignores it, and lists the peers again.
-const MARK: PieceRange = PieceRange {
+/// [`darter_tracker::Mark`]. Its `first` is no piece, but the number that tells it from other
+/// flags. A home of an earlier release ignores it, and lists the peers again.
+const TRIAL_FLAG: PieceRange = PieceRange {
     first: PieceIndex(4),
     count: 0,
 };
@@ -35,7 +36,7 @@ const MARK: PieceRange = PieceRange {
 /// Returns the run that a PullPiece with these `lacking` runs requests as a trial, if any.
 pub(crate) fn requested_run(lacking: &[PieceRange]) -> Option<PieceRange> {
     match lacking {
-        [.., MARK, run] => Some(*run),
+        [.., TRIAL_FLAG, run] => Some(*run),
         _ => None,
     }
 }
@@ -44,13 +45,15 @@ impl Downloader {
     /// Plans a trial, because the peers send this node only `rate` bytes a second. `has_won` is
     /// whether the upstream has just won a trial of another pull.
     pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
-        let is_free = matches!(self.trial, TrialState::Idle)
+        // `may_replace` is false if the agent's own bandwidth limit may be what slows the peers.
+        // `is_awaited` says that a reader waits for a missing piece.
+        let may_start = matches!(self.trial, TrialState::Idle)
             && self.upstream.may_replace
             && self.upstream.is_idle()
             && !self.upstream.whole_only()
             && !self.is_partial_read()
             && self.is_awaited();
-        if !is_free {
+        if !may_start {
             return;
         }
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
@@ -63,16 +66,17 @@ impl Downloader {
             .iter()
             .filter(|piece| has_exporters || self.is_offered(*piece))
             .count() as u32;
-        let usual = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
-        // A shorter trial would measure the upstream's latency, and not its rate.
+        let default_pieces = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
+        // The peers send this many pieces in `times::SIGN_OF_LIFE`. A shorter trial would measure
+        // the upstream's latency, and not its rate.
         let measurable_min = times::SIGN_OF_LIFE.div_duration_f64(piece_time).ceil() as u32;
         // Peers above `RATE_USUAL_MIN` count as slow only because the node has measured a far
         // higher rate before. The trial grows until it is long enough to measure, up to half of the
         // offered pieces.
         let pieces = if rate >= RATE_USUAL_MIN {
-            usual.max(measurable_min.min(offered / 2))
+            default_pieces.max(measurable_min.min(offered / 2))
         } else {
-            usual
+            default_pieces
         };
         let is_measurable = (measurable_min..=offered).contains(&pieces);
         // After the upstream has won another pull's trial, the upstream is known to be fast, so the
@@ -83,7 +87,8 @@ impl Downloader {
         }
     }
 
-    /// Whether a turn or a piece is pending, and this node's own disk is not the reason.
+    /// Whether a turn or a piece is pending, and this node's own disk is not the reason. The disk
+    /// counts as the reason for `times::BACKOFF` after a batch has had to wait for it.
     pub(crate) fn waits_for_peers(&self, now: Instant) -> bool {
         let is_storing = self
             .stalled
@@ -107,7 +112,8 @@ impl Downloader {
         let is_idle = self.upstream.is_idle() && self.link.pull_calls.sent_at.is_none();
         self.trial = match self.trial {
             TrialState::Wanted(_) if self.wanted().is_empty() => TrialState::Idle,
-            // The home has refused the trial, or has ended its lease.
+            // The home has refused the trial, or has ended its lease. No other trial is planned for
+            // `times::GONE`.
             TrialState::Requested(_) | TrialState::Running(..) if is_idle => {
                 TrialState::BackingOff(now + times::GONE)
             }
@@ -131,11 +137,11 @@ impl Downloader {
             return None;
         }
         self.trial = TrialState::Requested(trial);
-        Some(vec![MARK, run])
+        Some(vec![TRIAL_FLAG, run])
     }
 
     /// Whether a run only competes with peers or with another run. Its failure does not fail the
-    /// pull.
+    /// pull. While a trial is running, that applies to every run of the pull.
     #[must_use]
     pub fn is_optional_run(&self, run: RunId) -> bool {
         self.upstream.is_redundant(run) || matches!(self.trial, TrialState::Running(..))
@@ -144,11 +150,13 @@ impl Downloader {
     /// Starts the trial with the leased `pieces`, if the last PullPiece has requested one.
     pub(super) fn start_trial(&mut self, pieces: PieceRange) {
         if let TrialState::Requested(trial) = self.trial {
+            // `None` becomes the time at which the trial's first piece arrives.
             self.trial = TrialState::Running(trial, pieces, None);
         }
     }
 
-    /// Ends a trial whose pieces the peers would have sent by now, and returns its last piece.
+    /// Ends a trial whose pieces the peers would have sent by now, so that the upstream has lost
+    /// it. Returns the trial's last piece, by which the caller finds the run.
     pub(super) fn take_lost_trial(&mut self, now: Instant) -> Option<PieceIndex> {
         let TrialState::Running(trial, run, Some(began)) = self.trial else {
             return None;

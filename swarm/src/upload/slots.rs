@@ -34,8 +34,8 @@ pub(super) struct UploadSlots {
     min: usize,
     max: usize,
     allowed: usize,
-    /// Uploads in progress that started before the last change.
-    stale_uploads: usize,
+    /// Uploads in progress that started before the number of slots last changed.
+    uploads_to_ignore: usize,
     /// Duration and size of the completed uploads that started after it.
     samples: Vec<(Duration, u32)>,
     /// Evaluations since the last change.
@@ -45,7 +45,7 @@ pub(super) struct UploadSlots {
     /// Whether the next probe tries more slots rather than fewer.
     probe_up: bool,
     /// During a probe, the previous number and its upload rate in bytes per second.
-    baseline: Option<(usize, f64)>,
+    before_probe: Option<(usize, f64)>,
 }
 
 impl UploadSlots {
@@ -59,12 +59,12 @@ impl UploadSlots {
             min,
             max,
             allowed: max,
-            stale_uploads: 0,
+            uploads_to_ignore: 0,
             samples: Vec::new(),
             evaluations: 0,
             probe_interval: 1,
             probe_up: false,
-            baseline: None,
+            before_probe: None,
         }
     }
 
@@ -92,8 +92,8 @@ impl UploadSlots {
             *self = Self::with_bounds(self.min, self.max);
             return;
         };
-        if self.stale_uploads > 0 {
-            self.stale_uploads -= 1;
+        if self.uploads_to_ignore > 0 {
+            self.uploads_to_ignore -= 1;
             return;
         }
         // A long round trip allows extra uploads beyond `allowed` (see `latency`). They slow each
@@ -117,7 +117,7 @@ impl UploadSlots {
             let before = self.allowed;
             self.evaluate(upload_rate, upload_rate / download_rate.max(1) as f64);
             if self.allowed != before {
-                self.stale_uploads = concurrent.saturating_sub(1);
+                self.uploads_to_ignore = concurrent.saturating_sub(1);
             }
         }
     }
@@ -125,16 +125,16 @@ impl UploadSlots {
     /// Re-evaluates the number of slots. `upload_rate` is in bytes per second, and
     /// `share` is its ratio to the download rate.
     fn evaluate(&mut self, upload_rate: f64, share: f64) {
-        if let Some((baseline_slots, baseline_rate)) = self.baseline.take() {
+        if let Some((previous_slots, previous_rate)) = self.before_probe.take() {
             // If both numbers of slots saturate the link, the rate stays the same. If neither does,
             // the rate is proportional to the number. The threshold is halfway between those rates.
             let threshold =
-                baseline_rate * (1.0 + self.allowed as f64 / baseline_slots as f64) / 2.0;
+                previous_rate * (1.0 + self.allowed as f64 / previous_slots as f64) / 2.0;
             // Keep the direction after an improvement, and reverse it otherwise.
-            self.probe_up = (self.allowed > baseline_slots) == (upload_rate >= threshold);
+            self.probe_up = (self.allowed > previous_slots) == (upload_rate >= threshold);
             if upload_rate < threshold {
                 self.probe_interval = (self.probe_interval * 2).min(PROBE_INTERVAL_MAX);
-                return self.set(baseline_slots, share);
+                return self.set(previous_slots, share);
             }
             self.probe_interval = 1;
         }
@@ -156,7 +156,7 @@ impl UploadSlots {
             self.allowed + 1
         };
         if candidate <= self.max {
-            self.baseline = Some((self.allowed, upload_rate));
+            self.before_probe = Some((self.allowed, upload_rate));
             self.set(candidate, share);
         }
     }
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn slow_uplink_uses_few_slots() {
         // This also holds if downloads are so slow that the node uploads more than half as much.
-        for (uplink_rate, download_rate, min) in [
+        for (uplink_rate, download_rate, expected_slots) in [
             (10.0, 40.0, 1),
             (10.0, 15.0, 1),
             (20.0, 40.0, 2),
@@ -232,7 +232,7 @@ mod tests {
                     .count()
             };
             assert!(
-                count(min) * 10 >= (numbers.len() - 50) * 8,
+                count(expected_slots) * 10 >= (numbers.len() - 50) * 8,
                 "{uplink_rate}: others are tried rarely: {numbers:?}"
             );
         }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_receiver_or_no_baseline_keeps_all_slots() {
+    fn one_slow_receiver_or_no_download_rate_keeps_all_slots() {
         let mut slots = UploadSlots::new(&Tuning::DEFAULT);
         let download_rate = Some(u64::from(PIECE) * 40);
         for number in 0..200 {

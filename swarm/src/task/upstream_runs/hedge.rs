@@ -16,10 +16,10 @@ use crate::times;
 use crate::tuning::FAR_FASTER;
 
 impl Downloader {
-    /// Requests the rest of a run again if it is far from done, and far slower than the previous
-    /// run. If there is no previous run to compare with, the pull must depend on this run: either
-    /// it has no neighbours, or the run's rest is at least half as large as the other pieces that
-    /// it wants.
+    /// Requests the rest of a run again if it is far from done, and far slower than the last run
+    /// that has finished or was hedged (`usual_pace`). If there is none to compare with, the run is
+    /// hedged only if the pull depends on it: either the pull has no neighbours, or the run's rest
+    /// is at least half as large as the other pieces that the pull wants.
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_due = |run: &Run| {
             run.extent == ResponseExtent::Exact
@@ -36,6 +36,9 @@ impl Downloader {
             .collect();
         for id in due {
             let wanted_outside_runs = self.wanted().count();
+            // `may_replace` is false if the agent's own bandwidth limit may be what slows the run.
+            // `may_judge_silence` is false just after this node was frozen or starved of CPU, which
+            // makes a healthy run look slow too.
             let may_hedge = self.upstream.may_replace
                 && self.upstream.policy.may_request(now)
                 && self.may_judge_silence(now)
@@ -80,20 +83,23 @@ impl Downloader {
             Purpose::Hedge(slow) => Some((*id, slow)),
             Purpose::Regular | Purpose::Tail => None,
         });
-        for (new, old) in pairs.collect::<Vec<_>>() {
-            let slow = runs.get(&old).filter(|slow| slow.next < slow.pieces.end());
+        for (hedge_id, slow_id) in pairs.collect::<Vec<_>>() {
+            let slow = runs
+                .get(&slow_id)
+                .filter(|slow| slow.next < slow.pieces.end());
             let loser = match (
                 slow.map(|slow| (slow.lease, slow.purpose)),
-                runs.get_mut(&new),
+                runs.get_mut(&hedge_id),
             ) {
                 (Some((lease, purpose)), Some(run)) if run.response == ResponseState::Streaming => {
                     run.lease = lease;
                     run.purpose = purpose;
+                    // This makes a report to the home due, which renews the inherited lease.
                     run.unreported = true;
-                    old
+                    slow_id
                 }
                 (Some(_), _) => continue,
-                (None, _) => new,
+                (None, _) => hedge_id,
             };
             runs.remove(&loser);
             self.actions.push_back(Action::Stop { run: loser });

@@ -1,4 +1,5 @@
 //! The state of one run: consecutive pieces that are fetched from the upstream with one request.
+//! The *registry* in this module is the upstream, of whatever kind.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -41,7 +42,8 @@ pub(super) struct Run {
     /// The value of `next` at that time.
     pub(super) measured_from: u32,
     /// When the run last received bytes, started, or was kept from reading because it has no lease.
-    /// The timeout counts from this time.
+    /// Each notice that the registry is still preparing the response renews it too. The timeout
+    /// counts from this time.
     pub(super) last_active: Instant,
     pub(super) response: ResponseState,
     pub(super) extent: ResponseExtent,
@@ -50,7 +52,7 @@ pub(super) struct Run {
 /// The reason for a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// No other run of this node fetches its pieces.
+    /// It is neither a hedge nor a tail run.
     Regular,
     /// It is a second request for the rest of this slow run, and takes over that run's lease once
     /// its own bytes arrive.
@@ -94,7 +96,8 @@ impl Run {
     }
 
     /// Whether the run counts towards the limit on runs. It does not once its last few pieces are
-    /// being read from the response (`credit`), so that the next request overlaps with its end.
+    /// being read from the response (`credit`), so that the next request overlaps with its end. A
+    /// scattered run never counts.
     pub(super) fn counts_towards_limit(&self) -> bool {
         self.scattered.is_none()
             && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
@@ -130,11 +133,13 @@ impl Run {
                 .is_none_or(|outstanding| outstanding.contains(&piece))
     }
 
-    /// Whether another run covers this one's pieces, and has the lease for them.
+    /// Whether this is a hedge or a tail run. Another run then covers its pieces, and it needs no
+    /// lease of its own.
     pub(super) fn is_redundant(&self) -> bool {
         self.purpose != Purpose::Regular
     }
 
+    /// Whether the response is the whole blob, because the registry ignores ranges.
     pub(super) fn is_whole(&self) -> bool {
         self.extent == ResponseExtent::WholeBlob
     }
@@ -144,7 +149,7 @@ impl Run {
     }
 
     /// Whether any remaining piece is wanted. A whole-blob run continues while any piece of the
-    /// blob is.
+    /// blob is. `unwanted` is `None` if the pull wants the whole blob.
     pub(super) fn is_wanted(&self, unwanted: Option<&Bitmap>) -> bool {
         let Some(unwanted) = unwanted else {
             return true;

@@ -19,12 +19,13 @@ use crate::retry::ErrorClass;
 use crate::task::Downloader;
 use crate::times;
 
-/// A shorter run gets no tail runs. A socket holds a few MiB, which are wasted when the response is
-/// cut off, and they should be a small share of the file.
+/// A shorter run gets no tail runs. The few MiB in a socket's buffers are wasted when the long
+/// response is cut off, and that waste should be a small share of the file.
 const LONG_RUN_BYTES_MIN: u64 = 64 * 1024 * 1024;
 
 impl UpstreamRuns {
-    /// Decides when the next tail run may start after one has failed.
+    /// Handles a failed tail run. Either no further tail run starts, or all new requests of the
+    /// pull wait for a backoff.
     pub(super) fn record_tail_failure(&mut self, error_class: ErrorClass, now: Instant) {
         match error_class {
             // The file has changed, its URL has expired, or the upstream serves no ranges.
@@ -41,7 +42,8 @@ impl UpstreamRuns {
 }
 
 impl Downloader {
-    /// Sets whether a long run may get tail runs. Call this regularly.
+    /// Sets whether a long run may get tail runs. Call this regularly, because it depends on the
+    /// requests of the pull's current clients.
     pub fn set_may_fetch_tails(&mut self, may_fetch_tails: bool) {
         self.upstream.may_fetch_tails = may_fetch_tails;
     }
@@ -49,6 +51,9 @@ impl Downloader {
     /// Starts as many tail runs as the node's limit on runs allows. That limit stays low unless
     /// more connections gain something (`concurrency`).
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
+        // `may_replace` is false if the agent's own bandwidth limit may be what slows the run. A
+        // pull with a `window` fetches only that many pieces ahead of its readers. `keeps_up` is
+        // false while a fetched piece has waited too long for a neighbour to take it.
         let is_allowed = self.upstream.may_fetch_tails
             && self.upstream.may_replace
             && !self.upstream.refuses_tails
@@ -75,19 +80,21 @@ impl Downloader {
         {
             end = first.0;
         }
-        let usual = long.pieces.count / self.tuning.fetchers_max as u32;
-        let lowest = end.saturating_sub(usual + 1).max(position);
+        // A tail run normally gets an equal share among the most runs that a task may have.
+        let tail_length = long.pieces.count / self.tuning.fetchers_max as u32;
+        // The search goes one piece further, so that it finds a gap of exactly `tail_length`.
+        let lowest = end.saturating_sub(tail_length + 1).max(position);
         let mut below = (lowest..end).rev().map(PieceIndex);
         let count = match below.find(|piece| self.start_of_covered(*piece).is_some()) {
             // A failed tail run has left this gap. The long run would first have to read the held
-            // pieces below it, and meanwhile the client would get no byte. So it is filled even at
-            // the node's limit on runs.
+            // pieces below it, and meanwhile the client would get no byte. So the gap is filled
+            // even at the node's limit on runs.
             Some(covered) => end - covered.0 - 1,
             None if !self.upstream.can_start(now) || !self.may_fetch_more() => return None,
             // The long run keeps half of the distance, so that both end at about the same time.
             None => {
-                let count = usual.min(end.saturating_sub(position) / 2);
-                (count > usual / 2).then_some(count)?
+                let count = tail_length.min(end.saturating_sub(position) / 2);
+                (count > tail_length / 2).then_some(count)?
             }
         };
         Some(PieceRange {
