@@ -23,10 +23,11 @@
 //!   holds its state.
 //! - `pieces` tracks held and wanted pieces, and `unannounced` collects the new ones that
 //!   neighbours must be told about.
-//! - `partial_read` limits the pull to the pieces that readers want.
+//! - `partial_read` limits the pull to the pieces that readers want, if they do not want all. Such
+//!   a pull is a *partial read*.
 //! - `no_ranges` handles upstreams that ignore range requests.
-//! - [`fallback`] alone decides that a reader has waited long enough. `stall` times the waits for
-//!   pieces that a peer offers but does not deliver.
+//! - [`fallback`] alone decides that a reader has waited too long for the peers or the home.
+//!   `stall` times the waits for pieces that a peer offers but does not deliver.
 //! - `alarm` schedules the next wake-up.
 //!
 //! The downloader never sees bytes. The caller tells it about a piece after verifying and storing
@@ -91,7 +92,7 @@ pub struct Downloader {
     geometry: Geometry,
     /// Whether readers want many short ranges, which share one lease ([`crate::scatter`]).
     is_scattered: bool,
-    /// The pieces that a batch should have, unless its sender is slow.
+    /// The fewest pieces that a batch should have, unless its sender is slow.
     batch_count_min: u32,
     /// Whether the cluster has several zones.
     has_zones: bool,
@@ -104,8 +105,8 @@ pub struct Downloader {
     stalled: StalledPieces,
     /// The state of the trial that compares the upstream's rate with the peers'.
     trial: TrialState,
-    /// Whether the upstream has won the last trial. It is `None` once the node has polled that
-    /// result.
+    /// Whether the upstream has won the last trial. It is `None` unless a result waits for
+    /// `poll_trial` to take it.
     has_won_trial: Option<bool>,
     /// How long each peer may be silent before its requests fail.
     timeouts: SilenceEstimator,
@@ -120,11 +121,12 @@ pub struct Downloader {
 struct Readers {
     waiting: BTreeMap<ReaderId, WaitingReader>,
     /// Whether the blob is being prefetched.
-    background: bool,
+    is_prefetch: bool,
     /// The number of pieces that may be fetched ahead of the furthest reader. `None` means that
     /// there is no limit.
     window: Option<u32>,
-    /// The index of the first piece beyond that window, while the window applies.
+    /// The index of the first piece beyond that window. It is `None` without a window, and while
+    /// the rest of the blob must come in one response (`move_window`).
     window_end: Option<u32>,
     /// Whether the upstream may refuse any request after the next one, for example because a token
     /// expires.
@@ -202,9 +204,10 @@ impl Downloader {
     }
 
     /// Returns how many runs this node may open at this pull's upstream, in addition to the one
-    /// that a client needs.
+    /// that a client needs. The reader of a large file uses them to start later parts early.
     #[must_use]
     pub fn extra_runs_max(&self) -> usize {
+        // The upstream's rate limits leave this node only one run.
         if self.upstream.advice.is_limiting {
             0
         } else {
@@ -278,14 +281,14 @@ impl Downloader {
         response: &RegisterResponse,
         now: Instant,
     ) {
-        // The home has leased only the runs that the Register listed, and knows no run that began
-        // after the Register was sent.
+        // A Register lists the runs in progress, and `rebind` attaches the leases that the home
+        // grants for them. The home knows no run that began after the Register was sent.
         let began_since = |sent| self.upstream.began_since(sent);
         if self
             .link
             .record_registered(home, self.pieces.held(), began_since, now)
         {
-            self.begin_whole(&response.leases, now);
+            self.start_whole_if_leased(&response.leases, now);
             let stopped = self.upstream.rebind(home, &response.leases);
             self.actions.extend(stopped);
             self.connect_to(&response.neighbours, now);
@@ -300,16 +303,16 @@ impl Downloader {
         response: PullPieceResponse,
         now: Instant,
     ) {
-        let current = self.link.record_pulled(home, now);
+        let is_current_home = self.link.record_pulled(home, now);
         match response {
             // Ignore a former home. Its lease expires, or is revoked when this node registers there
             // again.
-            _ if !current => {}
+            _ if !is_current_home => {}
             PullPieceResponse::Lease(lease) => {
-                self.forget_withheld(lease.pieces.first, now);
-                let again = self.start_lease(home, lease, now);
+                self.forget_withheld_offers(lease.pieces.first, now);
+                let next_call_at = self.start_lease(home, lease, now);
                 self.start_trial(lease.pieces);
-                self.link.pull_at(again);
+                self.link.pull_at(next_call_at);
             }
             PullPieceResponse::Pieces(sources) => {
                 self.add_sources(&sources, now);
@@ -330,6 +333,7 @@ impl Downloader {
                 neighbours,
                 paused,
             } => {
+                // `Added` wraps a field that a home of an earlier release does not send.
                 let Added(pause) = paused;
                 self.upstream.pause(pause, now);
                 self.connect_to(&neighbours, now);
@@ -337,9 +341,11 @@ impl Downloader {
                 let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);
                 // If the node's limit on runs kept the last call from asking for a lease, and now
                 // allows one, ask immediately.
-                let at_once = self.link.pull_calls.throttled && self.may_fetch_more();
+                let at_once = self.link.pull_calls.is_at_run_limit && self.may_fetch_more();
                 self.link.pull_at(if at_once { now } else { now + delay });
             }
+            // The home counts this node as complete. If pieces are still missing, the delay only
+            // prevents a busy loop.
             PullPieceResponse::Finish { .. } => self.link.pull_at(now + times::GONE),
         }
         self.advance(now);
@@ -353,13 +359,13 @@ impl Downloader {
         response: ReportPieceResponse,
         now: Instant,
     ) {
-        let current = self.link.record_reported(home, now);
+        let is_current_home = self.link.record_reported(home, now);
         if let Some(lease) = lease {
             let stopped = self
                 .upstream
                 .apply_lease_state((home, lease), response.lease);
             self.actions.extend(stopped);
-            if current && response.lease == LeaseState::Over {
+            if is_current_home && response.lease == LeaseState::Over {
                 // Ask for the next run.
                 self.link.pull_at(now);
                 self.link.pull_calls.is_outdated |= self.is_partial_read();
@@ -412,28 +418,28 @@ impl Downloader {
 
     /// Handles a sign of life from a member with a pending response.
     pub(crate) fn handle_alive(&mut self, peer: NodeId, now: Instant) {
-        let waited = self
+        let neighbour_silent_since = self
             .neighbours
             .get_mut(&peer)
             .and_then(|neighbour| neighbour.mark_alive(now));
         // A *gap* is the time for which a peer has owed a response and sent nothing. A long gap
         // that ends with a sign of life lengthens the timeouts (`silence`). This gap starts at the
         // earliest time since which any request has waited for this peer.
-        let last = [
-            waited,
+        let gap_start = [
+            neighbour_silent_since,
             self.link.mark_alive(peer, now),
             self.timeouts.revive(peer),
         ]
         .into_iter()
         .flatten()
         .min();
-        if let Some(last) = last
+        if let Some(gap_start) = gap_start
             && self
                 .timeouts
-                .record_gap(peer, now.saturating_duration_since(last), now)
+                .record_gap(peer, now.saturating_duration_since(gap_start), now)
         {
             for (peer, neighbour) in &mut self.neighbours {
-                neighbour.set_silence(self.timeouts.timeout(*peer, times::SILENCE));
+                neighbour.set_silence_timeout(self.timeouts.timeout(*peer, times::SILENCE));
             }
         }
         self.alarm.reset();
@@ -455,7 +461,7 @@ impl Downloader {
         let Some(pieces) = neighbour.fail(piece, kind, now, &mut self.rng) else {
             return;
         };
-        if kind == Some(ErrorKind::NotFound) && neighbour.withdraw(piece) {
+        if kind == Some(ErrorKind::NotFound) && neighbour.forget_offer(piece) {
             self.pieces.remove_offer(piece);
         }
         self.requeue([pieces]);
@@ -508,10 +514,10 @@ impl Downloader {
 
     /// Sets whether the blob is being prefetched. A prefetch requests little from peers, which
     /// leaves the links to blobs that clients are reading.
-    pub fn handle_background(&mut self, background: bool, now: Instant) {
-        if self.readers.background != background {
-            self.readers.background = background;
-            if self.link.pull_calls.throttled {
+    pub fn handle_background(&mut self, is_prefetch: bool, now: Instant) {
+        if self.readers.is_prefetch != is_prefetch {
+            self.readers.is_prefetch = is_prefetch;
+            if self.link.pull_calls.is_at_run_limit {
                 self.link.pull_at(now);
             }
             self.advance(now);
@@ -549,7 +555,7 @@ impl Downloader {
     /// requested from peers, runs continue and expired waits end.
     fn advance(&mut self, now: Instant) {
         self.alarm.record_pass(now);
-        self.upstream.reads = if self.is_partial_read() {
+        self.upstream.partial_readers = if self.is_partial_read() {
             self.readers.waiting.len()
         } else {
             0
@@ -586,15 +592,16 @@ impl Downloader {
         })
     }
 
-    /// Reports to the home that `peer` has failed to deliver `pieces`.
+    /// Reports to the home that `peer` has failed to deliver `pieces`. They are empty if what
+    /// failed was a session or a request for a turn.
     fn blame(&mut self, peer: NodeId, pieces: Vec<PieceRange>, kind: ErrorKind) {
         // An unreachable home cannot receive a complaint about itself. A home that lacks a piece it
         // offered must receive a complaint, though. Only the home can correct its list of holders,
         // and until it does, it would not lease the piece.
-        let reachable = |home: &NodeId| {
+        let can_be_told = |home: &NodeId| {
             *home != peer || !matches!(kind, ErrorKind::Unreachable | ErrorKind::Silent)
         };
-        if let Some(home) = self.link.registered_home().filter(reachable) {
+        if let Some(home) = self.link.registered_home().filter(can_be_told) {
             let request = ClientErrorRequest {
                 task: self.id,
                 peer,
@@ -611,11 +618,12 @@ impl Downloader {
         self.alarm.grace(now).is_none()
     }
 
-    /// Returns the earliest time at which any timer of the task expires.
+    /// Returns the earliest time at which any timer of the task expires. The task wakes after at
+    /// most `times::TIMEOUT`, even without a timer.
     fn next_deadline(&self, now: Instant) -> Instant {
-        let far = now + times::TIMEOUT;
+        let latest = now + times::TIMEOUT;
         if self.is_complete() && self.unannounced.is_empty() {
-            return far;
+            return latest;
         }
         let requests = self
             .neighbours
@@ -626,7 +634,7 @@ impl Downloader {
             .waiting
             .values()
             .filter_map(|waiting| self::stall::deadline(waiting.since, now));
-        [Some(far), self.unannounced.due(), self.alarm.grace(now)]
+        [Some(latest), self.unannounced.due(), self.alarm.grace(now)]
             .into_iter()
             .flatten()
             .chain(requests)
@@ -635,7 +643,7 @@ impl Downloader {
             .chain(self.link.deadlines(&self.timeouts, now))
             .chain(self.upstream.deadlines(now))
             .min()
-            .unwrap_or(far)
+            .unwrap_or(latest)
     }
 
     /// Announces the new pieces to neighbours when that is due, or immediately if the task is

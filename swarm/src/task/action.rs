@@ -4,6 +4,7 @@ use darter_tracker::{
     ClientErrorRequest, NodeId, PieceIndex, PieceRange, PullPieceRequest, RegisterRequest,
     ReportPieceRequest,
 };
+
 /// Identifies a response that is being streamed to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReaderId(pub u64);
@@ -44,7 +45,8 @@ pub enum Action {
         request: ClientErrorRequest,
     },
     /// Open a session, in which both sides tell each other their pieces. Then call
-    /// `handle_neighbour_up` or `handle_unreachable`.
+    /// `handle_neighbour_up`, or for a failure `handle_unreachable`, `handle_unknown_task` or
+    /// `handle_neighbour_gone`.
     Connect {
         /// The peer.
         peer: NodeId,
@@ -74,7 +76,8 @@ pub enum Action {
         /// The new pieces.
         pieces: Vec<PieceRange>,
     },
-    /// Send a ranged request, but read nothing before [`Action::ReadBatch`]. Call
+    /// Send a range request to the upstream, but read nothing before [`Action::ReadBatch`]. Only a
+    /// run of many separate ranges (`scattered_run`) is read without that action. Call
     /// `handle_upstream_pieces` for the stored pieces, or `handle_upstream_failed`.
     Fetch {
         /// Identifies the response.
@@ -101,9 +104,10 @@ pub enum Action {
 /// The reason for falling back to the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
-    /// The home does not answer.
+    /// No home responds, and no neighbour offers the piece that a reader waits for.
     HomeSilent,
-    /// Neighbours do not deliver within the time that a reader may wait.
+    /// No home responds, and the neighbours that offer a piece do not deliver it within the time
+    /// that a reader may wait.
     PeersSlow,
     /// No member responds to this node.
     Isolated,

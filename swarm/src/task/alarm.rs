@@ -10,6 +10,7 @@ const SLEEP_MIN: Duration = Duration::from_millis(1);
 /// The next deadline of a task.
 #[derive(Debug)]
 pub(super) struct Alarm {
+    /// Notices a wake-up that comes much later than planned, as after this process was frozen.
     monitor: WakeMonitor,
     /// The time of the last full pass over the task's state (`Downloader::advance`).
     last_pass: Instant,
@@ -38,7 +39,7 @@ impl Alarm {
         self.deadline = None;
     }
 
-    /// Lowers the deadline to `at` if that is earlier.
+    /// Lowers the cached deadline, if there is one, to `at` if that is earlier.
     pub(super) fn wake_by(&mut self, at: Instant) {
         self.deadline = self.deadline.map(|deadline| deadline.min(at));
     }

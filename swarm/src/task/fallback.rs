@@ -2,10 +2,10 @@
 //! that is being streamed to a client.
 //!
 //! Every wait for a peer has a time limit. After that, the reader's next piece comes from the
-//! registry: under an *urgent* lease, which the home grants regardless of its limits on runs, or
-//! without a lease if no home responds. A wait for a piece that another member is fetching, and
-//! making progress with, needs no fallback. The home signals that case with
-//! `PullPieceResponse::Wait`.
+//! registry: under an *urgent* lease, or without a lease if no home responds. The home grants an
+//! urgent lease regardless of its limits on runs, unless a member can supply the piece. A wait for
+//! a piece that another member is fetching, and making progress with, needs no fallback. The home
+//! signals that case with `PullPieceResponse::Wait`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -20,7 +20,7 @@ use crate::times;
 /// The fallback that a waiting reader needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReaderNeed {
-    /// The piece is held or about to arrive.
+    /// The piece is held or has been requested, or it is too early for a fallback.
     Nothing,
     /// No peer is delivering, but a home responds. Request an urgent lease.
     Urgent,
@@ -41,11 +41,12 @@ impl Downloader {
         let lacks_slot =
             self.is_waiting_for_slot() && self.neighbours.values().all(Neighbour::is_idle);
         let awaited = self.awaited_pieces();
-        let is_awaited = |sender: &Neighbour| match awaited.as_slice() {
+        let is_waited_for = |sender: &Neighbour| match awaited.as_slice() {
             [] => !sender.is_idle(),
             awaited => awaited.iter().any(|waiting| sender.has(waiting.piece)),
         };
-        if senders.any(|sender| lacks_slot || self.neighbours.get(&sender).is_some_and(is_awaited))
+        if senders
+            .any(|sender| lacks_slot || self.neighbours.get(&sender).is_some_and(is_waited_for))
         {
             self.stalled.queued_at = Some(now);
             for since in self.stalled.since.values_mut() {
@@ -65,7 +66,8 @@ impl Downloader {
         self.handle_other_deliveries(std::iter::once(peer), now);
     }
 
-    /// Decides which fallback a waiting reader needs.
+    /// Decides which fallback a waiting reader needs. Every reader first waits for as long as it
+    /// takes to notice a silent member, `times::SILENCE`.
     fn reader_need(&self, waiting: &WaitingReader, now: Instant) -> ReaderNeed {
         let piece = waiting.piece;
         let may_wait_longer = now.saturating_duration_since(waiting.since) < times::SILENCE;
@@ -119,17 +121,19 @@ impl Downloader {
 
     /// Returns each missing piece that readers are waiting for once, with its longest wait.
     fn awaited_pieces(&self) -> Vec<WaitingReader> {
-        let mut first: BTreeMap<PieceIndex, Instant> = BTreeMap::new();
+        let mut earliest_starts: BTreeMap<PieceIndex, Instant> = BTreeMap::new();
         for waiting in self
             .readers
             .waiting
             .values()
             .filter(|waiting| !self.pieces.held().contains(waiting.piece))
         {
-            let since = first.entry(waiting.piece).or_insert(waiting.since);
+            let since = earliest_starts
+                .entry(waiting.piece)
+                .or_insert(waiting.since);
             *since = waiting.since.min(*since);
         }
-        first
+        earliest_starts
             .into_iter()
             .map(|(piece, since)| WaitingReader { piece, since })
             .collect()
@@ -150,8 +154,9 @@ impl Downloader {
         }
     }
 
-    /// Complains to the home about the peers that offer a piece for which a reader has waited too
-    /// long. The timer of that piece restarts, so that the next holder gets the full timeout.
+    /// Complains to the home about the peers that offer a piece for which a reader has waited for
+    /// the *stall timeout* (`StalledPieces::timeout`). The timer of that piece restarts, so that
+    /// the next holder gets the full timeout.
     fn report_stalled(&mut self, now: Instant) {
         if !self.may_judge_silence(now) {
             return;
@@ -170,13 +175,15 @@ impl Downloader {
         }
     }
 
-    /// Cancels the requests to the peers that keep a reader waiting for `piece`, and forgets the
-    /// pieces that they offer. Those count again once the home lists the peers as holders.
+    /// Cancels the requests to the peers that keep a reader waiting for `piece`, forgets the pieces
+    /// that they offer, and complains to the home about them. Their offers count again once the
+    /// home lists them as holders.
     fn drop_stalled_peers(&mut self, piece: PieceIndex, now: Instant) {
         for peer in self.stalled_peers(piece, now) {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
                 continue;
             };
+            // `Unreachable` also stands for a peer that responds but has timed out.
             if neighbour.fail_turn(Some(ErrorKind::Unreachable), now, &mut self.rng) {
                 self.turn_requests.unanswered += 1;
                 self.actions.push_back(Action::WithdrawTurnRequest { peer });
@@ -214,8 +221,8 @@ impl Downloader {
 
     /// Forgets the offers of peers that have long left a turn request unanswered, once the home has
     /// leased a reader's `piece` in spite of those offers. Otherwise the reader would wait for the
-    /// whole timeout again at each further piece.
-    pub(super) fn forget_withheld(&mut self, piece: PieceIndex, now: Instant) {
+    /// whole stall timeout again at each further piece.
+    pub(super) fn forget_withheld_offers(&mut self, piece: PieceIndex, now: Instant) {
         if self.link.pull_calls.urgent != Some(piece) || self.stalled.is_queued(now) {
             return;
         }
@@ -234,11 +241,11 @@ impl Downloader {
     }
 
     /// Returns the peers to blame for `piece`: those whose request for it has been pending for at
-    /// least half the reader's timeout. If no peer was asked for the piece, their turn requests
-    /// count instead. Peers that have only just received the piece are thus not blamed. If none
+    /// least half the stall timeout. If no peer was asked for the piece, their turn requests count
+    /// instead. Peers that have only just received the piece are thus not blamed. If none
     /// qualifies, returns all peers that offer it.
     fn stalled_peers(&self, piece: PieceIndex, now: Instant) -> Vec<NodeId> {
-        let before = now.checked_sub(self.stalled.timeout(&self.tuning) / 2);
+        let cutoff = now.checked_sub(self.stalled.timeout(&self.tuning) / 2);
         let asked = self
             .neighbours
             .values()
@@ -256,7 +263,7 @@ impl Downloader {
             } else {
                 neighbour.turn_requested_at()
             };
-            if pending_since.is_some_and(|since| Some(since) <= before) {
+            if pending_since.is_some_and(|since| Some(since) <= cutoff) {
                 overdue.push(*peer);
             }
         }
@@ -322,6 +329,7 @@ impl Downloader {
         self.actions.extend(actions);
     }
 
+    /// Fetches the blob with one response, from an upstream that ignores ranges.
     fn fetch_whole(&mut self, now: Instant) {
         let actions = self.upstream.start_whole(self.geometry.pieces(), now);
         self.actions.extend(actions);

@@ -29,8 +29,9 @@ impl Downloader {
             .any(|neighbour| neighbour.is_exporter)
     }
 
-    /// Opens sessions with the exporters while the home is silent and assigns no imports. Traffic
-    /// between zones then costs less than every node fetching from the upstream.
+    /// Opens sessions with the exporters while the home is silent and assigns no imports. This node
+    /// thus learns all their pieces, and can take any of them. Such traffic between zones costs
+    /// less than every node fetching from the upstream.
     pub(super) fn drive_imports(&mut self, now: Instant) {
         if !self.has_zones || !self.link.is_silent(&self.timeouts, now) {
             return;
@@ -48,6 +49,8 @@ impl Downloader {
         if !self.imports_from(peer) {
             return;
         }
+        // An import is new to this zone, like a piece from the upstream, so this node suggests it
+        // to the peers that it uploads to.
         for piece in pieces.iter() {
             self.upstream.mark_unshared(piece);
         }

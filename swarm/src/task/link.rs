@@ -9,7 +9,8 @@
 //! A `Register` call joins the task at a home. A `PullPiece` call asks the home for the holders of
 //! the pieces that this node lacks, or for a lease. A *report* in this module is a `ReportPiece`
 //! call, which tells the home about new pieces, and renews or releases a lease. A *sign of life* is
-//! any packet from the home.
+//! any packet from the home. A run is *open* until only its last few pieces remain and are being
+//! read.
 
 mod calls;
 
@@ -54,8 +55,9 @@ pub(super) struct HomeLink {
     reports: ReportPieceCalls,
     /// The current home's last observed sign of life.
     last_seen: Option<Instant>,
-    /// Since when no home has responded. `None` while the current one does.
-    silent_since: Option<Instant>,
+    /// Since when no home has responded. A failover sets it, and a response from the current home
+    /// clears it.
+    failing_over_since: Option<Instant>,
 }
 
 /// The Register state of one home.
@@ -65,7 +67,7 @@ struct RegisterState {
     sent_at: Option<Instant>,
     /// The earliest time for a retry.
     retry_at: Option<Instant>,
-    /// Consecutive failures and failovers.
+    /// The number of consecutive failed calls to this home, and of failovers away from it.
     failures: u32,
 }
 
@@ -75,6 +77,7 @@ impl RegisterState {
     }
 
     fn back_off(&mut self, now: Instant) {
+        // The delay doubles from `BACKOFF` up to `STALE`.
         let delay = backoff(times::BACKOFF, self.failures, times::STALE);
         self.failures += 1;
         self.retry_at = Some(now + delay);
@@ -92,7 +95,7 @@ impl HomeLink {
             pull_calls: PullPieceCalls::new(now),
             reports: ReportPieceCalls::default(),
             last_seen: None,
-            silent_since: None,
+            failing_over_since: None,
         }
     }
 
@@ -109,6 +112,8 @@ impl HomeLink {
         if self.registered { self.home() } else { None }
     }
 
+    /// Replaces the possible homes. Fails over to the first one if the current home is not among
+    /// them.
     pub(super) fn set_order(&mut self, order: Vec<NodeId>, now: Instant) {
         let current = self.home();
         self.order = order;
@@ -156,7 +161,7 @@ impl HomeLink {
         }
         self.registered = true;
         self.has_ever_registered = true;
-        self.silent_since = None;
+        self.failing_over_since = None;
         self.pull_calls.next_at = now;
         true
     }
@@ -180,7 +185,7 @@ impl HomeLink {
     ) -> bool {
         if self.home() == Some(home) {
             clear(self);
-            self.silent_since = None;
+            self.failing_over_since = None;
             return true;
         }
         // A former home is alive after all, so it may be retried at once.
@@ -296,12 +301,12 @@ impl HomeLink {
     /// Whether the home, if there is one, has had its chance to name the holders. A routine call to
     /// it may be pending.
     pub(super) fn has_named_holders(&self) -> bool {
-        self.is_homeless() || (self.registered && self.silent_since.is_none())
+        self.is_homeless() || (self.registered && self.failing_over_since.is_none())
     }
 
     /// Since when no home has responded.
     fn unanswered_since(&self) -> Option<Instant> {
-        [self.silent_since, self.waiting_since()]
+        [self.failing_over_since, self.waiting_since()]
             .into_iter()
             .flatten()
             .min()
@@ -323,7 +328,7 @@ impl HomeLink {
 
     /// Fails over to the home at index `at`, or to the first if that is past the end.
     fn fail_over(&mut self, at: usize, now: Instant) {
-        self.silent_since = self.unanswered_since().or(Some(now));
+        self.failing_over_since = self.unanswered_since().or(Some(now));
         // Without a backoff, the home that was just left would be retried at once.
         if let Some(left) = self.order.get(self.current) {
             let state = self.register_states.entry(*left).or_default();
@@ -422,14 +427,14 @@ impl Downloader {
                 .failover_at(&self.timeouts)
                 .is_some_and(|at| now >= at)
         {
-            if let Some((home, last)) = self.link.home().zip(self.link.silent_since()) {
+            if let Some((home, silent_since)) = self.link.home().zip(self.link.silent_since()) {
                 tracing::debug!(
                     task = %self.id,
                     %home,
-                    silent = ?now.saturating_duration_since(last),
+                    silent = ?now.saturating_duration_since(silent_since),
                     "leaving a silent home"
                 );
-                self.timeouts.record_timeout(home, last, now);
+                self.timeouts.record_timeout(home, silent_since, now);
             }
             self.link.fail_over(self.link.current + 1, now);
         }
@@ -460,8 +465,8 @@ impl Downloader {
             return;
         }
         let next_report = self.upstream.next_report(home, now);
-        let done = self.is_complete() && !self.link.reports.pieces.is_empty();
-        if next_report.is_none() && !self.link.reports.due && !done {
+        let is_final_report = self.is_complete() && !self.link.reports.pieces.is_empty();
+        if next_report.is_none() && !self.link.reports.due && !is_final_report {
             return;
         }
         let RunReport {
@@ -483,9 +488,10 @@ impl Downloader {
         self.actions.push_back(Action::Report { home, request });
     }
 
-    /// The number of this task's open runs, plus one if it has requested a lease. The node's tasks
-    /// at one upstream share a limit on this number. A run that still awaits its response does not
-    /// count, or a repository that hangs would use up the limit and hold up the other tasks.
+    /// The number of this task's open runs, plus one while its request for a lease is pending. The
+    /// node's tasks at one upstream share a limit on this number. A run whose response is unusually
+    /// slow to begin does not count, or a repository that hangs would use up the limit and hold up
+    /// the other tasks.
     #[must_use]
     pub fn active_runs(&self) -> usize {
         self.upstream.open_count() - self.upstream.preparing_count()
@@ -521,7 +527,7 @@ impl Downloader {
         self.upstream.fetching_elsewhere = runs;
         self.upstream.upstream_runs_max = runs_max.min((RUNS_BYTES_MAX / batch_bytes) as usize);
         let was_waiting =
-            self.link.pull_calls.throttled || (!could_start && self.upstream.can_start(now));
+            self.link.pull_calls.is_at_run_limit || (!could_start && self.upstream.can_start(now));
         let resumes = was_waiting && self.may_fetch_more();
         if resumes {
             self.link.pull_at(now);
@@ -534,11 +540,12 @@ impl Downloader {
     /// this node. A prefetch must leave the few requests that are allowed to the blobs that clients
     /// read.
     pub(super) fn is_prefetch_suspended(&self) -> bool {
-        self.readers.background && self.upstream.advice.is_limiting
+        self.readers.is_prefetch && self.upstream.advice.is_limiting
     }
 
-    /// Whether the node's limit on runs at this upstream leaves room for another. Without that
-    /// limit, one slow node might take the leases for all layers of an image.
+    /// Whether the node's limit on runs at this upstream leaves room for another. It leaves none
+    /// for a suspended prefetch. Without the limit, one slow node might take the leases for all
+    /// layers of an image.
     pub(super) fn may_fetch_more(&self) -> bool {
         let runs_max = self
             .upstream
@@ -566,8 +573,8 @@ impl Downloader {
         if let Some(lacking) = self.request_trial(now) {
             return self.send_pull(home, lacking, None, true, now);
         }
-        // A piece that a reader has waited too long for is *urgent*, and does not wait for the next
-        // scheduled request.
+        // A piece that a reader has waited too long for is *urgent*. The home is then asked every
+        // `PULSE`, regardless of the schedule.
         let urgent = self.urgent_piece(now);
         let due = if std::mem::take(&mut self.link.pull_calls.is_outdated) {
             now
@@ -595,10 +602,10 @@ impl Downloader {
         let is_partial = self.is_partial_read();
         // A reader that waits for a piece which no peer offers overrides the node's limit on runs.
         let overrides_run_limit = is_partial || self.reader_needs_unoffered(&unoffered, now);
-        self.link.pull_calls.throttled = !overrides_run_limit && !self.may_fetch_more();
+        self.link.pull_calls.is_at_run_limit = !overrides_run_limit && !self.may_fetch_more();
         // With no neighbours and no room under the limit on runs, the call is pointless until a
         // reader has waited long enough to override the limit.
-        if self.link.pull_calls.throttled
+        if self.link.pull_calls.is_at_run_limit
             && self.neighbours.is_empty()
             && let Some(override_at) = self
                 .readers
@@ -614,7 +621,7 @@ impl Downloader {
         // A node whose neighbours are slow to download the pieces that it has fetched leaves
         // further leases to others. Otherwise pieces would pile up behind its uplink.
         let can_fetch = self.upstream.can_start(now)
-            && !self.link.pull_calls.throttled
+            && !self.link.pull_calls.is_at_run_limit
             && (overrides_run_limit || self.upstream.keeps_up(self.tuning.taken_within, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
         // the home time, and it may have thousands of members. With zones, the home needs the call
@@ -627,6 +634,7 @@ impl Downloader {
             self.link.pull_calls.next_at = now + times::PULSE;
             return;
         }
+        // A partial read names its first unoffered piece as urgent without any wait.
         let urgent = if urgent.is_none() && is_partial {
             unoffered.iter().next()
         } else {
@@ -652,6 +660,10 @@ impl Downloader {
                 },
             );
         }
+        // Requests that the call has no field for are *marks*: empty ranges in `lacking`.
+        // `scatter::mark` asks for one lease for all of the ranges, as a *scattered* pull needs,
+        // whose readers want many short ones. `run_length::request` asks for a lease of that many
+        // pieces. `Mark::Only` says that the listed pieces are all that this node wants.
         if self.is_scattered {
             lacking.truncate(scatter::RUNS_MAX);
             self.link.pull_calls.scattered.clone_from(&lacking);

@@ -35,7 +35,7 @@ const RATE_MIN: u64 = 256 * 1024;
 /// One peer.
 #[derive(Debug)]
 pub struct Neighbour {
-    /// The pieces that the peer offers.
+    /// The pieces that the peer offers, including those that the home has said it has.
     offered: Bitmap,
     /// Whether the peer is in another zone, and the home has told this node to import from it.
     pub(super) is_exporter: bool,
@@ -67,6 +67,7 @@ pub struct Neighbour {
 struct PieceRequest {
     pieces: PieceRange,
     since: Instant,
+    /// When the request fails even if signs of life keep arriving.
     deadline: Instant,
 }
 
@@ -113,11 +114,13 @@ impl Neighbour {
     pub(super) fn mark_closed(&mut self, now: Instant) {
         self.is_open_or_opening = false;
         self.is_open = false;
-        // Delay reconnecting. Homes keep listing the peer, and a peer without updates ends each
-        // session immediately.
+        // Homes keep listing the peer, and a peer without updates ends each session immediately.
+        // Without a delay, for which `GONE` is only a convenient length, this node would reconnect
+        // in a loop.
         self.reconnect_at = Some(now + times::GONE);
     }
 
+    /// Records that a session could not be opened, and backs off for at least `times::GONE`.
     pub(super) fn mark_failed(&mut self, now: Instant) {
         self.mark_closed(now);
         self.failures += 1;
@@ -163,7 +166,8 @@ impl Neighbour {
         self.offered.insert(piece)
     }
 
-    pub(super) fn withdraw(&mut self, piece: PieceIndex) -> bool {
+    /// Forgets the offer of `piece`, and returns whether there was one.
+    pub(super) fn forget_offer(&mut self, piece: PieceIndex) -> bool {
         self.offered.remove(piece)
     }
 
@@ -278,7 +282,7 @@ impl Neighbour {
     }
 
     /// Sets the silence timeout.
-    pub(super) fn set_silence(&mut self, silence_timeout: Duration) {
+    pub(super) fn set_silence_timeout(&mut self, silence_timeout: Duration) {
         self.silence_timeout = silence_timeout;
     }
 
@@ -302,8 +306,8 @@ impl Neighbour {
         now + self.silence_timeout
     }
 
-    /// Records delivered pieces. Returns the requested ones and the time since their request, if it
-    /// was still pending.
+    /// Records delivered pieces. If their request was still pending, returns all pieces of that
+    /// request, and its duration. The next batch is sized to take about `batch_time`.
     pub(super) fn record_delivery(
         &mut self,
         pieces: PieceRange,
@@ -354,7 +358,8 @@ impl Neighbour {
         was_pending
     }
 
-    /// Backs off after a failure of this `kind`, which is `None` if the peer was only busy.
+    /// Backs off after a failure of this `kind`, which is `None` if the peer is not at fault,
+    /// usually because it was only busy. The constants of `times` serve only as lengths here.
     fn back_off(&mut self, kind: Option<ErrorKind>, now: Instant, rng: &mut StdRng) {
         let delay = match kind {
             None => {

@@ -3,7 +3,8 @@
 //!
 //! One member reads that response, and the others get their pieces from that member. The home picks
 //! the member that reads it. A member that has a lease and discovers the restriction registers
-//! again and requests the whole blob ([`Mark::Whole`]), which also ends its unusable lease.
+//! again and requests the whole blob, which also ends its unusable lease. [`Mark::Whole`] is the
+//! flag for that in a `Register` call's list of runs.
 
 use std::time::Instant;
 
@@ -21,8 +22,10 @@ impl Downloader {
         self.link.register_again();
     }
 
-    /// Starts the whole-blob run if the home granted it. Otherwise another member is reading it.
-    pub(super) fn begin_whole(&mut self, leases: &[Lease], now: Instant) {
+    /// Starts the whole-blob run if this node has requested it, and the home has granted it. A
+    /// lease that starts at the first piece shows that. A home refuses if another member is reading
+    /// the blob.
+    pub(super) fn start_whole_if_leased(&mut self, leases: &[Lease], now: Instant) {
         let was_requested = std::mem::take(&mut self.upstream.wants_whole_lease);
         if was_requested
             && leases
@@ -34,7 +37,8 @@ impl Downloader {
         }
     }
 
-    /// The open runs to list in a Register.
+    /// The runs to list in a Register, so that the home leases them to this node. To request the
+    /// whole blob, the node lists a run that it has not started yet.
     pub(super) fn runs_to_register(&self) -> Vec<PieceRange> {
         let all = PieceRange {
             first: PieceIndex(0),

@@ -8,8 +8,8 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange};
 
 use super::Downloader;
 
-/// A window moves in steps of one in this many of its pieces. Moving it piece by piece would make
-/// runs and batches short.
+/// The length of a window, divided by this, is the step by which it moves. Moving it piece by piece
+/// would make runs and batches short.
 const WINDOW_STEPS: u32 = 8;
 
 impl Downloader {
@@ -48,14 +48,14 @@ impl Downloader {
             .values()
             .map(|reader| reader.piece.0)
             .max();
-        let Some((window, at)) = self.readers.window.zip(furthest) else {
+        let Some((window, furthest)) = self.readers.window.zip(furthest) else {
             return;
         };
         let step = (window / WINDOW_STEPS).max(1);
         let end = self
             .geometry
             .pieces()
-            .min((at / step + WINDOW_STEPS) * step);
+            .min((furthest / step + WINDOW_STEPS) * step);
         let needs_one_response = (self.upstream.whole_only() || self.readers.may_be_last)
             && !self.is_offered(self.geometry.last());
         let end = (!needs_one_response).then_some(end);
@@ -88,18 +88,18 @@ impl Downloader {
         }
     }
 
-    /// Whether only some pieces of the blob are wanted.
+    /// Whether only some pieces of the blob are wanted: the ranges of the readers, or a window.
     #[must_use]
     pub fn is_partial_read(&self) -> bool {
         self.pieces.unwanted.is_some()
     }
 
-    /// Whether this is a partial read that has all of its pieces.
+    /// Whether this is a partial read that holds every piece that it wants.
     #[must_use]
     pub fn has_all_wanted_pieces(&self) -> bool {
-        self.pieces.unwanted.clone().is_some_and(|mut settled| {
-            settled.add_all(self.pieces.held());
-            settled.is_full()
+        self.pieces.unwanted.clone().is_some_and(|mut not_needed| {
+            not_needed.add_all(self.pieces.held());
+            not_needed.is_full()
         })
     }
 
@@ -109,7 +109,7 @@ impl Downloader {
         self.pieces.offer_count(piece) > 0
     }
 
-    /// Whether a reader wants `piece` or the whole blob.
+    /// Whether `piece` is wanted, which all pieces are unless this is a partial read.
     pub(super) fn wants(&self, piece: PieceIndex) -> bool {
         self.pieces
             .unwanted

@@ -46,10 +46,10 @@ impl Downloader {
     /// Handles a turn from a peer. Returns the piece to take, or `None` to pass. Report the result
     /// with [`Self::handle_pieces`] or [`Self::handle_piece_failed`].
     ///
-    /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, no turns
-    /// are requested until [`Self::handle_capacity`]. `suggested` is the peer's suggestion of a
-    /// piece that only it has. Execute all pending actions first, since one of them may cancel the
-    /// same piece.
+    /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the task
+    /// requests no further turns until [`Self::handle_capacity`], except in place of requests that
+    /// fail. `suggested` is the peer's suggestion of a piece that only it has. Execute all pending
+    /// actions first, since one of them may cancel the same piece.
     #[must_use]
     pub fn handle_turn(
         &mut self,
@@ -100,7 +100,7 @@ impl Downloader {
     /// The size of the group of pieces that a batch from `neighbour` stays within. Groups are
     /// aligned: each begins at a multiple of that size. A batch is passed on only when all of it
     /// has arrived. So while neighbours are still downloading, groups are half as large, and shrink
-    /// towards the end.
+    /// towards the end of this node's download.
     fn batch_size(&self, neighbour: &Neighbour) -> u32 {
         let is_pulling = |offered: &Bitmap| !offered.is_empty() && !offered.is_full();
         let mut count = neighbour.batch_size();
@@ -123,10 +123,11 @@ impl Downloader {
     /// Handles a free download slot and returns whether the task requested a turn for it. If it did
     /// not, the caller offers the slot to the next waiting pull.
     pub fn handle_capacity(&mut self, now: Instant) -> bool {
-        self.is_waiting_for_slot() && self.ask_for_slot(ASKS_PER_SLOT, now)
+        self.is_waiting_for_slot() && self.ask_for_turns(ASKS_PER_SLOT, now)
     }
 
-    /// Handles a refused turn. `kind` is `None` if the peer was only busy.
+    /// Handles a request for a turn that the peer has refused, or that has failed. `kind` is `None`
+    /// if the peer was only busy.
     pub fn handle_turn_failed(&mut self, peer: NodeId, kind: Option<ErrorKind>, now: Instant) {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
@@ -136,6 +137,7 @@ impl Downloader {
         }
         self.turn_requests.unanswered += 1;
         if let Some(kind) = kind {
+            // An unreachable peer keeps its offers, and is asked again after its backoff.
             if kind != ErrorKind::Unreachable {
                 self.forget_offers(peer);
             }
@@ -147,6 +149,8 @@ impl Downloader {
     /// Cancels expired requests. If this node has just stalled, as when its process was frozen, it
     /// blames no peer for them.
     pub(super) fn expire_requests(&mut self, now: Instant) {
+        // Each entry has the peer, the first piece of the request, and whether the peer was silent.
+        // The piece is `None` for a turn request.
         let mut overdue: Vec<(NodeId, Option<PieceIndex>, bool)> = Vec::new();
         for (peer, neighbour) in self
             .neighbours
@@ -164,6 +168,8 @@ impl Downloader {
             }
         }
         for (peer, piece, silent) in overdue {
+            // With `None`, the peer is only backed off briefly, like a busy one. `Unreachable` also
+            // stands for a peer that responds but has timed out.
             let kind = if !self.may_judge_silence(now) {
                 None
             } else if silent {
@@ -174,7 +180,7 @@ impl Downloader {
             let Some(neighbour) = self.neighbours.get_mut(&peer) else {
                 continue;
             };
-            let last = if silent {
+            let silent_since = if silent {
                 neighbour.silent_since()
             } else {
                 None
@@ -191,8 +197,8 @@ impl Downloader {
                     self.actions.push_back(Action::WithdrawTurnRequest { peer });
                 }
             }
-            if let Some(last) = last {
-                self.timeouts.record_timeout(peer, last, now);
+            if let Some(silent_since) = silent_since {
+                self.timeouts.record_timeout(peer, silent_since, now);
             }
             // Only silence is reported to the home. A peer that is only slow is still useful to
             // others.
@@ -225,8 +231,9 @@ impl Downloader {
         }
     }
 
-    /// Requests turns from up to `max` neighbours and returns whether there was any.
-    fn ask_for_slot(&mut self, max: usize, now: Instant) -> bool {
+    /// Requests turns from up to `max` neighbours, and returns whether it has asked any. The task
+    /// keeps waiting for slots while further neighbours remain to be asked.
+    fn ask_for_turns(&mut self, max: usize, now: Instant) -> bool {
         let mut eligible_peers = self.peers_by_priority(now);
         self.turn_requests.is_waiting_for_slot = eligible_peers.len() > max;
         eligible_peers.truncate(max);
@@ -269,7 +276,7 @@ impl Downloader {
     /// Returns the peers that offer a wanted piece and can be asked for a turn.
     fn eligible_peers(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
         // A prefetch leaves the download slots to blobs that clients are reading.
-        if self.readers.background && self.in_flight() >= PIPELINE {
+        if self.readers.is_prefetch && self.in_flight() >= PIPELINE {
             return Vec::new();
         }
         let useful =
@@ -283,7 +290,7 @@ impl Downloader {
 
     /// Requests a turn from one neighbour if it offers a wanted piece.
     pub(super) fn drive_request(&mut self, peer: NodeId, now: Instant) {
-        if self.readers.background && self.in_flight() >= PIPELINE {
+        if self.readers.is_prefetch && self.in_flight() >= PIPELINE {
             return;
         }
         let useful =
@@ -318,7 +325,7 @@ impl Downloader {
             self.turn_requests.is_waiting_for_slot = true;
             return None;
         }
-        if self.readers.background && self.in_flight() >= PIPELINE {
+        if self.readers.is_prefetch && self.in_flight() >= PIPELINE {
             return None;
         }
         let piece = self.choose(peer, suggested, now)?;
@@ -443,7 +450,7 @@ impl Downloader {
     /// Returns the wanted piece of `peer` that the fewest neighbours offer.
     fn rarest(&mut self, peer: NodeId, wanted: &Bitmap) -> Option<PieceIndex> {
         let neighbour = self.neighbours.get(&peer)?;
-        let all = self
+        let session_count = self
             .neighbours
             .values()
             .filter(|neighbour| neighbour.is_up())
@@ -455,6 +462,8 @@ impl Downloader {
             .map(|waiting| waiting.piece.0)
             .min()
             .unwrap_or_default();
+        // This has the best piece's number of holders, its rank among equally rare pieces, and the
+        // piece itself.
         let mut best: Option<(u32, u32, PieceIndex)> = None;
         for piece in neighbour.offers(wanted) {
             let holders = self.pieces.offer_count(piece);
@@ -463,7 +472,7 @@ impl Downloader {
             }
             // No neighbour needs a piece that all of them have, so take such pieces in reading
             // order.
-            let order = if holders >= all {
+            let order = if holders >= session_count {
                 piece.0.wrapping_sub(read_position)
             } else {
                 // With a fixed order, all nodes would take the same piece and have nothing to
@@ -475,7 +484,8 @@ impl Downloader {
             }
         }
         let (holders, _, piece) = best?;
-        // Begin with the earliest such piece of its group, so that one batch takes them all.
+        // Go back over the equally rare pieces that precede the chosen one in its aligned group
+        // (see `batch_size`), so that one batch takes them all.
         let earlier = (piece.0 - piece.0 % self.batch_size(neighbour)..=piece.0).map(PieceIndex);
         let is_alike = |other: &PieceIndex| {
             wanted.contains(*other)

@@ -1,7 +1,7 @@
 //! Tracks which pieces are held, which are wanted, and how many neighbours offer each.
 //!
-//! If readers want only parts of a blob, only those parts are fetched. Fetching stops when the
-//! readers leave.
+//! If readers want only some ranges of a blob, only those are fetched, and only until the readers
+//! leave.
 
 use darter_tracker::{Bitmap, PieceIndex};
 
@@ -9,8 +9,8 @@ use darter_tracker::{Bitmap, PieceIndex};
 #[derive(Debug)]
 pub(super) struct Pieces {
     held: Bitmap,
-    /// Pieces that are neither held nor requested from a peer. This includes those requested from
-    /// the registry.
+    /// Pieces that are neither held nor requested from a peer. A piece that is being fetched from
+    /// the registry still counts as unrequested.
     unrequested: Bitmap,
     /// Pieces that no reader wants. `None` while the whole blob is wanted.
     pub(super) unwanted: Option<Bitmap>,

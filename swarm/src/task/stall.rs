@@ -14,11 +14,13 @@ use crate::tuning::{PIECES_BEFORE, Tuning};
 pub(super) struct StalledPieces {
     /// When each wait started.
     pub(super) since: BTreeMap<PieceIndex, Instant>,
-    /// The average transfer time of a piece, if known.
+    /// The average time from a request to a peer until its delivery, if known. A request for a
+    /// batch counts as one piece.
     piece_time: Option<Duration>,
     /// When the pull last had to wait because of this node's other pulls.
     pub(super) queued_at: Option<Instant>,
-    /// When a batch last waited for this node's disk.
+    /// When a batch last waited for this node's disk. The peers do not count as slow just after
+    /// that (`upstream_trial`).
     pub(super) storing_at: Option<Instant>,
 }
 
@@ -40,10 +42,12 @@ impl StalledPieces {
     /// The longest that a reader waits for an offered piece. It grows with the transfer time of a
     /// piece, because members on slow links would blame each other under a fixed timeout.
     pub(super) fn timeout(&self, tuning: &Tuning) -> Duration {
-        let queue = self
+        // A sender may serve `PIECES_BEFORE` other pieces first. `withheld` is the least time after
+        // which a holder is blamed for keeping a reader waiting.
+        let queue_time = self
             .piece_time
             .map_or(tuning.withheld * 2, |average| average * PIECES_BEFORE);
-        queue.max(tuning.withheld)
+        queue_time.max(tuning.withheld)
     }
 
     /// Updates the awaited pieces. Returns the overdue ones and restarts their timers.
@@ -78,7 +82,8 @@ impl StalledPieces {
 }
 
 /// When a reader that has been waiting since `since` may need a fallback, which is to get its piece
-/// from the upstream instead of from peers (see `fallback`).
+/// from the upstream instead of from peers (see `fallback`). The reader first waits for as long as
+/// it takes to notice a silent member. Returns `None` if that time has passed.
 pub(super) fn deadline(since: Instant, now: Instant) -> Option<Instant> {
     let deadline = since + times::SILENCE;
     (deadline > now).then_some(deadline)

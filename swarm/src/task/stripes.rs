@@ -37,8 +37,9 @@ impl Downloader {
     }
 
     /// Chooses a piece that only the holders have, for a turn in which `peer` suggests `suggested`.
-    /// Returns `None` if there is no such piece, if `peer` lacks part of the blob, or if the blob
-    /// has no stripes.
+    /// A piece that a reader has long waited for comes first, whoever else has it. Returns `None`
+    /// if there is no piece of either kind, if `peer` lacks part of the blob, or if the blob has no
+    /// stripes.
     pub(super) fn next_of_stripe(
         &mut self,
         peer: NodeId,

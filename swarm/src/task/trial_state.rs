@@ -8,7 +8,7 @@ use darter_tracker::PieceRange;
 /// The stage that a pull's upstream trial has reached.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum TrialState {
-    /// The peers are not known to be slow.
+    /// No trial is planned. Slow peers may cause one at any time.
     Idle,
 
     /// The next PullPiece will request this trial.

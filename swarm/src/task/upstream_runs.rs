@@ -6,7 +6,8 @@
 //!
 //! A run is read on *credit*: the caller reads only the pieces that [`Action::ReadBatch`] allows. A
 //! piece is *in flight* from that permission until it is stored. The task can thus stop reading a
-//! response for a while, and bounds the pieces that wait in memory for the disk.
+//! response for a while, and bounds the pieces that wait in memory for the disk. A run is *open*
+//! until only its last few pieces remain and are in flight.
 //!
 //! A *report* is a `ReportPiece` call, which renews or releases a run's lease. The *registry* is
 //! the upstream, of whatever kind. It is *preparing* a response if it is unusually slow to begin
@@ -57,11 +58,12 @@ const _: () = assert!(
 #[derive(Debug)]
 pub(super) struct UpstreamRuns {
     runs: BTreeMap<RunId, Run>,
-    next_run: u64,
+    last_run_id: u64,
     /// The number of runs that this node's other tasks have at the same upstream.
     pub(super) fetching_elsewhere: usize,
     /// The limit on the runs of all these tasks together.
     pub(super) upstream_runs_max: usize,
+    /// What the node has learnt about this upstream from all of its pulls.
     pub(super) advice: UpstreamAdvice,
     /// The measurements that the node has not collected yet.
     pub(super) sample: UpstreamSample,
@@ -74,9 +76,9 @@ pub(super) struct UpstreamRuns {
     /// The rate of the last run that has finished or was hedged, in pieces per [`times::TIMEOUT`].
     /// A rate in that unit is called a *pace*.
     usual_pace: Option<u32>,
-    /// The number of waiting readers in a partial read. Each would have a request of its own
-    /// without the agent, so each may have a run.
-    pub(super) reads: usize,
+    /// The number of waiting readers in a partial read, and 0 in other pulls. Each would have a
+    /// request of its own without the agent, so each may have a run.
+    pub(super) partial_readers: usize,
     /// Fetched pieces that no neighbour has taken, with their fetch time. Entries expire after
     /// [`times::GONE`], so idle neighbours cannot stop this node from fetching.
     awaiting_upload: BTreeMap<PieceIndex, Instant>,
@@ -85,12 +87,13 @@ pub(super) struct UpstreamRuns {
     unshared: BTreeSet<PieceIndex>,
     pub(super) policy: RetryPolicy,
     /// When the latest failure was counted, if the upstream asked for a pause with it.
-    refused_at: Option<Instant>,
+    paused_at: Option<Instant>,
     /// Whether the registry serves the blob only whole.
     whole_only: bool,
     /// Whether a lease for the whole blob is being requested, or is about to be.
     pub(super) wants_whole_lease: bool,
-    /// Whether the registry has begun its latest response quickly.
+    /// Whether the registry has begun its latest response quickly: within half of
+    /// `FIRST_BYTE_TIMEOUT`, or without the run counting as preparing.
     is_prompt: bool,
     /// When the home last reported that the registry is working on another member's request.
     preparing_elsewhere_at: Option<Instant>,
@@ -103,6 +106,7 @@ pub(super) struct UpstreamRuns {
 struct PendingRelease {
     home: NodeId,
     lease: LeaseId,
+    /// The end of the pause that the registry asked for when the lease's run failed.
     paused_until: Option<Instant>,
 }
 
@@ -114,8 +118,8 @@ impl UpstreamRuns {
         pieces: PieceRange,
         now: Instant,
     ) -> Vec<Action> {
-        self.next_run += 1;
-        let run = RunId(self.next_run);
+        self.last_run_id += 1;
+        let run = RunId(self.last_run_id);
         self.runs.insert(
             run,
             Run {
@@ -143,7 +147,7 @@ impl UpstreamRuns {
     /// Starts a run without a lease, for pieces that another run covers as well.
     fn start_for(&mut self, purpose: Purpose, pieces: PieceRange, now: Instant) -> Vec<Action> {
         let actions = self.start(None, pieces, now);
-        if let Some(run) = self.runs.get_mut(&RunId(self.next_run)) {
+        if let Some(run) = self.runs.get_mut(&RunId(self.last_run_id)) {
             run.purpose = purpose;
         }
         actions
@@ -158,7 +162,7 @@ impl UpstreamRuns {
         now: Instant,
     ) -> Vec<Action> {
         let actions = self.start(lease, span, now);
-        if let Some(run) = self.runs.get_mut(&RunId(self.next_run)) {
+        if let Some(run) = self.runs.get_mut(&RunId(self.last_run_id)) {
             run.scattered = Some(pieces);
             run.credit = span.count;
         }
@@ -171,8 +175,8 @@ impl UpstreamRuns {
         Some(PieceRange::gather(pieces.iter().copied()))
     }
 
-    /// Starts a single response for all `pieces`. If there is a home, [`Self::rebind`] adds the
-    /// lease.
+    /// Starts a single response for the whole blob, which has `pieces` pieces. If there is a home,
+    /// [`Self::rebind`] adds the lease.
     pub(super) fn start_whole(&mut self, pieces: u32, now: Instant) -> Vec<Action> {
         let actions = self.start(
             None,
@@ -182,7 +186,7 @@ impl UpstreamRuns {
             },
             now,
         );
-        if let Some(run) = self.runs.get_mut(&RunId(self.next_run)) {
+        if let Some(run) = self.runs.get_mut(&RunId(self.last_run_id)) {
             run.extent = ResponseExtent::WholeBlob;
         }
         actions
@@ -209,7 +213,8 @@ impl UpstreamRuns {
         }
     }
 
-    /// Whether a registry is still preparing a response, for this node or another.
+    /// Whether a registry is still preparing a response, for this node or another. The home's
+    /// report about another node counts for `times::TIMEOUT`.
     pub(super) fn waits_for_registry(&self, now: Instant) -> bool {
         let elsewhere = self
             .preparing_elsewhere_at
@@ -260,7 +265,7 @@ impl UpstreamRuns {
     pub(super) fn new(held: &Bitmap, now: Instant) -> Self {
         Self {
             runs: BTreeMap::new(),
-            next_run: 0,
+            last_run_id: 0,
             fetching_elsewhere: 0,
             upstream_runs_max: 1,
             advice: UpstreamAdvice::default(),
@@ -269,11 +274,11 @@ impl UpstreamRuns {
             may_fetch_tails: false,
             refuses_tails: false,
             usual_pace: None,
-            reads: 0,
+            partial_readers: 0,
             awaiting_upload: BTreeMap::new(),
             unshared: held.iter().collect(),
             policy: RetryPolicy::new(held.count(), now),
-            refused_at: None,
+            paused_at: None,
             whole_only: false,
             wants_whole_lease: false,
             is_prompt: false,
@@ -363,25 +368,27 @@ impl UpstreamRuns {
             pause.map(|pause| now + pause.min(times::BACKOFF_MAX)),
         );
         match pause {
-            // Many runs may be refused at once, which counts as one failure.
-            Some(pause) if self.refused_at.is_some_and(|at| state.started_at < at) => {
+            // Many runs may be told to pause at once, which counts as one failure. This run began
+            // before that failure was counted.
+            Some(pause) if self.paused_at.is_some_and(|at| state.started_at < at) => {
                 self.policy.on_pause(pause, now);
                 self.policy.wait_until(now + pause);
             }
             _ => {
-                self.refused_at = pause.map(|_| now);
+                self.paused_at = pause.map(|_| now);
                 self.policy.record_failure(error_class, is_replaced, now);
             }
         }
     }
 
     /// Applies a registry backoff reported by the home, capped at [`times::STALE`]. The home is
-    /// asked again before that ends.
+    /// asked again within that time, and can then repeat a longer one.
     pub(super) fn pause(&mut self, pause: Option<Pause>, now: Instant) {
         if let Some(pause) = pause {
             self.policy.wait_until(now + pause.left.min(times::STALE));
             // A member whose registry is preparing a response reports a short pause to the home
-            // again and again (see `next_report`). The wait must not count as a stall of this pull.
+            // again and again (see `next_report`). Any pause of up to `GONE` is taken for such a
+            // report. The wait must not count as a stall of this pull.
             if pause.left <= times::GONE {
                 self.preparing_elsewhere_at = Some(now);
             }
@@ -412,12 +419,12 @@ impl UpstreamRuns {
         self.runs.retain(|id, run| {
             // A finished run needs no `Stop`.
             let finished = run.next >= run.pieces.end();
-            let own = |lease: &&Lease| {
+            let is_within_run = |lease: &&Lease| {
                 run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end()
             };
             let is_usable =
                 |lease: &&Lease| !run.is_redundant() && (finished || run.next < lease.pieces.end());
-            let Some(lease) = leases.iter().find(own).filter(is_usable) else {
+            let Some(lease) = leases.iter().find(is_within_run).filter(is_usable) else {
                 if !finished {
                     tracing::debug!(%home, run = ?id, "run not leased by the new home");
                     stopped.push(Action::Stop { run: *id });
@@ -479,18 +486,17 @@ impl UpstreamRuns {
     /// The number of runs that may be read concurrently.
     pub(super) fn concurrency(&self) -> usize {
         let runs = self.upstream_runs_max.min(RUNS_ALONE_MAX);
-        runs.max(self.reads.min(READS_MAX))
+        runs.max(self.partial_readers.min(READS_MAX))
     }
 
-    /// Whether neighbours are taking each fetched piece `within` this time.
+    /// Whether no fetched piece has waited for `within` or longer for a neighbour to take it.
     pub(super) fn keeps_up(&self, within: Duration, now: Instant) -> bool {
         self.awaiting_upload
             .values()
             .all(|since| now.saturating_duration_since(*since) < within)
     }
 
-    /// The number of runs with pieces that are not in flight yet (see `Run::counts_towards_limit`).
-    /// Scattered runs do not count.
+    /// The number of open runs (see `Run::counts_towards_limit`). Scattered runs do not count.
     pub(super) fn open_count(&self) -> usize {
         self.runs
             .values()
@@ -520,7 +526,7 @@ impl UpstreamRuns {
         self.runs.values().any(|run| run.started_at > then)
     }
 
-    /// Whether no response is open.
+    /// Whether the task has no run. A finished run counts until it has been reported.
     pub(super) fn is_idle(&self) -> bool {
         self.runs.is_empty()
     }
@@ -539,9 +545,9 @@ impl UpstreamRuns {
         })
     }
 
-    /// Whether any registry request is allowed. One run beyond the concurrency limit may be open,
-    /// to overlap with the end of another or to fetch a piece that a reader has waited too long
-    /// for. A `Register` call must still be able to list all runs.
+    /// Whether any registry request is allowed. One run beyond the concurrency limit may exist, to
+    /// overlap with the end of another or to fetch a piece that a reader has waited too long for. A
+    /// `Register` call must still be able to list all runs.
     pub(super) fn may_request(&self, now: Instant) -> bool {
         let runs_max = (self.concurrency() + 1).min(RegisterRequest::RUNS_MAX);
         self.policy.may_request(now) && self.runs.len() < runs_max
@@ -581,6 +587,8 @@ impl UpstreamRuns {
     /// Ends all runs, because the task is complete.
     pub(super) fn stop_all(&mut self, actions: &mut VecDeque<Action>) {
         for (run, state) in std::mem::take(&mut self.runs) {
+            // The release reports the run's latest pieces. Any other lease ends by itself, once the
+            // home learns that all its pieces are held.
             self.queue_release(state.lease.filter(|_| state.unreported), None);
             if state.next < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
                 actions.push_back(Action::Stop { run });
@@ -638,7 +646,8 @@ impl UpstreamRuns {
         let renewed = run.lease.filter(|_| run.unreported || is_alive);
         run.unreported = false;
         run.reported_at = now;
-        // Other members send the registry no request for this long, unless the report is repeated.
+        // While the registry prepares this response, each report asks other members to send it no
+        // request for a short time. The pause thus ends soon after the reports do.
         let pause = run.is_preparing().then(|| Pause {
             registry: UpstreamKey::default(),
             left: times::BACKOFF,
@@ -676,6 +685,7 @@ impl UpstreamRuns {
 pub(super) struct RunReport {
     /// `None` if the run has made no progress that would renew the lease.
     pub(super) lease: Option<LeaseId>,
+    /// Whether the report gives the lease back.
     pub(super) release: bool,
     /// How long other members should send the registry no request. The registry has asked for a
     /// backoff, or is still preparing this run's response.

@@ -13,19 +13,21 @@ pub(in crate::task) struct PullPieceCalls {
     /// Whether the pending call may return a lease.
     pub(in crate::task) may_lease: bool,
     /// The piece that the last call has named as *urgent*, because a reader has waited too long for
-    /// it.
+    /// it, or wants only a range that no neighbour offers.
     pub(in crate::task) urgent: Option<PieceIndex>,
-    /// Urgent pieces for which the home has listed peers, with the time.
+    /// For each urgent piece, when the home last listed peers that have it.
     sources_listed_at: BTreeMap<PieceIndex, Instant>,
     /// When the last call was sent, or the pull started.
     pub(in crate::task) last_sent_at: Instant,
     /// When the next call is due.
     pub(in crate::task) next_at: Instant,
-    /// Whether only the node's limit on runs stops this task from requesting a lease.
-    pub(in crate::task) throttled: bool,
-    /// Whether the wanted pieces of a partial read (a pull of only the ranges that its readers
-    /// request) have changed since the last call, or a piece has arrived from another zone
-    /// (`imports`). The next call is then due at once, whatever delay the home has asked for.
+    /// Whether the node's limit on runs kept this task from requesting a lease when a call was last
+    /// due.
+    pub(in crate::task) is_at_run_limit: bool,
+    /// Whether the next call is due at once, whatever delay the home has asked for. That is so in a
+    /// partial read (a pull of only the ranges that its readers request) if the wanted pieces have
+    /// changed or a lease has ended. It is also so if a piece has arrived from another zone
+    /// (`imports`), or the home has only replied that another zone pulls the task.
     pub(in crate::task) is_outdated: bool,
     /// The runs that the last call has listed, if the pull is *scattered*: its readers want many
     /// short runs, which one lease covers (`scatter`).
@@ -52,7 +54,7 @@ impl PullPieceCalls {
             sources_listed_at: BTreeMap::new(),
             last_sent_at: now,
             next_at: now,
-            throttled: false,
+            is_at_run_limit: false,
             is_outdated: false,
             scattered: Vec::new(),
         }

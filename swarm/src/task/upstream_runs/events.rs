@@ -24,6 +24,8 @@ impl Downloader {
             self.record_trial_piece(piece, now);
             self.record_arrival(piece, now);
         }
+        // Pieces from the upstream are usually new to the swarm, so they are announced without the
+        // delay that collects pieces from peers.
         self.unannounced.announce_by(now);
         self.advance(now);
     }
@@ -43,13 +45,16 @@ impl Downloader {
 
     /// Handles a run that ended before its last piece.
     pub fn handle_upstream_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
+        let has_other_client = false;
+        // A hedge or a tail run fetches pieces that another run covers as well.
         if self.upstream.is_redundant(run) {
-            self.upstream.record_failure(run, error_class, false, now);
+            self.upstream
+                .record_failure(run, error_class, has_other_client, now);
             return self.advance(now);
         }
         // A trial run only measures whether the upstream is faster than the peers
         // (`upstream_trial`). Peers still supply its pieces, so its failure must not count towards
-        // giving up.
+        // giving up. During a trial, any run is taken for the trial's.
         if self.is_optional_run(run) {
             self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
             self.has_won_trial = Some(false);
@@ -57,7 +62,8 @@ impl Downloader {
             self.upstream.abandon(run);
             return self.advance(now);
         }
-        self.upstream.record_failure(run, error_class, false, now);
+        self.upstream
+            .record_failure(run, error_class, has_other_client, now);
         if error_class == ErrorClass::WholeOnly {
             self.request_whole();
         }
@@ -67,12 +73,15 @@ impl Downloader {
     /// Handles a run that failed with one client's credentials, while another client's are left to
     /// try.
     pub fn handle_client_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
-        self.upstream.record_failure(run, error_class, true, now);
+        let has_other_client = true;
+        self.upstream
+            .record_failure(run, error_class, has_other_client, now);
         self.advance(now);
     }
 
     /// Handles a pause (a backoff that the upstream has asked for) that another member has reported
-    /// for the credentials of this node's client.
+    /// for the credentials of this node's client. This only lets a long pause count as a failure of
+    /// the upstream. The home's reply, which carries the pause, is what delays the requests.
     pub fn handle_upstream_paused(&mut self, pause: std::time::Duration, now: Instant) {
         self.upstream.policy.on_pause(pause, now);
     }
@@ -126,7 +135,9 @@ impl Downloader {
         self.upstream.policy.is_retrying()
     }
 
-    /// Whether this node has a request open at the upstream, for this task or for another.
+    /// Whether this node has a request open at the upstream, for this task or for another. Only
+    /// runs that count towards the node's limit on runs are considered, which a run that is about
+    /// to end does not.
     #[must_use]
     pub fn is_upstream_in_use(&self) -> bool {
         self.upstream.open_count() + self.upstream.fetching_elsewhere > 0
@@ -139,7 +150,8 @@ impl Downloader {
     }
 
     /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
-    /// That is so if this node has no other request there, and no peer takes part in the pull.
+    /// That is so if the pull is waiting out that limit, this node has no other request there, and
+    /// no peer takes part in the pull.
     #[must_use]
     pub fn is_rate_limited_alone(&self, now: Instant) -> bool {
         self.upstream.policy.waits_for_rate_limit(now)
@@ -162,7 +174,7 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Whether the registry has refused every client of this node.
+    /// Whether the registry has refused the credentials of every client of this pull.
     #[must_use]
     pub fn is_refused_by_upstream(&self) -> bool {
         self.upstream.policy.is_refused()
