@@ -74,7 +74,7 @@ pub(crate) fn content_range(headers: &HeaderMap) -> Option<(Range<u64>, u64)> {
 
 /// Returns the links of an index page, each with its local path under a directory `in`.
 pub(crate) fn links(index: &Url, html: &str) -> Vec<(Url, PathBuf)> {
-    darter_tools::get::leads(index, html)
+    darter_tools::get::index_links(index, html)
 }
 
 /// Encodes a journal for a blob with this layout and these pieces.
@@ -95,6 +95,6 @@ pub(crate) fn read_journal(task: &TaskId, bytes: &[u8]) -> Option<(Geometry, Pro
     Some((
         geometry,
         journal::read_records(task, &geometry, bytes),
-        journal::length_max(&geometry),
+        journal::proofs_end(&geometry),
     ))
 }

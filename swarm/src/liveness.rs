@@ -65,14 +65,14 @@ impl SilentMembers {
 /// Detects signs of life from packet counts. Acknowledgements count too.
 #[derive(Debug, Default)]
 pub struct PacketCounts {
-    /// The packet count of each member at the previous `active_since_last_call`.
+    /// The packet count of each member at the previous `active_since_last_poll`.
     packet_count: BTreeMap<NodeId, u64>,
 }
 
 impl PacketCounts {
     /// Returns the `members` that have sent packets since this method last ran, provided that they
     /// were among its `members` then too. `packet_count` returns a member's packet count.
-    pub fn active_since_last_call(
+    pub fn active_since_last_poll(
         &mut self,
         members: impl IntoIterator<Item = NodeId>,
         packet_count: impl Fn(NodeId) -> u64,
@@ -178,17 +178,17 @@ mod tests {
         let mut packets = PacketCounts::default();
         let packet_count = |count: u64| move |node| if node == one { count } else { 5 };
         assert_eq!(
-            packets.active_since_last_call([one, other], packet_count(1)),
+            packets.active_since_last_poll([one, other], packet_count(1)),
             [],
             "nothing is known yet"
         );
         assert_eq!(
-            packets.active_since_last_call([one, other], packet_count(2)),
+            packets.active_since_last_poll([one, other], packet_count(2)),
             [one]
         );
-        assert_eq!(packets.active_since_last_call([other], packet_count(3)), []);
+        assert_eq!(packets.active_since_last_poll([other], packet_count(3)), []);
         assert_eq!(
-            packets.active_since_last_call([one], packet_count(4)),
+            packets.active_since_last_poll([one], packet_count(4)),
             [],
             "it was not looked at meanwhile"
         );

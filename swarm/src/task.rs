@@ -199,8 +199,8 @@ impl Downloader {
 
     /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
     /// Neither helps if the agent's own bandwidth limit is what makes them slow.
-    pub fn set_may_replace_slow(&mut self, may_replace: bool) {
-        self.upstream.may_replace = may_replace;
+    pub fn set_may_replace_slow(&mut self, may_replace_slow: bool) {
+        self.upstream.may_replace_slow = may_replace_slow;
     }
 
     /// Returns how many runs this node may open at this pull's upstream, in addition to the one
@@ -311,8 +311,8 @@ impl Downloader {
             PullPieceResponse::Lease(lease) => {
                 self.forget_withheld_offers(lease.pieces.first, now);
                 let next_call_at = self.start_lease(home, lease, now);
-                self.start_trial(lease.pieces);
-                self.link.pull_at(next_call_at);
+                self.start_trial_if_requested(lease.pieces);
+                self.link.schedule_pull_piece(next_call_at);
             }
             PullPieceResponse::Pieces(sources) => {
                 self.add_sources(&sources, now);
@@ -326,7 +326,7 @@ impl Downloader {
                 } else {
                     times::PULSE
                 };
-                self.link.pull_at(now + delay);
+                self.link.schedule_pull_piece(now + delay);
             }
             PullPieceResponse::Wait {
                 retry_after,
@@ -342,11 +342,12 @@ impl Downloader {
                 // If the node's limit on runs kept the last call from asking for a lease, and now
                 // allows one, ask immediately.
                 let at_once = self.link.pull_calls.is_at_run_limit && self.may_fetch_more();
-                self.link.pull_at(if at_once { now } else { now + delay });
+                self.link
+                    .schedule_pull_piece(if at_once { now } else { now + delay });
             }
             // The home counts this node as complete. If pieces are still missing, the delay only
             // prevents a busy loop.
-            PullPieceResponse::Finish { .. } => self.link.pull_at(now + times::GONE),
+            PullPieceResponse::Finish { .. } => self.link.schedule_pull_piece(now + times::GONE),
         }
         self.advance(now);
     }
@@ -367,8 +368,8 @@ impl Downloader {
             self.actions.extend(stopped);
             if is_current_home && response.lease == LeaseState::Over {
                 // Ask for the next run.
-                self.link.pull_at(now);
-                self.link.pull_calls.is_outdated |= self.is_partial_read();
+                self.link.schedule_pull_piece(now);
+                self.link.pull_calls.is_due_at_once |= self.is_partial_read();
             }
         }
         self.advance(now);
@@ -518,7 +519,7 @@ impl Downloader {
         if self.readers.is_prefetch != is_prefetch {
             self.readers.is_prefetch = is_prefetch;
             if self.link.pull_calls.is_at_run_limit {
-                self.link.pull_at(now);
+                self.link.schedule_pull_piece(now);
             }
             self.advance(now);
         }
@@ -657,7 +658,7 @@ impl Downloader {
         let pieces = self.unannounced.take();
         // Skip neighbours that already have all of these pieces.
         let lacks = |neighbour: &Neighbour| {
-            neighbour.is_up() && pieces.iter().any(|piece| !neighbour.has(*piece))
+            neighbour.has_session() && pieces.iter().any(|piece| !neighbour.has(*piece))
         };
         let peers: Vec<NodeId> = self
             .neighbours

@@ -183,7 +183,7 @@ impl AdminState {
 
     /// Returns the name of the last member that had this gossip address.
     pub(super) fn last_name_at(&self, gossip: SocketAddr) -> Option<String> {
-        self.member_names.as_ref()?.last_at(gossip)
+        self.member_names.as_ref()?.last_name_at(gossip)
     }
 
     /// Asks all members for their reports, and lists all nodes. Those that need attention come

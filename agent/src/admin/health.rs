@@ -143,7 +143,7 @@ impl NodeHealth {
         let peers = admin.gossip.as_ref().map(|gossip| {
             let roster = gossip.roster().borrow().clone();
             let alone = gossip.alone_status();
-            let foreign_at = admin.metrics.foreign_gossip_at();
+            let foreign_at = admin.metrics.other_cluster_gossip_at();
             PeerHealth {
                 members: roster.members.len(),
                 // This counts only if the node expected to find members, and the gossip has arrived

@@ -141,7 +141,7 @@ impl AdminState {
     }
 
     /// Saves the figures in `directory` whenever they have changed, and once more after `stop`.
-    pub async fn keep_history(self: Arc<Self>, directory: PathBuf, stop: CancellationToken) {
+    pub async fn save_history_until(self: Arc<Self>, directory: PathBuf, stop: CancellationToken) {
         let mut saved = self.predecessors.clone();
         while stop
             .run_until_cancelled(sleep(SAVE_INTERVAL))

@@ -68,7 +68,8 @@ fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String
             let name = name.to_string_lossy();
             // No setting is a secret, because secrets and keys come from files. But an unknown
             // variable such as `DARTER_SECRET` may be one, and pass-through mode runs despite it.
-            let is_safe = darter_config::is_known_variable(&name) || SAFE_VARIABLES.contains(&&*name);
+            let is_safe =
+                darter_config::is_known_variable(&name) || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
                 redact(value.display())
             } else {

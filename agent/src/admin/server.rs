@@ -36,7 +36,7 @@ use super::{members, missed, page, preheats, process, tasks};
 const CONNECTION_LIMITS: ConnectionLimits = ConnectionLimits {
     slots: 64,
     slots_per_address: 48,
-    idle_since: Activity::silent_since,
+    idle_since: Activity::last_io_at,
     evictable_after: Duration::ZERO,
     // Responses are a few megabytes at most.
     stall_timeout: Duration::from_secs(30),

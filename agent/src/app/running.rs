@@ -160,7 +160,7 @@ pub struct RunningAgent {
     pub(super) setup: Setup,
     pub(super) inheritance: Inheritance,
     /// The kind of each client listener, in the order of the listeners in `inheritance`.
-    pub(super) roles: Vec<ListenerKind>,
+    pub(super) listener_kinds: Vec<ListenerKind>,
     pub(super) proxy: Arc<Proxy>,
     pub(super) admin: Arc<AdminState>,
     pub(super) backend: Backend,
@@ -290,12 +290,16 @@ impl RunningAgent {
                     .serve(self.listener(index)?, kind.clone(), stop.clone()),
             )
         };
-        self.roles.iter().enumerate().filter_map(server).collect()
+        self.listener_kinds
+            .iter()
+            .enumerate()
+            .filter_map(server)
+            .collect()
     }
 
     /// Returns the future that serves the admin port, whose listener follows those for clients.
     fn admin_server(&self, stop: &CancellationToken) -> Option<BoxFuture<'static, ()>> {
-        let listener = self.listener(self.roles.len())?;
+        let listener = self.listener(self.listener_kinds.len())?;
         Some(Box::pin(self.admin.clone().run(listener, stop.clone())))
     }
 
@@ -441,7 +445,7 @@ impl RunningAgent {
     /// requests of a pull can queue there for the next agent.
     pub(super) fn transfers_ended(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
-        let can_clients_queue = self.inheritance.activated().len() == self.roles.len();
+        let can_clients_queue = self.inheritance.activated().len() == self.listener_kinds.len();
         let final_phase_start = deadline - FINAL_PHASE_MAX.min(self.setup.config.drain / 2);
         // This announces the stop, so that idle tunnels are closed. It cancels no transfer.
         transfers.stopping.cancel();

@@ -115,7 +115,9 @@ pub(super) async fn start(
     }
     backend.start_maintenance(config, admin.readiness.clone());
     let stop = backend.tasks.stop_peers.clone();
-    let history = admin.clone().keep_history(config.cache.dir.clone(), stop);
+    let history = admin
+        .clone()
+        .save_history_until(config.cache.dir.clone(), stop);
     backend.tasks.peer_tasks.spawn(history);
     if let Some(pod) = &setup.pod.pod_name {
         let tasks = &backend.tasks;
@@ -140,7 +142,7 @@ pub(super) async fn start(
     Ok(RunningAgent {
         setup: setup.clone(),
         inheritance: inheritance.clone(),
-        roles: kinds,
+        listener_kinds: kinds,
         proxy,
         admin,
         backend,

@@ -63,7 +63,7 @@ impl LogHandle {
         if let Err(error) = self.0.reload(output) {
             tracing::error!(%error, "the log could not be changed");
         }
-        for word in log_filter::modules(config.log.as_deref().unwrap_or_default()) {
+        for word in log_filter::possible_typos(config.log.as_deref().unwrap_or_default()) {
             tracing::warn!(
                 "log: {word:?} is no level, so it is treated as a module and logged in full"
             );

@@ -74,7 +74,7 @@ pub(super) enum DiskError {
     #[error("too little space: it needs {} more, and the disk has {} above cache.min_free", ByteSize(*bytes), ByteSize(*room))]
     Space { bytes: u64, room: u64 },
     #[error("{} exists, and is not the agent's: move it away", .0.display())]
-    Foreign(PathBuf),
+    NameTaken(PathBuf),
     #[error("cache.folders cannot be used: {0}")]
     Io(#[from] io::Error),
 }
@@ -204,7 +204,7 @@ impl FolderDisk {
     /// Prepares the directories for a new revision, and reserves disk space for the `bytes` that
     /// must be downloaded. The space is reserved before the download, because the cache also grows
     /// during the download and could take that space.
-    pub(super) fn begin(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
+    pub(super) fn begin_revision(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
         // This fails early if something else has the folder's name.
         self.current(name)?;
         let staged = self.entry(name).join("staged");
@@ -399,7 +399,7 @@ impl FolderDisk {
     /// Removes a damaged file from `files`, so that it is fetched again. A revision that has a hard
     /// link to the file still has the damaged bytes. Each entry with that file is therefore
     /// unpublished, so that no new pod gets them.
-    pub(super) fn forget(&self, key: &str) -> io::Result<()> {
+    pub(super) fn discard_damaged(&self, key: &str) -> io::Result<()> {
         let _revisions = lock(&self.revisions);
         for name in self.names()? {
             let files = self.record(&name).unwrap_or_default().files;
@@ -479,7 +479,7 @@ impl FolderDisk {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) if error.kind() != io::ErrorKind::InvalidInput => Err(error.into()),
             // The name is taken by a link to somewhere else, or by something that is not a link.
-            _ => Err(DiskError::Foreign(link)),
+            _ => Err(DiskError::NameTaken(link)),
         }
     }
 

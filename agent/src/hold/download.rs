@@ -382,7 +382,7 @@ pub(super) async fn serve_from_file(
                 let is_intact = disk.is_intact(&key);
                 if !is_intact {
                     shared_pulls.stop_serving_from_file(task, length);
-                    disk.forget(&key)?;
+                    disk.discard_damaged(&key)?;
                 }
                 Ok(is_intact)
             })

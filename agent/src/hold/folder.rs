@@ -38,7 +38,7 @@ pub(super) async fn fetch(
         .store(revision.bytes(), Ordering::Relaxed);
     let name = download.name.to_owned();
     context
-        .on_disk(move |disk| disk.begin(&name, lacking_bytes))
+        .on_disk(move |disk| disk.begin_revision(&name, lacking_bytes))
         .await?;
 
     let files = resumption.complete(revision, download).await?;

@@ -81,7 +81,7 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
     let owned = name.to_owned();
     let removed = context.on_disk(move |disk| {
         let record = disk.record(&owned);
-        Ok(disk.retire(&owned).map(|()| record)?)
+        Ok(disk.mark_removed(&owned).map(|()| record)?)
     });
     match removed.await {
         Ok(record) => {

@@ -100,7 +100,7 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
                     pulls.stop_serving_from_file(task, file.length);
                 }
             }
-            Ok(disk.forget(&key)?)
+            Ok(disk.discard_damaged(&key)?)
         });
         discard.await?;
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use darter_common::headers::FILE_MARK;
+use darter_common::headers::FILE_REQUEST;
 use darter_common::model::{FilePatterns, Model};
 use darter_common::readable::abbreviated_list;
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
@@ -283,7 +283,7 @@ impl PreheatJob {
             }
             // Form encoding always produces a valid header value.
             headers.insert(
-                FILE_MARK,
+                FILE_REQUEST,
                 HeaderValue::try_from(form.finish()).map_err(|_| "invalid filter")?,
             );
         }

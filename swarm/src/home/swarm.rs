@@ -88,7 +88,7 @@ pub struct Swarm {
 struct MemberState {
     zone: Zone,
     /// When the member was last sent to a holder in another zone, because its own zone is slow.
-    zone_bypassed_at: Option<Instant>,
+    zone_escaped_at: Option<Instant>,
     /// Whether the member has been told that another zone pulls the task.
     knows_of_other_zones: bool,
     /// Whether the member's last PullPiece asked for only some pieces (`Mark::Only`), or said that
@@ -337,7 +337,7 @@ impl Swarm {
             return Ok(PullPieceResponse::Pieces(notice));
         }
         if let Some(zoned) = &zoned
-            && let Some(source) = self.bypass_slow_zone(zoned, rng)
+            && let Some(source) = self.escape_slow_zone(zoned, rng)
         {
             return Ok(PullPieceResponse::Pieces(vec![source]));
         }

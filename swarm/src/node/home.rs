@@ -221,7 +221,7 @@ impl Node {
         let watched = home.watched(now);
         let watches_members = !watched.is_empty();
         home.handle_pulse(
-            packets.active_since_last_call(watched, |node| view.received(node)),
+            packets.active_since_last_poll(watched, |node| view.received(node)),
             now,
         );
         self.send_updates(view, now);

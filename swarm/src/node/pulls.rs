@@ -293,7 +293,7 @@ impl Node {
             // wait in a queue.
             let alive = |members: Vec<NodeId>| {
                 let own = members.contains(&self.id).then_some(self.id);
-                let others = packets.active_since_last_call(members, |node| view.received(node));
+                let others = packets.active_since_last_poll(members, |node| view.received(node));
                 others.into_iter().chain(own)
             };
             active.pull.handle_pulse(alive, now);

@@ -96,7 +96,7 @@ fn one_lookup_serves_all_until_it_expires() {
 }
 
 #[test]
-fn a_silent_fetcher_is_replaced() {
+fn a_silent_asker_is_replaced() {
     let mut home = TagRig::new();
     assert_eq!(home.ask(1), TagAnswer::Ask);
     home.now += times::GONE - Duration::from_nanos(1);

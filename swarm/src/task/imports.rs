@@ -55,6 +55,6 @@ impl Downloader {
             self.upstream.mark_unshared(piece);
         }
         // The home assigns further imports as it learns that earlier ones have arrived.
-        self.link.pull_calls.is_outdated = true;
+        self.link.pull_calls.is_due_at_once = true;
     }
 }

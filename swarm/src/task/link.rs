@@ -228,7 +228,7 @@ impl HomeLink {
     }
 
     /// Schedules the next PullPiece.
-    pub(super) fn pull_at(&mut self, at: Instant) {
+    pub(super) fn schedule_pull_piece(&mut self, at: Instant) {
         self.pull_calls.next_at = at;
     }
 
@@ -530,7 +530,7 @@ impl Downloader {
             self.link.pull_calls.is_at_run_limit || (!could_start && self.upstream.can_start(now));
         let resumes = was_waiting && self.may_fetch_more();
         if resumes {
-            self.link.pull_at(now);
+            self.link.schedule_pull_piece(now);
             self.advance(now);
         }
         resumes
@@ -576,7 +576,7 @@ impl Downloader {
         // A piece that a reader has waited too long for is *urgent*. The home is then asked every
         // `PULSE`, regardless of the schedule.
         let urgent = self.urgent_piece(now);
-        let due = if std::mem::take(&mut self.link.pull_calls.is_outdated) {
+        let due = if std::mem::take(&mut self.link.pull_calls.is_due_at_once) {
             now
         } else if urgent.is_some() {
             self.link.pull_calls.last_sent_at + times::PULSE

@@ -102,7 +102,7 @@ impl Neighbour {
     }
 
     /// Whether a session is open.
-    pub(super) fn is_up(&self) -> bool {
+    pub(super) fn has_session(&self) -> bool {
         self.is_open
     }
 
@@ -171,7 +171,7 @@ impl Neighbour {
         self.offered.remove(piece)
     }
 
-    pub(super) fn withdraw_all(&mut self) -> Vec<PieceIndex> {
+    pub(super) fn forget_all_offers(&mut self) -> Vec<PieceIndex> {
         let pieces = self.offered.iter().collect();
         self.offered = Bitmap::new(self.offered.pieces());
         pieces

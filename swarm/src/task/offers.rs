@@ -22,7 +22,7 @@ impl Downloader {
         if self
             .neighbours
             .get(&peer)
-            .is_some_and(|neighbour| !neighbour.is_up())
+            .is_some_and(|neighbour| !neighbour.has_session())
         {
             self.forget_offers(peer);
         }
@@ -114,7 +114,7 @@ impl Downloader {
         // That took the place of the reply that this node asked for, so the node asks again at
         // once.
         if matches!(sources, [mark] if mark.pieces.count == 0) {
-            self.link.pull_calls.is_outdated = true;
+            self.link.pull_calls.is_due_at_once = true;
         }
         for source in sources {
             if !import_mark::is_exporter(sources, source.node) {
@@ -172,7 +172,7 @@ impl Downloader {
         let offered = self
             .neighbours
             .get_mut(&peer)
-            .map(Neighbour::withdraw_all)
+            .map(Neighbour::forget_all_offers)
             .unwrap_or_default();
         for piece in &offered {
             self.pieces.remove_offer(*piece);

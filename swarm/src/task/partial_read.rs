@@ -82,8 +82,8 @@ impl Downloader {
         });
         if self.pieces.unwanted != unwanted {
             self.pieces.unwanted = unwanted;
-            self.link.pull_at(now);
-            self.link.pull_calls.is_outdated |= self.is_partial_read();
+            self.link.schedule_pull_piece(now);
+            self.link.pull_calls.is_due_at_once |= self.is_partial_read();
             self.advance(now);
         }
     }

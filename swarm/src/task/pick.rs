@@ -453,7 +453,7 @@ impl Downloader {
         let session_count = self
             .neighbours
             .values()
-            .filter(|neighbour| neighbour.is_up())
+            .filter(|neighbour| neighbour.has_session())
             .count() as u32;
         let read_position = self
             .readers

@@ -68,7 +68,7 @@ pub(super) struct UpstreamRuns {
     /// The measurements that the node has not collected yet.
     pub(super) sample: UpstreamSample,
     /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
-    pub(super) may_replace: bool,
+    pub(super) may_replace_slow: bool,
     /// Whether a long run may get tail runs, which are further requests for its last pieces.
     may_fetch_tails: bool,
     /// Whether a tail run has failed in a way that the next one would too.
@@ -270,7 +270,7 @@ impl UpstreamRuns {
             upstream_runs_max: 1,
             advice: UpstreamAdvice::default(),
             sample: UpstreamSample::default(),
-            may_replace: true,
+            may_replace_slow: true,
             may_fetch_tails: false,
             refuses_tails: false,
             usual_pace: None,

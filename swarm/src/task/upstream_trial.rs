@@ -45,10 +45,10 @@ impl Downloader {
     /// Plans a trial, because the peers send this node only `rate` bytes a second. `has_won` is
     /// whether the upstream has just won a trial of another pull.
     pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
-        // `may_replace` is false if the agent's own bandwidth limit may be what slows the peers.
-        // `is_awaited` says that a reader waits for a missing piece.
+        // `may_replace_slow` is false if the agent's own bandwidth limit may be what slows the
+        // peers. `is_awaited` says that a reader waits for a missing piece.
         let may_start = matches!(self.trial, TrialState::Idle)
-            && self.upstream.may_replace
+            && self.upstream.may_replace_slow
             && self.upstream.is_idle()
             && !self.upstream.whole_only()
             && !self.is_partial_read()
@@ -148,7 +148,7 @@ impl Downloader {
     }
 
     /// Starts the trial with the leased `pieces`, if the last PullPiece has requested one.
-    pub(super) fn start_trial(&mut self, pieces: PieceRange) {
+    pub(super) fn start_trial_if_requested(&mut self, pieces: PieceRange) {
         if let TrialState::Requested(trial) = self.trial {
             // `None` becomes the time at which the trial's first piece arrives.
             self.trial = TrialState::Running(trial, pieces, None);

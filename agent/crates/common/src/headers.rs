@@ -6,14 +6,14 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// `darter get` sends it, as does a preheat of a file. The value is a URL-encoded form with
 /// optional fields: the file's `digest`, an `identifier` that distinguishes files with the same
 /// URL, and a `filter` that lists query parameters to ignore. The agent does not forward it.
-pub const FILE_MARK: HeaderName = HeaderName::from_static("darter-file");
+pub const FILE_REQUEST: HeaderName = HeaderName::from_static("darter-file");
 
-/// The URL at which a client that has sent [`FILE_MARK`] can poll the progress of its download.
+/// The URL at which a client that has sent [`FILE_REQUEST`] can poll the progress of its download.
 pub const FILE_PROGRESS: HeaderName = HeaderName::from_static("darter-progress");
 
 /// The URL of an agent's model hub. An agent sends it in response to an `OPTIONS *` that has this
 /// header, with any value.
-pub const HUB_NAME: HeaderName = HeaderName::from_static("darter-hub");
+pub const HUB_URL: HeaderName = HeaderName::from_static("darter-hub");
 
 /// Marks a stale response. The value says why it was served: the upstream is `down`, or is
 /// `limiting` this client's rate. For content, `; age=` follows, with the seconds since the

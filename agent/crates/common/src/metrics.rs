@@ -96,7 +96,7 @@ pub struct Metrics {
     pub seeds: Gauge,
     pub isolations: Counter,
     pub gossip_dropped: Family<DropLabel, Counter>,
-    foreign_gossip_at: Mutex<Option<Instant>>,
+    other_cluster_gossip_at: Mutex<Option<Instant>>,
     pub gossip_events_dropped: Counter,
     pub cache_usable: Gauge,
     pub cache_bytes: Gauge,
@@ -317,7 +317,7 @@ impl Default for Metrics {
                 "gossip_dropped",
                 "Gossip datagrams dropped, by reason",
             ),
-            foreign_gossip_at: Mutex::default(),
+            other_cluster_gossip_at: Mutex::default(),
             gossip_events_dropped: register(
                 metric_registry,
                 "gossip_events_dropped",
@@ -471,14 +471,14 @@ impl Metrics {
             .get_or_create(&DropLabel { reason })
             .inc();
         if reason == DatagramDropReason::OtherCluster {
-            *lock(&self.foreign_gossip_at) = Some(clock::now());
+            *lock(&self.other_cluster_gossip_at) = Some(clock::now());
         }
     }
 
     /// Returns when gossip last arrived from a cluster with another secret or name.
     #[must_use]
-    pub fn foreign_gossip_at(&self) -> Option<Instant> {
-        *lock(&self.foreign_gossip_at)
+    pub fn other_cluster_gossip_at(&self) -> Option<Instant> {
+        *lock(&self.other_cluster_gossip_at)
     }
 
     /// Sets the outcome of a health check.

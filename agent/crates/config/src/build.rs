@@ -53,7 +53,7 @@ const ALL_DIRECT_WARNING: &str = "every one of the rules is direct, and proxy cl
 pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let mut warnings = Vec::new();
     // This reports unknown and duplicate keys.
-    reader.sections();
+    reader.check_sections();
     let mirrors = reader.each(
         reader.node("registry_mirror.listeners"),
         "registry_mirror.listeners",

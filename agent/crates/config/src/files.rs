@@ -222,7 +222,8 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
 /// Returns the message for a file without the wanted PEM block. It names the file's actual format,
 /// such as DER, if that is recognised.
 fn missing_pem_message(path: &Path, wanted: &str, bytes: &[u8]) -> String {
-    let instead = text::kind(bytes).map_or(String::new(), |kind| format!("; it is {kind}"));
+    let instead =
+        text::non_text_format(bytes).map_or(String::new(), |kind| format!("; it is {kind}"));
     format!("{} holds no PEM {wanted}{instead}", path.display())
 }
 

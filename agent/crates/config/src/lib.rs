@@ -64,8 +64,8 @@ use darter_discovery::SeedSource;
 use darter_swarm::identity::{ClusterKeys, KeyError};
 use darter_tracker::PieceSizeRule;
 
-pub use env::is_known_variable;
 pub use darter_common::host::{HostPattern, HostPort};
+pub use env::is_known_variable;
 pub use files::{read_authorities, read_identity};
 pub use inputs::{CONFIG_FILE, variables};
 pub use names::HostNames;

@@ -1,8 +1,8 @@
 //! The syntax of `log` and `DARTER_LOG`: comma-separated levels, global or per module.
 //!
 //! Any filter that env_logger and `EnvFilter` accept is valid. Both treat a word that is not a
-//! level as a module to log in full. Such a word may be a typo, so [`modules`] finds such words for
-//! a warning.
+//! level as a module to log in full. Such a word may be a typo, so [`possible_typos`] finds such
+//! words for a warning.
 
 mod moved;
 
@@ -91,7 +91,7 @@ pub fn parse(text: &str) -> Result<EnvFilter, FilterError> {
 }
 
 /// Returns the words that are treated as modules but do not look like darter's.
-pub fn modules(text: &str) -> impl Iterator<Item = &str> {
+pub fn possible_typos(text: &str) -> impl Iterator<Item = &str> {
     let words = text
         .split(',')
         .map(str::trim)
@@ -285,11 +285,8 @@ mod tests {
             parts(&parse("verbose").unwrap().to_string()),
             parts(&format!("{DEFAULT},verbose=trace"))
         );
-        let typos = |text| modules(text).collect::<Vec<_>>();
-        assert_eq!(
-            typos("verbose, warn;info,debug"),
-            ["verbose", "warn;info"]
-        );
+        let typos = |text| possible_typos(text).collect::<Vec<_>>();
+        assert_eq!(typos("verbose, warn;info,debug"), ["verbose", "warn;info"]);
         assert!(typos("warning,darter_store,some::module,foca=debug,[pull],").is_empty());
     }
 

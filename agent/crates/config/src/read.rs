@@ -42,7 +42,7 @@ impl<'a> TreeReader<'a> {
     }
 
     /// Checks the sections and their keys against [`KEYS`].
-    pub(super) fn sections(&mut self) {
+    pub(super) fn check_sections(&mut self) {
         let keys = defaults::top_level_keys();
         self.map(self.root, "", &keys);
         for section in keys {

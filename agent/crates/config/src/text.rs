@@ -38,7 +38,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
 
 /// Decodes UTF-8. A failure names the probable format, or the first invalid line.
 fn utf8(bytes: &[u8]) -> Result<String, String> {
-    if let Some(kind) = kind(bytes) {
+    if let Some(kind) = non_text_format(bytes) {
         return Err(format!("this is {kind}"));
     }
     std::str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
@@ -51,7 +51,7 @@ fn utf8(bytes: &[u8]) -> Result<String, String> {
 }
 
 /// Identifies a format that is not text by its first bytes, and returns its name with advice.
-pub(crate) fn kind(bytes: &[u8]) -> Option<&'static str> {
+pub(crate) fn non_text_format(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0x1f, 0x8b, ..] => Some("compressed with gzip: unpack it first"),
         [b'P', b'K', 3, 4, ..] => Some("a ZIP archive: unpack it first"),
@@ -112,7 +112,10 @@ mod tests {
                 utf16("node: {}", u16::to_be_bytes),
                 "UTF-16 without a byte-order mark",
             ),
-            ([&utf16_le("\u{feff}a")[..], &[0]].concat(), "invalid UTF-16"),
+            (
+                [&utf16_le("\u{feff}a")[..], &[0]].concat(),
+                "invalid UTF-16",
+            ),
             (b"\xff\xfe\0\0a\0\0\0".to_vec(), "UTF-32"),
             (b"\x1f\x8b\x08\0".to_vec(), "gzip"),
             (b"PK\x03\x04".to_vec(), "a ZIP archive"),

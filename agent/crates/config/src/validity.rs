@@ -148,7 +148,11 @@ mod tests {
             (&[6], 5, Some("expires"), true),
             (&[6, 365], 300, None, false),
         ] {
-            let cas: Vec<_> = lifetimes_in_days.iter().copied().map(certificate_lasting).collect();
+            let cas: Vec<_> = lifetimes_in_days
+                .iter()
+                .copied()
+                .map(certificate_lasting)
+                .collect();
             let period = Validity::of_bundle("s", Path::new("f"), &cas).unwrap();
             let warning = period.warning(day * DAY_SECONDS);
             assert_eq!(warning.is_some(), says.is_some(), "{day}");

@@ -88,7 +88,7 @@ impl MemberNames {
 
     /// Returns the name of the last member that had this gossip address.
     #[must_use]
-    pub fn last_at(&self, gossip: SocketAddr) -> Option<String> {
+    pub fn last_name_at(&self, gossip: SocketAddr) -> Option<String> {
         lock(&self.by_address).get(&gossip).cloned()
     }
 

@@ -170,7 +170,8 @@ impl<'a> BatchVouchers<'a> {
             verify_piece(&known.keys, task, geometry, piece, proof)
                 .map_err(|_| StoreError::NotHeld { piece })?;
         }
-        self.unsigned.push(with_midstates.unwrap_or(without_midstates));
+        self.unsigned
+            .push(with_midstates.unwrap_or(without_midstates));
         Ok(None)
     }
 

@@ -143,7 +143,7 @@ impl Authorizer {
         let principal = self.principal_with_query(request, repository);
         let query = AccessQuery::new(repository, &principal, item);
         let needs_blob_check =
-            !item.is_manifest && !self.blob_grants.includes(repository, &principal);
+            !item.is_manifest && !self.blob_grants.covers_blobs(repository, &principal);
         // A blob's cached grant may stem from a manifest. If the client has yet to prove that it
         // may read blobs (see `blob_grants`), only the grant's length is used, and the registry is
         // asked.

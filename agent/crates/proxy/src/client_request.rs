@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use darter_common::cache_control::CacheControl;
-use darter_common::headers::FILE_MARK;
+use darter_common::headers::FILE_REQUEST;
 use darter_common::lock::lock;
 use darter_common::metrics::{MissReason, RequestedItem};
 use darter_common::quirks::{Quirk, Quirks};
@@ -298,10 +298,10 @@ pub(crate) struct FileHints {
 }
 
 impl FileHints {
-    /// Removes and parses the header of `darter get` ([`FILE_MARK`]), if present.
+    /// Removes and parses the header of `darter get` ([`FILE_REQUEST`]), if present.
     pub(crate) fn take(headers: &mut HeaderMap) -> Result<Self, Refusal> {
         let mut hints = Self::default();
-        let Some(form) = headers.remove(&FILE_MARK) else {
+        let Some(form) = headers.remove(&FILE_REQUEST) else {
             return Ok(hints);
         };
         hints.is_from_darter_get = true;
@@ -352,7 +352,9 @@ mod tests {
         let form = format!(
             "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1"
         );
-        let mut headers: HeaderMap = [(FILE_MARK, form.parse().unwrap())].into_iter().collect();
+        let mut headers: HeaderMap = [(FILE_REQUEST, form.parse().unwrap())]
+            .into_iter()
+            .collect();
         let hints = FileHints::take(&mut headers).unwrap();
         let digest = Some(format!("sha256:{hex}").parse().unwrap());
         let filter = vec!["Expires".to_owned(), "Signature".to_owned()];
@@ -369,7 +371,7 @@ mod tests {
         assert!(headers.is_empty() && !FileHints::take(&mut headers).unwrap().is_from_darter_get);
         let file = TaskId::file([1; 32]).digest().to_string();
         for wrong in ["digest=md5%3Aab", "digest=", &format!("digest={file}")] {
-            headers.insert(FILE_MARK, wrong.parse().unwrap());
+            headers.insert(FILE_REQUEST, wrong.parse().unwrap());
             assert!(
                 matches!(FileHints::take(&mut headers), Err(Refusal::MalformedDigest)),
                 "{wrong}"

@@ -150,7 +150,10 @@ impl Identifier {
         };
         let is_for_other_server =
             |url: &Uri| inbound.intercepted_host.is_some() || !self.s3.is_agent(url, inbound);
-        if let Some(url) = url.filter(is_for_other_server).or_else(|| path.parse().ok()) {
+        if let Some(url) = url
+            .filter(is_for_other_server)
+            .or_else(|| path.parse().ok())
+        {
             head.uri = url;
         }
     }
@@ -231,7 +234,12 @@ impl Identifier {
             || client_request.bypass == Some(MissReason::Direct);
         client_request.realm_origin =
             realm_origin.filter(|_| !is_rewritten && !is_never_served_stale);
-        self.choose_credentials(&mut client_request, inbound, url_credentials, sealed_password)?;
+        self.choose_credentials(
+            &mut client_request,
+            inbound,
+            url_credentials,
+            sealed_password,
+        )?;
         for request in iter::once(&mut client_request).chain(&mut via) {
             if node_credentials::may_act_as_node(inbound, has_gateway, request) {
                 request.upstream_request.auth.certificate =
@@ -266,7 +274,9 @@ impl Identifier {
         if let Some(url_credentials) = url_credentials
             && client_request.is_get()
         {
-            let credentials = self.sealed_urls.unseal(&url_credentials, client_request.url());
+            let credentials = self
+                .sealed_urls
+                .unseal(&url_credentials, client_request.url());
             client_request
                 .upstream_request
                 .restore_credentials(credentials.ok_or(Refusal::ExpiredUrl)?);
@@ -296,8 +306,8 @@ impl Identifier {
         self.check_browser(headers, inbound)?;
         // If the request, its port or the operator names a server to mirror, that takes precedence
         // over an endpoint that still has its default URL.
-        let prefers_mirror =
-            !inbound.endpoints_only && (inbound.remote.is_some() || self.mirror.is_named(uri));
+        let prefers_mirror = !inbound.endpoints_only
+            && (inbound.remote.is_some() || self.mirror.is_server_specified(uri));
         let endpoint = self.endpoints.find(uri.path());
         match endpoint.filter(|(endpoint, _)| endpoint.is_explicit || !prefers_mirror) {
             Some((endpoint, parse)) if inbound.may_use_endpoints() => {

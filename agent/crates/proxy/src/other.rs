@@ -8,11 +8,11 @@ use crate::client_request::{ClientRequest, Item};
 use crate::outcome::Failure;
 
 /// The adapter that forwards a request without the cache and the peers.
-pub(crate) struct Passthrough<'a> {
+pub(crate) struct OtherAdapter<'a> {
     pub(crate) services: &'a Services,
 }
 
-impl Adapter for Passthrough<'_> {
+impl Adapter for OtherAdapter<'_> {
     fn describe<'a>(
         &'a self,
         client_request: &'a ClientRequest,

@@ -6,7 +6,7 @@ mod answer;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darter_common::headers::{FILE_MARK, HUB_NAME};
+use darter_common::headers::{FILE_REQUEST, HUB_URL};
 use darter_common::metrics::{Metrics, RequestedItem};
 use darter_common::registry::RegistryPath;
 use darter_common::runtime::Runtime;
@@ -159,7 +159,7 @@ impl Pipeline {
         if runtime == Some(Runtime::Crio) {
             runtime_requests::record_mirror_credentials(&head, inbound, metrics);
         }
-        let is_darter_get = head.headers.contains_key(FILE_MARK);
+        let is_darter_get = head.headers.contains_key(FILE_REQUEST);
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
         let identified = FileHints::take(&mut head.headers)
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
@@ -254,14 +254,13 @@ impl Pipeline {
     /// the hub's URL to avoid sending a token to the wrong hub. Returns `None` for any other
     /// request.
     fn hub_url_reply(&self, head: &Parts, inbound: &Inbound) -> Option<Reply> {
-        let is_asked = head.method == Method::OPTIONS
-            && head.uri == "*"
-            && head.headers.contains_key(HUB_NAME);
+        let is_asked =
+            head.method == Method::OPTIONS && head.uri == "*" && head.headers.contains_key(HUB_URL);
         if !is_asked || !inbound.may_use_endpoints() {
             return None;
         }
         let hub = self.identifier.hub.as_ref()?;
-        let headers = HeaderMap::from_iter([(HUB_NAME, redact(&hub.url).try_into().ok()?)]);
+        let headers = HeaderMap::from_iter([(HUB_URL, redact(&hub.url).try_into().ok()?)]);
         Some(Reply::in_memory(StatusCode::OK, headers, ""))
     }
 }

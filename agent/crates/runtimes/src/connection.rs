@@ -23,7 +23,7 @@ use self::observer::Observer;
 use super::args::RuntimeKind;
 use super::names::registry_name;
 use super::problem::{
-    Condition, LikelyCause, Problem, Proof, UNNAMED_TEST_REGISTRY, registry_label,
+    Condition, ConnectionEvidence, LikelyCause, Problem, UNNAMED_TEST_REGISTRY, registry_label,
     unnamed_test_host,
 };
 use super::setup::{ALL_REGISTRIES, RuntimePlan, RuntimeSetup};
@@ -90,9 +90,9 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
     // containerd's CRI plugin reads its settings only at its start, so earlier requests prove
     // nothing.
     let proof = if connection.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
-        Proof::after_restart(containerd::socket(setup))
+        ConnectionEvidence::after_restart(containerd::socket(setup))
     } else {
-        Proof::Request
+        ConnectionEvidence::Request
     };
     for (index, cause) in causes.into_iter().enumerate() {
         let registries: Vec<_> = unconnected
@@ -104,7 +104,7 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                     runtime,
                     registries,
                     proof: if index < plan.preceded.len() {
-                        Proof::Test
+                        ConnectionEvidence::Test
                     } else {
                         proof.clone()
                     },

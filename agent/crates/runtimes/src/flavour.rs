@@ -13,7 +13,7 @@ pub(crate) struct Layout {
     /// Paths whose existence shows that this kind is installed.
     markers: &'static [&'static str],
     /// The default directory of containerd's data.
-    pub(crate) state: &'static str,
+    pub(crate) data_dir: &'static str,
     pub(super) socket: &'static str,
     /// The command that restarts containerd.
     pub(super) restart: &'static str,
@@ -29,14 +29,14 @@ impl ContainerdFlavour {
         match self {
             Self::System => Layout {
                 markers: &["/etc/containerd/config.toml"],
-                state: "/var/lib/containerd",
+                data_dir: "/var/lib/containerd",
                 socket: "/run/containerd/containerd.sock",
                 restart: "systemctl restart containerd",
                 other_role: None,
             },
             Self::K3s => Layout {
                 markers: &["/etc/rancher/k3s", "/var/lib/rancher/k3s/agent"],
-                state: "/var/lib/rancher/k3s/agent/containerd",
+                data_dir: "/var/lib/rancher/k3s/agent/containerd",
                 socket: "/run/k3s/containerd/containerd.sock",
                 restart: "systemctl restart k3s",
                 other_role: Some((
@@ -46,7 +46,7 @@ impl ContainerdFlavour {
             },
             Self::Rke2 => Layout {
                 markers: &["/etc/rancher/rke2", "/var/lib/rancher/rke2/agent"],
-                state: "/var/lib/rancher/rke2/agent/containerd",
+                data_dir: "/var/lib/rancher/rke2/agent/containerd",
                 socket: "/run/k3s/containerd/containerd.sock",
                 restart: "systemctl restart rke2-agent",
                 other_role: Some((
@@ -56,14 +56,14 @@ impl ContainerdFlavour {
             },
             Self::K0s => Layout {
                 markers: &["/etc/k0s/containerd.toml"],
-                state: "/var/lib/k0s/containerd",
+                data_dir: "/var/lib/k0s/containerd",
                 socket: "/run/k0s/containerd.sock",
                 restart: "k0s stop && k0s start",
                 other_role: None,
             },
             Self::Microk8s => Layout {
                 markers: &["/var/snap/microk8s/current/args"],
-                state: "/var/snap/microk8s/common/var/lib/containerd",
+                data_dir: "/var/snap/microk8s/common/var/lib/containerd",
                 socket: "/var/snap/microk8s/common/run/containerd.sock",
                 restart: "snap restart microk8s.daemon-containerd",
                 other_role: None,

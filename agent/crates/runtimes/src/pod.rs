@@ -120,8 +120,8 @@ fn containerd_from_mounts(mounts: &str) -> Option<ContainerdFlavour> {
     // The path of the data directory of MicroK8s ends in that of the host's own containerd, so the
     // longest match wins.
     kinds
-        .filter(|kind| root.contains(&format!("{}/", kind.layout().state)))
-        .max_by_key(|kind| kind.layout().state.len())
+        .filter(|kind| root.contains(&format!("{}/", kind.layout().data_dir)))
+        .max_by_key(|kind| kind.layout().data_dir.len())
 }
 
 #[cfg(test)]

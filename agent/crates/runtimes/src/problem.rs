@@ -57,7 +57,7 @@ pub enum Condition {
         registries: Vec<String>,
         /// What shows that a registry is connected.
         #[serde(default)]
-        proof: Proof,
+        proof: ConnectionEvidence,
     },
     /// The problem applies while the agent has no outbound HTTP proxy and a registry does not
     /// respond to the agent.
@@ -67,7 +67,7 @@ pub enum Condition {
 /// The evidence that a registry is connected. Passing the test always suffices.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Proof {
+pub enum ConnectionEvidence {
     /// Any request of the runtime for that registry.
     #[default]
     Request,
@@ -110,7 +110,7 @@ impl Condition {
     }
 }
 
-impl Proof {
+impl ConnectionEvidence {
     /// Asks for a request after a restart of the containerd that listens at `socket` now. If the
     /// socket cannot be seen, any request counts.
     pub(crate) fn after_restart(socket: PathBuf) -> Self {
@@ -180,7 +180,7 @@ impl SavedProblems {
     /// left without any. Returns whether any has matched.
     pub(crate) fn drop_registries(
         &mut self,
-        is_match: impl Fn(Runtime, &str, &Proof) -> bool,
+        is_match: impl Fn(Runtime, &str, &ConnectionEvidence) -> bool,
     ) -> bool {
         let mut has_matched = false;
         self.problems.retain_mut(|problem| {

@@ -191,8 +191,7 @@ impl RuntimeSetup<'_> {
             let is_selected = registry
                 .parse()
                 .is_ok_and(|host| self.is_selected_registry(&host));
-            RuntimeKind::from(runtime) == self.args.runtime
-                && (covers_whole_runtime || is_selected)
+            RuntimeKind::from(runtime) == self.args.runtime && (covers_whole_runtime || is_selected)
         });
         let problems = saved.problems.into_iter();
         problems

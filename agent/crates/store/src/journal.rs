@@ -133,7 +133,7 @@ pub(super) fn read_records(
 
 /// Returns the end of the last slot. The midstates of the pieces may follow in the file (see
 /// `midstates`).
-pub(super) fn length_max(geometry: &Geometry) -> u64 {
+pub(super) fn proofs_end(geometry: &Geometry) -> u64 {
     slot(PieceIndex(geometry.pieces()))
 }
 
@@ -240,7 +240,7 @@ mod tests {
             for piece in 0..pieces {
                 bytes.extend(record(&task, &geometry, PieceIndex(piece), &proof(piece as u8)));
             }
-            prop_assert_eq!(bytes.len() as u64, length_max(&geometry));
+            prop_assert_eq!(bytes.len() as u64, proofs_end(&geometry));
             let whole: Vec<_> = (0..pieces).map(|p| (PieceIndex(p), proof(p as u8))).collect();
             prop_assert_eq!(read_records(&task, &geometry, &bytes), whole.clone());
 

@@ -230,7 +230,7 @@ impl Store {
     }
 
     /// Like [`Self::discard`] for a blob that peers may know of. [`Self::removed`] reports it.
-    pub fn withdraw(&self, task: &TaskId) {
+    pub fn discard_and_report(&self, task: &TaskId) {
         self.discard(task);
         // Having no listener is not an error.
         let _ = self.removed.send(*task);
@@ -307,8 +307,9 @@ impl Store {
             .map(|blob| (*blob.geometry(), blob.stored_pieces()))
     }
 
-    /// Subscribes to the tasks whose blobs leave the store: they are evicted, withdrawn or dropped
-    /// from the write buffer, or their files are deleted externally.
+    /// Subscribes to the tasks whose blobs leave the store: they are evicted, passed to
+    /// [`Self::discard_and_report`] or dropped from the write buffer, or their files are deleted
+    /// externally.
     #[must_use]
     pub fn removed(&self) -> broadcast::Receiver<TaskId> {
         self.removed.subscribe()

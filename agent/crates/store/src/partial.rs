@@ -406,7 +406,7 @@ impl BlobFiles {
         // The buffer comes first: a piece leaves it only after its record is in the journal.
         let buffered = self.buffer.get().map(WriteBuffer::proofs);
         let mut proofs = buffered.unwrap_or_default();
-        let bytes = read_journal(&self.journal, journal::length_max(&self.geometry))?;
+        let bytes = read_journal(&self.journal, journal::proofs_end(&self.geometry))?;
         proofs.extend(journal::read_records(&self.task, &self.geometry, &bytes));
         Ok(proofs.into_iter().collect())
     }

@@ -51,7 +51,7 @@ use check::ExpectedChecksum;
 use darter_common::readable::{ByteSize, error_chain};
 use darter_common::terminal;
 #[cfg(feature = "fuzzing")]
-pub use index::leads;
+pub use index::index_links;
 use limit::{GetLimits, RateShare};
 use options::{AgentChoice, GetArgs, GetOptions, SourceUrl};
 use output::OutputPath;

@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use darter_common::headers::HUB_NAME;
+use darter_common::headers::HUB_URL;
 use darter_common::http::send;
 use darter_common::model;
 use darter_common::readable::sanitized;
@@ -237,11 +237,11 @@ async fn hub_of_agent(address: &str) -> Option<String> {
     let asking = async {
         let request = Request::options("*")
             .header(HOST, address)
-            .header(HUB_NAME, "?")
+            .header(HUB_URL, "?")
             .body(Empty::<bytes::Bytes>::new());
         let stream = TcpStream::connect(address).await.ok()?;
         let response = send(stream, request.ok()?).await.ok()?;
-        Some(response.headers().get(HUB_NAME)?.to_str().ok()?.to_owned())
+        Some(response.headers().get(HUB_URL)?.to_str().ok()?.to_owned())
     };
     timeout(HUB_QUERY_TIMEOUT, asking).await.ok()?
 }

@@ -24,7 +24,7 @@ const MEMBERSHIP_BYTES: usize = 8 + 16;
 
 /// The certificate and key with which an agent authenticates.
 #[derive(Debug)]
-pub(super) struct NodeCredentials {
+pub(super) struct TlsCredentials {
     /// The certificate. Like the key, it is valid until the agent stops.
     pub(super) certificate: CertificateDer<'static>,
     pub(super) key: PrivateKeyDer<'static>,
@@ -63,12 +63,12 @@ pub enum CertificateRefusal {
 }
 
 /// Creates this agent's certificate and TLS key.
-pub(super) fn certify(node: &NodeKey) -> Result<NodeCredentials, CertifyError> {
+pub(super) fn certify(node: &NodeKey) -> Result<TlsCredentials, CertifyError> {
     let pkcs8 = PrivatePkcs8KeyDer::from(node.pkcs8().map_err(|_| CertifyError)?);
     let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8, &rcgen::PKCS_ED25519)
         .map_err(|_| CertifyError)?;
     let certificate = build_certificate(&node.signer(), &pair)?;
-    Ok(NodeCredentials {
+    Ok(TlsCredentials {
         certificate,
         key: PrivateKeyDer::Pkcs8(pkcs8),
     })
@@ -163,7 +163,7 @@ pub(super) mod forge {
     use super::*;
 
     /// The key of `node` in a certificate that claims the epoch and tag of `claimed`.
-    pub(crate) fn with_tag_of(node: &NodeKey, claimed: &Signer) -> NodeCredentials {
+    pub(crate) fn with_tag_of(node: &NodeKey, claimed: &Signer) -> TlsCredentials {
         let honest = certify(node).unwrap();
         let PrivateKeyDer::Pkcs8(pkcs8) = &honest.key else {
             unreachable!("keys are PKCS#8")
@@ -171,15 +171,15 @@ pub(super) mod forge {
         let pair =
             rcgen::KeyPair::from_pkcs8_der_and_sign_algo(pkcs8, &rcgen::PKCS_ED25519).unwrap();
         let certificate = build_certificate(claimed, &pair).unwrap();
-        NodeCredentials {
+        TlsCredentials {
             certificate,
             key: honest.key,
         }
     }
 
     /// The certificate of `victim` with the private key of `node`.
-    pub(crate) fn with_certificate_of(node: &NodeKey, victim: &NodeKey) -> NodeCredentials {
-        NodeCredentials {
+    pub(crate) fn with_certificate_of(node: &NodeKey, victim: &NodeKey) -> TlsCredentials {
+        TlsCredentials {
             certificate: certify(victim).unwrap().certificate,
             key: certify(node).unwrap().key,
         }

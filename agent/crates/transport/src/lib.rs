@@ -160,7 +160,10 @@ impl Transport {
             let pool = tcp::TcpPool::new(
                 (listener, local, tunnels),
                 server,
-                (timing, selection::first_byte_timeout(mode, timing.idle)),
+                (
+                    timing,
+                    selection::first_byte_timeout(mode, timing.silence_timeout),
+                ),
                 metrics.clone(),
                 streams.clone(),
                 live_connections.clone(),

@@ -27,8 +27,9 @@ pub(super) struct Timing {
     /// because the pull uses the upstream meanwhile.
     pub(super) connect: Duration,
     /// The silence after which a connection is dead. Callers set their own deadlines for requests.
-    pub(super) idle: Duration,
-    /// The keep-alive interval. Two consecutive keep-alives may be lost before `idle` expires.
+    pub(super) silence_timeout: Duration,
+    /// The keep-alive interval. Two consecutive keep-alives may be lost before `silence_timeout`
+    /// expires.
     pub(super) keep_alive: Duration,
     /// How long a connection without streams is kept. It covers the gap between the downloads of
     /// two layers of one image.
@@ -39,7 +40,7 @@ impl Timing {
     /// The values that an agent uses outside tests.
     pub(super) const AGENT: Self = Self {
         connect: Duration::from_secs(3),
-        idle: Duration::from_secs(5),
+        silence_timeout: Duration::from_secs(5),
         keep_alive: Duration::from_millis(1500),
         unused_timeout: Duration::from_secs(60),
     };
@@ -163,7 +164,8 @@ fn transport_config(timing: &Timing) -> Arc<TransportConfig> {
     let mut acks = AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(VarInt::from_u32(ACK_THRESHOLD))
         .max_ack_delay(Some(ACK_DELAY));
-    let idle = VarInt::from_u32(u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX));
+    let idle =
+        VarInt::from_u32(u32::try_from(timing.silence_timeout.as_millis()).unwrap_or(u32::MAX));
 
     let mut transport = TransportConfig::default();
     transport

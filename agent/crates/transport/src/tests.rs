@@ -19,7 +19,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// The agent's timeouts, shortened where a test waits for them.
 const TIMING: Timing = Timing {
     connect: Duration::from_secs(5),
-    idle: Duration::from_secs(2),
+    silence_timeout: Duration::from_secs(2),
     keep_alive: Duration::from_millis(200),
     unused_timeout: Duration::from_secs(60),
 };

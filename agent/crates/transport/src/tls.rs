@@ -21,7 +21,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime, alg_id};
 
-use super::identity::{self, CertificateRefusal, CertifyError, NodeCredentials};
+use super::identity::{self, CertificateRefusal, CertifyError, TlsCredentials};
 
 /// The protocol and its version. Incompatible agents fail at the handshake.
 pub(super) const ALPN: &[u8] = b"darter/1";
@@ -46,7 +46,7 @@ impl TlsConfigs {
 
     pub(super) fn with_credentials(
         keys: Arc<ClusterKeys>,
-        credentials: NodeCredentials,
+        credentials: TlsCredentials,
     ) -> Result<Self, CertifyError> {
         // Prefer AES-128-GCM. It is the cheapest with CPU support, and QUIC needs it for its first
         // packets anyway.

@@ -48,7 +48,7 @@ impl<'a> WhyQuery<'a> {
     }
 
     /// Returns whether the query is the name of an image or a file.
-    pub(crate) fn is_named_item(&self) -> bool {
+    pub(crate) fn is_image_or_file_name(&self) -> bool {
         matches!(self, Self::Item(_)) && !self.is_digest()
     }
 

@@ -190,7 +190,7 @@ impl<'a> WhyReport<'a> {
 
     fn describe(&self, incident: Incident<'_>, seen: &Occurrences<'_>) -> String {
         let title = match seen.names.first() {
-            _ if !self.query.is_named_item() => self.title.clone(),
+            _ if !self.query.is_image_or_file_name() => self.title.clone(),
             // The pulls may be of another tag than the incident.
             Some(name) if seen.names.len() == 1 && !name.is_empty() => short_name(name),
             _ => short_name(self.what),
@@ -283,7 +283,8 @@ impl<'a> WhyReport<'a> {
         let mut nodes = self.view.nodes.iter();
         let host = nodes.find_map(|node| node.tunnelled_hosts.first());
         // A name without a host may be of any registry, so a tunnel to Docker Hub proves nothing.
-        let host = host.filter(|_| self.query.is_named_item() && !self.query.lacks_host())?;
+        let host =
+            host.filter(|_| self.query.is_image_or_file_name() && !self.query.lacks_host())?;
         let nodes = self.view.nodes.iter();
         let nodes = nodes.filter(|node| node.tunnelled_hosts.contains(host));
         Some((nodes.map(|node| node.name.as_str()).collect(), host))

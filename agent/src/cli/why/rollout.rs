@@ -30,7 +30,7 @@ pub(super) fn split<'a>(
     // `None`, as it is for a digest.
     let image = WhyQuery::parse(&newest.name)
         .ok()
-        .filter(|_| query.is_named_item());
+        .filter(|_| query.is_image_or_file_name());
     let mut started_at = started(newest);
     pulls.into_iter().partition(|(_, pull)| {
         let is_same = pull.name == newest.name

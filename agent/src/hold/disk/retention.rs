@@ -179,7 +179,7 @@ impl FolderDisk {
     }
 
     /// Marks an entry as removed, so that no new pod gets it and all its revisions are old.
-    pub(in crate::hold) fn retire(&self, name: &str) -> io::Result<()> {
+    pub(in crate::hold) fn mark_removed(&self, name: &str) -> io::Result<()> {
         self.unpublish(name)?;
         self.unstage(name)?;
         unless_missing(fs::write(self.entry(name).join("removed"), ""))

@@ -23,7 +23,7 @@ impl Rig {
 
     /// Publishes files whose keys are their contents, and returns the revision.
     fn publish(&self, name: &str, files: &[(&str, &str)]) -> Result<PathBuf, DiskError> {
-        self.disk.begin(name, 0)?;
+        self.disk.begin_revision(name, 0)?;
         let mut held = Vec::new();
         for (path, key) in files {
             let length = key.len() as u64;
@@ -77,7 +77,7 @@ impl Rig {
     }
 
     fn remove(&self, name: &str) -> FolderSpace {
-        self.disk.retire(name).unwrap();
+        self.disk.mark_removed(name).unwrap();
         self.disk.sweep().unwrap()
     }
 
@@ -142,7 +142,7 @@ fn only_what_the_agent_has_made_is_removed() {
     for name in ["theirs", "link"] {
         assert!(matches!(
             rig.publish(name, &[("a", "x")]),
-            Err(DiskError::Foreign(_))
+            Err(DiskError::NameTaken(_))
         ));
         rig.remove(name);
         assert!(rig.root.path().join(name).exists());
@@ -162,7 +162,7 @@ fn a_revision_that_cannot_be_made_leaves_the_folder() {
     let good = rig.publish("m", &[("a", "one")]).unwrap();
     assert!(rig.publish("m", &[("a", "two"), ("a/b", "three")]).is_err());
     assert!(matches!(
-        rig.disk.begin("m", u64::MAX),
+        rig.disk.begin_revision("m", u64::MAX),
         Err(DiskError::Space { .. })
     ));
     assert_eq!(rig.root.path().join("m").canonicalize().unwrap(), good);
@@ -181,7 +181,7 @@ fn a_revision_that_has_lost_a_file_gets_it_back() {
 #[test]
 fn a_revision_takes_its_space_first_and_a_failed_attempt_returns_it() {
     let mut rig = Rig::new();
-    rig.disk.begin("model", 8192).unwrap();
+    rig.disk.begin_revision("model", 8192).unwrap();
     // Others take the rest of the room.
     rig.disk.min_free = DiskSpace::Bytes(u64::MAX);
     for key in ["first", "again"] {
@@ -226,20 +226,20 @@ fn an_unused_revision_gives_way_to_a_new_one_within_its_grace_period() {
     rig.configure("m", "namespaces: [a]");
     rig.disk.sweep().unwrap();
     assert_eq!(rig.keys(), ["one", "two"]);
-    assert!(rig.disk.begin("other", u64::MAX).is_err());
+    assert!(rig.disk.begin_revision("other", u64::MAX).is_err());
     assert_eq!(rig.keys(), ["two"]);
 }
 
 #[test]
 fn a_resumed_download_reserves_what_its_unfinished_files_lack() {
     let rig = Rig::new();
-    rig.disk.begin("m", 3 * 4096).unwrap();
+    rig.disk.begin_revision("m", 3 * 4096).unwrap();
     let done = rig.disk.stage("m", "a", "done", 4096).unwrap().unwrap();
     let hash = blake3::hash(&[0; 4096]);
     rig.disk.finish("done", &done, 4096, &hash).unwrap();
     rig.disk.stage("m", "b", "begun", 4096).unwrap();
     rig.disk.release_reservation("m").unwrap();
-    rig.disk.begin("m", 2 * 4096).unwrap();
+    rig.disk.begin_revision("m", 2 * 4096).unwrap();
     assert_eq!(rig.disk.reserve("m").metadata().unwrap().len(), 4096);
 }
 
@@ -250,7 +250,7 @@ fn a_damaged_revision_is_unpublished_and_its_good_files_await_the_next() {
     rig.publish("m", &[("a", "good"), ("b", "bad")]).unwrap();
     rig.publish("other", &[("a", "own")]).unwrap();
     rig.configure("m", "namespaces: [a], keep_old: 0s");
-    rig.disk.forget("bad").unwrap();
+    rig.disk.discard_damaged("bad").unwrap();
     for _ in 0..2 {
         rig.disk.sweep().unwrap();
     }

@@ -235,7 +235,7 @@ impl Swarm {
     /// Returns a holder in another zone for a member whose own zone is so slow that it asks to try
     /// the upstream instead (`upstream_trial`). The response does not mark the holder as an
     /// exporter (`import_mark`), so the member takes any piece from it.
-    pub(super) fn bypass_slow_zone(
+    pub(super) fn escape_slow_zone(
         &mut self,
         call: &ZoneRequest<'_>,
         rng: &mut impl Rng,
@@ -248,8 +248,8 @@ impl Swarm {
         }
         // If the member asks again within `times::STALE`, the other zone was no faster, so the
         // member may have its trial.
-        let bypassed_at = self.members.get(&call.from)?.zone_bypassed_at;
-        if bypassed_at.is_some_and(|at| call.now < at + times::STALE) {
+        let escaped_at = self.members.get(&call.from)?.zone_escaped_at;
+        if escaped_at.is_some_and(|at| call.now < at + times::STALE) {
             return None;
         }
         let mut wanted = Bitmap::new(call.local.pieces());
@@ -257,7 +257,7 @@ impl Swarm {
         let mut exporters = Exporters::find(self, call, &wanted);
         exporters.stop_sparing();
         let node = exporters.choose(piece, None, |_| true, rng)?;
-        self.members.get_mut(&call.from)?.zone_bypassed_at = Some(call.now);
+        self.members.get_mut(&call.from)?.zone_escaped_at = Some(call.now);
         let pieces = batch::single(piece);
         Some(PieceSource { node, pieces })
     }

@@ -28,7 +28,7 @@ pub(in crate::task) struct PullPieceCalls {
     /// partial read (a pull of only the ranges that its readers request) if the wanted pieces have
     /// changed or a lease has ended. It is also so if a piece has arrived from another zone
     /// (`imports`), or the home has only replied that another zone pulls the task.
-    pub(in crate::task) is_outdated: bool,
+    pub(in crate::task) is_due_at_once: bool,
     /// The runs that the last call has listed, if the pull is *scattered*: its readers want many
     /// short runs, which one lease covers (`scatter`).
     pub(in crate::task) scattered: Vec<PieceRange>,
@@ -55,7 +55,7 @@ impl PullPieceCalls {
             last_sent_at: now,
             next_at: now,
             is_at_run_limit: false,
-            is_outdated: false,
+            is_due_at_once: false,
             scattered: Vec::new(),
         }
     }

@@ -36,10 +36,10 @@ impl Downloader {
             .collect();
         for id in due {
             let wanted_outside_runs = self.wanted().count();
-            // `may_replace` is false if the agent's own bandwidth limit may be what slows the run.
-            // `may_judge_silence` is false just after this node was frozen or starved of CPU, which
-            // makes a healthy run look slow too.
-            let may_hedge = self.upstream.may_replace
+            // `may_replace_slow` is false if the agent's own bandwidth limit may be what slows the
+            // run. `may_judge_silence` is false just after this node was frozen or starved of CPU,
+            // which makes a healthy run look slow too.
+            let may_hedge = self.upstream.may_replace_slow
                 && self.upstream.policy.may_request(now)
                 && self.may_judge_silence(now)
                 && self

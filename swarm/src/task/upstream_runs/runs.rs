@@ -63,7 +63,7 @@ impl Downloader {
         self.measure_run(run, now);
         self.upstream.sample.bytes += u64::from(self.geometry.piece_length(piece));
         if self.neighbours.is_empty() && self.upstream.can_start(now) {
-            self.link.pull_at(now);
+            self.link.schedule_pull_piece(now);
         }
     }
 

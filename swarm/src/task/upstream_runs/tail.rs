@@ -51,11 +51,11 @@ impl Downloader {
     /// Starts as many tail runs as the node's limit on runs allows. That limit stays low unless
     /// more connections gain something (`concurrency`).
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
-        // `may_replace` is false if the agent's own bandwidth limit may be what slows the run. A
-        // pull with a `window` fetches only that many pieces ahead of its readers. `keeps_up` is
+        // `may_replace_slow` is false if the agent's own bandwidth limit may be what slows the run.
+        // A pull with a `window` fetches only that many pieces ahead of its readers. `keeps_up` is
         // false while a fetched piece has waited too long for a neighbour to take it.
         let is_allowed = self.upstream.may_fetch_tails
-            && self.upstream.may_replace
+            && self.upstream.may_replace_slow
             && !self.upstream.refuses_tails
             && self.readers.window.is_none()
             && !self.is_partial_read()

@@ -271,7 +271,8 @@ impl GossipLoop {
                 self.metrics.gossip_events_dropped.inc_by(dropped);
             }
             GossipCommand::Withdraw(task) => {
-                self.announcer.withdraw(task, self.announced_quarters(&task), now);
+                self.announcer
+                    .withdraw(task, self.announced_quarters(&task), now);
             }
             GossipCommand::Zone(zone) => self.membership.set_zone(zone, now),
             GossipCommand::Leave => {

@@ -25,9 +25,9 @@ pub struct AloneStatus {
     pub since: Instant,
     /// The bootstrap addresses, which this node contacts to join the cluster. Gossip probes a few
     /// at a time.
-    pub asked: BTreeSet<SocketAddr>,
+    pub bootstrap_addresses: BTreeSet<SocketAddr>,
     /// The configured discovery sources that yield no address.
-    pub silent: Vec<String>,
+    pub empty_sources: Vec<String>,
     /// The gossip address that this node advertises.
     pub advertised: SocketAddr,
 }
@@ -36,8 +36,8 @@ impl AloneStatus {
     pub(super) fn new(since: Instant, seeds: &Seeds, advertised: SocketAddr) -> Self {
         Self {
             since,
-            asked: seeds.addresses(),
-            silent: seeds.silent(),
+            bootstrap_addresses: seeds.addresses(),
+            empty_sources: seeds.silent(),
             advertised,
         }
     }
@@ -46,30 +46,30 @@ impl AloneStatus {
     /// bootstrap addresses, and then simply waits.
     #[must_use]
     pub fn is_problem(&self) -> bool {
-        !self.asked.is_empty() || !self.silent.is_empty()
+        !self.bootstrap_addresses.is_empty() || !self.empty_sources.is_empty()
     }
 }
 
 impl fmt::Display for AloneStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.asked.is_empty() {
+        if self.bootstrap_addresses.is_empty() {
             f.write_str("no other member is known")?;
         } else {
             write!(
                 f,
                 "no member has answered: asked {}",
-                abbreviated_list(&self.asked)
+                abbreviated_list(&self.bootstrap_addresses)
             )?;
         }
-        if !self.silent.is_empty() {
+        if !self.empty_sources.is_empty() {
             write!(
                 f,
                 "; discovery gets no address from {}",
-                abbreviated_list(&self.silent)
+                abbreviated_list(&self.empty_sources)
             )?;
         }
         f.write_str("; this node pulls alone")?;
-        if !self.asked.is_empty() {
+        if !self.bootstrap_addresses.is_empty() {
             let ip = self.advertised.ip();
             let port = self.advertised.port();
             write!(
@@ -232,8 +232,8 @@ mod tests {
         };
         let mut alone = AloneStatus {
             since: Instant::now(),
-            asked: asked(2),
-            silent: Vec::new(),
+            bootstrap_addresses: asked(2),
+            empty_sources: Vec::new(),
             advertised: ([10, 0, 2, 15], 8002).into(),
         };
         let text = alone.to_string();
@@ -252,14 +252,14 @@ mod tests {
             .all(|what| text.contains(what)),
             "{text}"
         );
-        alone.asked = asked(200);
+        alone.bootstrap_addresses = asked(200);
         assert!(
             alone.to_string().contains("10.78.0.8:8002 and 192 more"),
             "{alone}"
         );
         alone = AloneStatus {
-            asked: asked(0),
-            silent: vec!["the file /etc/darter/peers".to_owned()],
+            bootstrap_addresses: asked(0),
+            empty_sources: vec!["the file /etc/darter/peers".to_owned()],
             ..alone
         };
         let text = "no other member is known; discovery gets no address from the file \
@@ -268,7 +268,7 @@ mod tests {
         assert!(alone.is_problem());
         assert!(
             !AloneStatus {
-                silent: Vec::new(),
+                empty_sources: Vec::new(),
                 ..alone
             }
             .is_problem()

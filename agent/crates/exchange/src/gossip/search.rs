@@ -86,7 +86,7 @@ impl HolderSearch {
         let members = roster.iter().flat_map(|roster| roster.members.keys());
         let (silent, responsive): (Vec<_>, Vec<_>) = {
             let mut silent = lock(&self.silent);
-            silent.retain(|member| self.view.route(*member).is_some());
+            silent.retain(|member| self.view.transport_to(*member).is_some());
             let asked = members.copied().filter(|member| *member != caller);
             asked.partition(|member| silent.contains(member))
         };
@@ -244,7 +244,7 @@ impl HolderSearch {
         members: Vec<NodeId>,
         findings: &FindingSender,
     ) -> Result<bool, NetError> {
-        let Some((transport, peer)) = self.view.route(member) else {
+        let Some((transport, peer)) = self.view.transport_to(member) else {
             return Ok(members.is_empty());
         };
         let mut first_frame = pin!(async {

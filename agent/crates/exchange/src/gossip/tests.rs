@@ -235,7 +235,7 @@ async fn lone_node_warns_rarely_and_logs_joining_once() {
     let begin = tokio::time::Instant::now();
     let alone = node.gossip.alone_status().unwrap();
     assert_eq!(
-        (alone.asked, alone.silent),
+        (alone.bootstrap_addresses, alone.empty_sources),
         (BTreeSet::from([asked]), Vec::new())
     );
     let warning = format!("no member has answered: asked {asked}");

@@ -77,7 +77,7 @@ impl GossipTracker {
             .collect();
         let dials = not_connected
             .into_iter()
-            .filter_map(|home| self.view.route(home))
+            .filter_map(|home| self.view.transport_to(home))
             .map(|(transport, peer)| transport.open(peer));
         for dialled in futures_util::future::join_all(dials).await {
             if let Err(error) = dialled {

@@ -28,7 +28,7 @@ impl AgentView {
 
     /// Returns the transport and the address for a peer, or `None` if gossip does not know the
     /// peer.
-    pub(crate) fn route(&self, id: NodeId) -> Option<(&Transport, Peer)> {
+    pub(crate) fn transport_to(&self, id: NodeId) -> Option<(&Transport, Peer)> {
         let (gossip, transport) = self.peers.as_ref()?;
         let addr = gossip.roster.borrow().members.get(&id)?.peer;
         Some((transport, Peer { id, addr }))
@@ -55,7 +55,7 @@ impl NodeView for AgentView {
     }
 
     fn is_member(&self, node: NodeId) -> bool {
-        node == self.me || self.route(node).is_some()
+        node == self.me || self.transport_to(node).is_some()
     }
 
     fn ranked(&self, task: &TaskId) -> Vec<NodeId> {

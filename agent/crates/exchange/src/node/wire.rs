@@ -37,7 +37,10 @@ impl WireTracker {
             queued.map_err(|_| TrackerError::Overloaded)?;
             return reply.await.map_err(unreachable);
         }
-        let target = self.view.route(home).ok_or("it is not a known member");
+        let target = self
+            .view
+            .transport_to(home)
+            .ok_or("it is not a known member");
         let (transport, peer) = target.map_err(unreachable)?;
         let reply = timeout(CALL_TIMEOUT, peer::call(transport, peer, call)).await;
         let reply = reply.map_err(|_| unreachable("no answer in time"))?;

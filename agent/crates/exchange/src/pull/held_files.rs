@@ -107,7 +107,7 @@ impl Pulls {
         for (task, _) in tasks {
             if store.is_in_held_file(&task) {
                 // This discards the task, and reports the removal so that peers learn of it.
-                store.withdraw(&task);
+                store.discard_and_report(&task);
             }
         }
     }

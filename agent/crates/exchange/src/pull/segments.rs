@@ -147,7 +147,7 @@ impl SegmentedFile {
         let store = &self.pulls.context.store;
         let mut offset = 0;
         while store.peek(&self.segment(offset)).is_some() {
-            store.withdraw(&self.segment(offset));
+            store.discard_and_report(&self.segment(offset));
             // The padding byte does not count towards the offsets.
             offset += segment_length(offset, self.pulls.sizes()) - 1;
         }

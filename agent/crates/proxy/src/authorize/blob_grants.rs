@@ -37,7 +37,7 @@ struct BlobAccess {
 
 impl BlobGrants {
     /// Returns whether the client's grants for manifests now cover the blobs that those list.
-    pub(crate) fn includes(&self, repository: &Repository, client: &Principal) -> bool {
+    pub(crate) fn covers_blobs(&self, repository: &Repository, client: &Principal) -> bool {
         !self.defers(repository, client, None, Instant::now())
     }
 

@@ -405,7 +405,7 @@ async fn after_a_refusal_a_password_needs_another_byte() {
         fixture
             .authorizer
             .blob_grants
-            .includes(&fixture.repository("a"), &alice)
+            .covers_blobs(&fixture.repository("a"), &alice)
     };
     granted(&fixture.ask(ALICE, "a", 'd').await);
     assert!(reads());

@@ -58,7 +58,7 @@ impl Activity {
     /// Returns the time of the last read, write or end of a request. The result is never `None`,
     /// but the function needs the type of
     /// [`ConnectionLimits::idle_since`](super::slots::ConnectionLimits::idle_since).
-    pub fn silent_since(&self) -> Option<Instant> {
+    pub fn last_io_at(&self) -> Option<Instant> {
         Some(lock(&self.state).last_io)
     }
 
@@ -304,7 +304,7 @@ mod tests {
         assert_eq!(
             (
                 watched.activity().stalled_since(),
-                watched.activity().silent_since()
+                watched.activity().last_io_at()
             ),
             (None, Some(start))
         );

@@ -339,7 +339,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn zero_idle_timeout_admits_new_clients_at_once() {
         let mut port = TestPort::new(ConnectionLimits {
-            idle_since: Activity::silent_since,
+            idle_since: Activity::last_io_at,
             evictable_after: Duration::ZERO,
             ..LIMITS
         });

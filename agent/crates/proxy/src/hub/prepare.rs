@@ -62,7 +62,9 @@ impl Preparation {
                 NextPage::End | NextPage::Unknown => break,
             }
         }
-        self.get(HubItem::Revision, &DESCRIPTION_QUERIES).await.map(drop)
+        self.get(HubItem::Revision, &DESCRIPTION_QUERIES)
+            .await
+            .map(drop)
     }
 
     /// Gets a document from the cluster under any of these queries, or else from the hub with the
@@ -89,7 +91,10 @@ impl Preparation {
         let commit = &self.commit;
         let forwarder = &self.services.forwarder;
         let wants_listing = item == HubItem::ROOT;
-        let call = format!("{}/{commit}", if wants_listing { "tree" } else { "revision" });
+        let call = format!(
+            "{}/{commit}",
+            if wants_listing { "tree" } else { "revision" }
+        );
         let url = paths::api_url(
             hub,
             &hub_facts.resource.repository,

@@ -288,7 +288,9 @@ impl StaleSearch<'_> {
         // A description has its files' sizes and hashes only if its query has `blobs`.
         let has_requested_fields =
             |query: &&str| query.contains("blobs") || !requested.contains("blobs");
-        let others = DESCRIPTION_QUERIES.into_iter().filter(|query| *query != requested);
+        let others = DESCRIPTION_QUERIES
+            .into_iter()
+            .filter(|query| *query != requested);
         for query in others.filter(has_requested_fields) {
             let subject = HubItem::Revision.subject(query, commit);
             if let Some(saved) = self.hub_facts.document(subject).await

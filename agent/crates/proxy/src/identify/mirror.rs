@@ -123,7 +123,7 @@ impl Mirror {
     }
 
     /// Returns whether a request or the operator names the server to mirror.
-    pub(super) fn is_named(&self, uri: &Uri) -> bool {
+    pub(super) fn is_server_specified(&self, uri: &Uri) -> bool {
         self.is_explicit && self.remote.is_some() || has_namespace(uri)
     }
 

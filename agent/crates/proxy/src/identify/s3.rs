@@ -56,7 +56,7 @@ impl Identifier {
         // If the operator or the request has chosen a server to mirror, an unsigned request is for
         // that server, unless its client is known to speak S3.
         let is_mirrored = has_registries
-            && self.mirror.is_named(uri)
+            && self.mirror.is_server_specified(uri)
             && !is_signed
             && !request.quirks.has(Quirk::SpeaksS3);
         let is_for_store =

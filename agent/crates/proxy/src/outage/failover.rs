@@ -384,7 +384,7 @@ impl Failover {
         }
         let is_due = |(_, next): &mut (RouteId, RouteConfig)| {
             let mut started = self.routes.iter();
-            started.all(|route| route.should_start(next, upstreams, now))
+            started.all(|route| route.should_start_next(next, upstreams, now))
         };
         if let Some((id, config)) = self.next_route.take_if(is_due) {
             self.routes.push(Route::new(id, config, upstreams, now));

@@ -324,7 +324,7 @@ impl Route {
     }
 
     /// Returns whether this route is failing badly enough for the `next` one to be started too.
-    pub(super) fn should_start(
+    pub(super) fn should_start_next(
         &self,
         next: &RouteConfig,
         upstreams: &impl UpstreamView,

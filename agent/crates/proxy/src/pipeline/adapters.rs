@@ -9,7 +9,7 @@ use crate::client_request::{ClientRequest, Item};
 use crate::file::FileAdapter;
 use crate::hub::{HubGrants, HubRequest};
 use crate::index::{IndexRequest, LinkedHosts};
-use crate::other::Passthrough;
+use crate::other::OtherAdapter;
 use crate::registry::request::{RegistryRequest, RegistryState};
 use crate::registry::token::TokenRequest;
 use crate::s3::{S3Request, S3State};
@@ -82,7 +82,7 @@ impl Adapters {
                 client_request,
             }),
             // `Item::Token` is a request to the registry's own realm, which is only forwarded.
-            Item::Token | Item::Other => Box::new(Passthrough { services }),
+            Item::Token | Item::Other => Box::new(OtherAdapter { services }),
         }
     }
 }

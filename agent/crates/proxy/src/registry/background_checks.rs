@@ -23,7 +23,7 @@ pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
         || request.client_request.bypass.is_some()
         || authorizer
             .blob_grants
-            .includes(&repository, &request.principal())
+            .covers_blobs(&repository, &request.principal())
     {
         return;
     }

@@ -62,9 +62,9 @@ pub(super) fn plan(
     let data_folder = match kind {
         ContainerdFlavour::System => {
             let settings = ContainerdSettings::read(root, &[CONFIG.into()])?;
-            settings.root().unwrap_or(kind.layout().state).to_owned()
+            settings.root().unwrap_or(kind.layout().data_dir).to_owned()
         }
-        _ => kind.layout().state.to_owned(),
+        _ => kind.layout().data_dir.to_owned(),
     };
     // The path goes into a unit file, where systemd may give other characters a special meaning.
     let is_plain =

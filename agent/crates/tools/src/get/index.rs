@@ -369,7 +369,7 @@ fn link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
 /// Returns the URLs and output paths of an index's links, for the targets in `fuzz/`. The paths
 /// begin with the arbitrary directory `in`.
 #[cfg(feature = "fuzzing")]
-pub fn leads(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
+pub fn index_links(url: &Url, html: &str) -> Vec<(Url, PathBuf)> {
     links(url, Path::new("in"), html)
         .into_iter()
         .map(|link| (link.url, link.path))

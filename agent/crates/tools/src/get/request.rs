@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use darter_common::headers::FILE_MARK;
+use darter_common::headers::FILE_REQUEST;
 use darter_common::proxy_status;
 use darter_common::readable::error_chain;
 use darter_upstream::dial::DialError;
@@ -137,7 +137,7 @@ impl FetchRoute<'_> {
             }
         };
         if let Some(mark) = file_mark(options) {
-            headers.insert(FILE_MARK, mark);
+            headers.insert(FILE_REQUEST, mark);
         }
         let mut request = Request::new(Empty::new());
         *request.uri_mut() = url.clone();
@@ -191,7 +191,7 @@ fn is_older_agents_refusal(text: &[u8]) -> bool {
         || text.ends_with(b" did not answer\n")
 }
 
-/// Returns the value of [`FILE_MARK`], the header that asks the agent to serve the file from the
+/// Returns the value of [`FILE_REQUEST`], the header that asks the agent to serve the file from the
 /// swarm. It has the values of `--filter`, `--identifier` and `--digest`.
 fn file_mark(options: &GetOptions) -> Option<HeaderValue> {
     let mut form = form_urlencoded::Serializer::new(String::new());

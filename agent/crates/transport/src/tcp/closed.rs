@@ -37,7 +37,7 @@ pub(super) async fn watch(
     // First wait for a sign of life. A peer that sends nothing is dead, and its port is not the
     // problem. A live one sends keep-alives, so the wait uses the timers of a connection.
     while live_connections.received(peer.id) <= before {
-        if since.elapsed() > timing.idle {
+        if since.elapsed() > timing.silence_timeout {
             return false;
         }
         sleep(timing.keep_alive).await;
@@ -57,7 +57,7 @@ pub(super) async fn watch(
         was_closed = true;
         metrics.tcp_unreachable.record_attempt(peer.addr, false);
         // Here this timeout only serves as the interval between two probes.
-        sleep(timing.idle).await;
+        sleep(timing.silence_timeout).await;
     }
     // Recording a success takes the port off the list of closed ones, even if the watch has merely
     // timed out.

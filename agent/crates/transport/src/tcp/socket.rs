@@ -80,12 +80,12 @@ pub(super) async fn connect(
 /// keep-alives of its own.
 pub(super) fn configure_socket(stream: &TcpStream, timing: &Timing) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let timeout_ms = u32::try_from(timing.idle.as_millis()).unwrap_or(u32::MAX);
+    let timeout_ms = u32::try_from(timing.silence_timeout.as_millis()).unwrap_or(u32::MAX);
     // This also ends a connection with unanswered probes, regardless of the probe count.
     rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms)?;
     rustix::net::sockopt::set_tcp_keepcnt(stream, KEEP_ALIVE_PROBES)?;
     // The kernel counts in seconds.
-    let interval = (timing.idle / (KEEP_ALIVE_PROBES + 1)).max(Duration::from_secs(1));
+    let interval = (timing.silence_timeout / (KEEP_ALIVE_PROBES + 1)).max(Duration::from_secs(1));
     rustix::net::sockopt::set_tcp_keepidle(stream, interval)?;
     rustix::net::sockopt::set_tcp_keepintvl(stream, interval)?;
     SockRef::from(stream).set_keepalive(true)

@@ -161,7 +161,7 @@ pub(super) async fn serve(
         };
         // The peer has begun this stream, so the ordinary limit on silence also serves as the
         // first-byte timeout.
-        conn = match supervise(checked_out, timing, timing.idle, closing.clone()).await {
+        conn = match supervise(checked_out, timing, timing.silence_timeout, closing.clone()).await {
             Ok(conn) => conn,
             Err(error) => return error,
         };
@@ -193,7 +193,7 @@ pub(super) async fn supervise(
                 return Err(NetError::Closed);
             }
             _ = ticker.tick() => checked_out.with(|conn| {
-                conn.keep_alive_tick(timing.keep_alive, timing.idle, first_byte_timeout);
+                conn.keep_alive_tick(timing.keep_alive, timing.silence_timeout, first_byte_timeout);
             }),
         }
     };

@@ -202,7 +202,7 @@ async fn read(
             reader.read_exact(&mut datagram).await?;
             Ok(datagram)
         };
-        let datagram = timeout(TIMING.idle, next).await??;
+        let datagram = timeout(TIMING.silence_timeout, next).await??;
         if received.send((remote, datagram)).await.is_err() {
             return Ok(());
         }
@@ -250,7 +250,9 @@ mod tests {
         assert_eq!(near.read_u32().await.unwrap().to_be_bytes(), *b"\0\x02ab");
 
         near.write_u16(DATAGRAM_BYTES_MAX as u16 + 1).await.unwrap();
-        let closed = timeout(TIMING.idle / 2, near.read_u8()).await.unwrap();
+        let closed = timeout(TIMING.silence_timeout / 2, near.read_u8())
+            .await
+            .unwrap();
         assert!(closed.is_err() && !tunnels.send(remote, b"ab"));
     }
 

@@ -72,14 +72,14 @@ async fn connection_is_reused_after_a_complete_exchange() {
 async fn idle_connection_is_reused() {
     tokio::spawn(darter_testing::bound_jumps());
     let timing = Timing {
-        idle: Duration::from_millis(400),
+        silence_timeout: Duration::from_millis(400),
         keep_alive: Duration::from_millis(50),
         ..TIMING
     };
     let a = TransportNode::with(TransportKind::Tcp, 1, timing);
     let b = TransportNode::with(TransportKind::Tcp, 2, timing);
     let first = exchange(&a, &b).await;
-    tokio::time::sleep(timing.idle * 2).await;
+    tokio::time::sleep(timing.silence_timeout * 2).await;
     // Pause long enough for both sides to run their liveness checks.
     let mut near = a.open(&b).await.unwrap();
     tokio::time::sleep(timing.keep_alive * 2).await;
@@ -317,7 +317,7 @@ async fn stalled_stream_moves_later_streams_to_quic() {
         TransportMode::Auto,
         1,
         Timing {
-            idle: Duration::from_millis(600),
+            silence_timeout: Duration::from_millis(600),
             ..TIMING
         },
     );

@@ -122,7 +122,7 @@ async fn a_forged_certificate_is_refused(way: TransportKind) {
     // First the victim's tag on the thief's key, then the victim's certificate without its key.
     let copied_tag = || forge::with_tag_of(&thief, &victim.signer());
     let copied_certificate = || forge::with_certificate_of(&thief, &victim);
-    let makers: [&dyn Fn() -> identity::NodeCredentials; 2] = [&copied_tag, &copied_certificate];
+    let makers: [&dyn Fn() -> identity::TlsCredentials; 2] = [&copied_tag, &copied_certificate];
     for make in makers {
         let a = forged(make());
         let listener = TransportNode::start(way, 2);

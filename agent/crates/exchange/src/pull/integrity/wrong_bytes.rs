@@ -287,7 +287,7 @@ async fn discard(pulls: &Pulls, copies: &[WrongCopy]) -> bool {
     let discarded = spawn_blocking(move || {
         let _entered = span.enter();
         for task in &tasks {
-            store.withdraw(task);
+            store.discard_and_report(task);
         }
         for task in &tasks {
             tracing::warn!(%task, "cached bytes differ from their source: discarded");

@@ -46,7 +46,7 @@ impl PullIo {
         match message {
             NodeMessage::Offer(number, offer) => {
                 self.spawn(|_, _| async move {
-                    match view.route(to) {
+                    match view.transport_to(to) {
                         Some((transport, peer)) => {
                             peer_jobs::connect(transport, peer, number, *offer).await
                         }
@@ -57,7 +57,7 @@ impl PullIo {
             NodeMessage::Ask(have_count) => {
                 let stream = self.turns.take_stream(to);
                 let job = self.spawn(|_, _| async move {
-                    let Some((transport, peer)) = view.route(to) else {
+                    let Some((transport, peer)) = view.transport_to(to) else {
                         return PullEvent::NoTurn(to, UNKNOWN_PEER);
                     };
                     match peer::wait_for_turn(transport, peer, stream, task, have_count).await {
@@ -69,7 +69,7 @@ impl PullIo {
             }
             NodeMessage::Take(ticket, pieces) => {
                 let job = self.spawn(|pulls, handle| async move {
-                    let Some((transport, peer)) = view.route(to) else {
+                    let Some((transport, peer)) = view.transport_to(to) else {
                         return PullEvent::PieceFailed(to, pieces.first, UNKNOWN_PEER);
                     };
                     peer_jobs::fetch_pieces(&pulls, &handle, transport, peer, ticket, pieces).await
