@@ -99,8 +99,8 @@ pub struct PreheatArgs {
 ///
 /// # Errors
 /// Fails if the agent is unreachable, refuses or fails. Downloaded data stays in the cache. Also
-/// fails, before sending anything, if a registry's password, a hub's token or the admin token would
-/// go to another host unencrypted and `--unencrypted` is not given.
+/// fails, before sending anything, if a password, a hub's token or the admin token would go to
+/// another host unencrypted and `--unencrypted` is not given.
 pub async fn preheat(args: &PreheatArgs) -> anyhow::Result<()> {
     let request = build_request(args).await?;
     let status = run_to_completion(&args.agent, &request).await?;
@@ -175,6 +175,9 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     let mut hub = None;
     let mut authorization = None;
     let (kind, url) = if args.what.starts_with("http://") || args.what.starts_with("https://") {
+        if has_user_info(&args.what) {
+            secrets.push("the credentials in the URL");
+        }
         (PreheatKind::File, args.what.clone())
     } else if args.what.starts_with(model::SCHEME) {
         args.what.parse::<Model>().map_err(anyhow::Error::msg)?;
@@ -450,6 +453,15 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secrets: &[&str]) -> anyhow::Res
     )
 }
 
+/// Returns whether a URL has a user name or a password before its host.
+fn has_user_info(url: &str) -> bool {
+    let mut parts = url.split(['/', '?', '#']);
+    // The scheme and the empty text between its two slashes come first.
+    parts
+        .nth(2)
+        .is_some_and(|authority| authority.contains('@'))
+}
+
 /// Hides the secrets in a command's argument. An image's name has no secrets, but without a tag or
 /// a digest it cannot be distinguished from a URL without a scheme.
 fn shown_name(text: &str) -> String {
@@ -488,6 +500,18 @@ mod tests {
         ] {
             let error = read_credentials(user, password.as_bytes()).unwrap_err();
             assert!(error.to_string().contains(told), "{error}");
+        }
+    }
+
+    #[test]
+    fn credentials_in_a_url_count_as_a_secret() {
+        for (url, expected) in [
+            ("https://user:password@files.example/f", true),
+            ("http://token@files.example", true),
+            ("https://files.example/f@1", false),
+            ("https://files.example?by=a@b", false),
+        ] {
+            assert_eq!(has_user_info(url), expected, "{url}");
         }
     }
 
