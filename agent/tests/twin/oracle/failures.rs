@@ -96,7 +96,12 @@ fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
             .filter(|it| is_own(it) || it.host == Site::Tokens);
         // After a failure, the agent may probe without the login, or ask for a byte of a witness.
         let is_clients = |it: &&Visit| it.user == trial.talk.user && !it.is_first_byte;
-        let lasts = [visits.clone().next_back(), visits.rfind(is_clients)];
+        // A probe of the token service may also follow a request that had no login yet.
+        let lasts = [
+            visits.clone().next_back(),
+            visits.clone().rfind(is_own),
+            visits.rfind(is_clients),
+        ];
         let is_hung = |it: &Visit| it.is_admitted.is_none() && *letdown == Letdown::Silence;
         // The agent's own status for a source that sends none.
         let is_unreachable =
