@@ -65,8 +65,8 @@ pub struct RegisterRequest {
     /// The pieces that the caller already holds, if any.
     pub have: Option<Bitmap>,
     /// Whether the caller has or had another home for this task. That home's leases may still be
-    /// active. A home that first learns of the task this way waits for the members that have those
-    /// leases to register, and meanwhile leases only pieces that a reader is waiting for.
+    /// active. A home that first learns of the task this way must not assume that the caller is its
+    /// only downloader.
     pub moved: bool,
     /// The outstanding pieces that the caller is fetching from the registry, under another home's
     /// leases or without one. At most [`Self::RUNS_MAX`] runs. May carry a [`Mark`].
