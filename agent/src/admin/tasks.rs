@@ -28,7 +28,7 @@ pub(crate) struct TaskView {
     pub(crate) name: Option<String>,
     /// The length, or 0 if unknown.
     pub(crate) bytes: u64,
-    /// The bytes in this node's cache, in whole pieces. It is 0 for a task that is stored as parts.
+    /// The bytes in this node's cache, in whole pieces.
     pub(crate) held: u64,
     /// The bytes that the last pull received from other members.
     pub(crate) from_peers: u64,
@@ -188,20 +188,29 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
         let (geometry, held) = pulls.peek_excerpt(&task)?;
         return Some(view(&(task, geometry, held), pulls));
     };
+    let parts = pulls.peek_parts(task);
     Some(TaskView {
         task: task.to_string(),
         name: pulls.name(&task),
         bytes,
+        held: parts
+            .iter()
+            .map(|(geometry, held)| stored_bytes(geometry, held))
+            .sum(),
         ..received.into()
     })
 }
 
+/// Returns the total length of the pieces in `held`.
+fn stored_bytes(geometry: &Geometry, held: &Bitmap) -> u64 {
+    held.iter()
+        .map(|piece| u64::from(geometry.piece_length(piece)))
+        .sum()
+}
+
 /// Describes a task of which the cache has the pieces in `held`.
 fn view((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
-    let held = held
-        .iter()
-        .map(|piece| u64::from(geometry.piece_length(piece)))
-        .sum();
+    let held = stored_bytes(geometry, held);
     let name = pulls.name(task);
     let bytes = geometry.length();
     TaskView {

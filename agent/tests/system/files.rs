@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, said, serve};
+use darter_common::sizes::Sizes;
+use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, right, said, serve};
 use darter_tools::demo::image::DemoBlob;
 use futures_util::future::join_all;
 use http::StatusCode;
@@ -645,4 +646,28 @@ async fn a_client_that_holds_all_the_space_does_not_stop_another() {
     let reply = wire::get(&way, "/files/model", &[("range", &wanted)]).await;
     let right = DemoBlob::layer(7, SHORT_LARGE_BYTES).read(range);
     assert!(reply.whole().await == right, "{}", stage.logs());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_progress_of_a_file_in_parts_counts_their_stored_bytes() {
+    let stage = Stage::start(StagePlan {
+        overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
+        sizes: Sizes {
+            whole_bytes_max: 2 * MIB,
+            part_bytes: MIB,
+            ..Sizes::DEFAULT
+        },
+        ..StagePlan::default()
+    })
+    .await;
+    let file = vec![7; 4 * MIB as usize];
+    let source = stage
+        .origin(move |seen| ScriptedReply::Say(right(seen, &file, &[("etag", "\"1\"")])))
+        .await;
+    let way = stage.way(0, source.address);
+    let reply = wire::get(&way, "/f", &[("darter-file", "filter=signature")]).await;
+    let progress: http::Uri = reply.header("darter-progress").parse().unwrap();
+    assert_eq!(reply.whole().await.len() as u64, 4 * MIB);
+    let task: Value = ask(stage.agent(0), progress.path()).await;
+    assert_eq!(task["held"], 4 * MIB, "{task}");
 }

@@ -116,6 +116,15 @@ impl Pulls {
         removals
     }
 
+    /// Returns the layout and the stored pieces of each part of a task that the cache has.
+    #[must_use]
+    pub fn peek_parts(&self, task: TaskId) -> Vec<(Geometry, Bitmap)> {
+        let parts = self.stored_parts(task).into_iter();
+        parts
+            .filter_map(|part| self.context.store.peek(&part))
+            .collect()
+    }
+
     fn stored_parts(&self, task: TaskId) -> Vec<TaskId> {
         let sizes = self.sizes();
         let length = self.reads.split_tasks().length(&task).unwrap_or(u64::MAX);
