@@ -105,6 +105,12 @@ pub(super) fn plain_http_registries(
             None => {}
         }
     }
+    // dockerd accepts an entry with a scheme, and ignores the scheme.
+    for entry in &mut plain {
+        if let Some((_, host)) = entry.split_once("://") {
+            *entry = host.to_owned();
+        }
+    }
     plain.retain(|entry| {
         let is_local = entry.starts_with("127.")
             || entry.starts_with("localhost")

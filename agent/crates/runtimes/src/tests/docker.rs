@@ -262,8 +262,8 @@ fn registries_without_tls_go_through_the_agent_as_well() {
     let plain = "\nEnvironment=\"HTTP_PROXY=http://127.0.0.1:65001\"\n";
     let stage = NodeFixture::new();
     let yaml = stage.hijack("registry.example.org");
-    let none =
-        r#"{"insecure-registries": ["127.0.0.0/8", "localhost:5000", "registry.example.org"]}"#;
+    let none = r#"{"insecure-registries": ["127.0.0.0/8", "localhost:5000", "registry.example.org",
+            "http://localhost:5001", "https://registry.example.org"]}"#;
     stage.write("/etc/docker/daemon.json", none);
     stage.run(RuntimeKind::Docker, &yaml, &[]).unwrap();
     assert!(!stage.read(drop_in).contains("HTTP_PROXY="));
