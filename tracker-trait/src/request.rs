@@ -1,7 +1,8 @@
 //! Requests from a downloader to a task's home, and the home's responses.
 //!
 //! A *run* is a range of consecutive pieces. The *registry* is the task's upstream, of whatever
-//! kind. A *reader* is a response that is being streamed to a client.
+//! kind. A *reader* is a response that is being streamed to a client. An [`Added`] field is
+//! optional, because the first version of its message lacks it.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::task::{Geometry, TaskId};
 /// A flag on a list of runs, encoded as an empty run at the list's start. That run's `first` is the
 /// number of the variant.
 ///
-/// A member that does not know the flag sees only an empty run, so all versions interoperate.
+/// A member that does not know the flag sees only an empty run, so all versions interoperate. The
+/// number 3 is taken: the swarm uses it to flag a request for many scattered runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mark {
     /// On [`PullPieceRequest::lacking`]: the caller wants only these pieces, and a reader is
@@ -115,7 +117,8 @@ pub struct PullPieceRequest {
     pub have: Option<Bitmap>,
     /// Wanted pieces that none of the caller's neighbours offers, in at most [`Self::LACKING_MAX`]
     /// runs. The `urgent` piece is also listed if a single neighbour offers it but does not serve
-    /// it. May carry [`Mark`]s.
+    /// it. May carry [`Mark`]s, and other empty runs, which a tracker may ignore. A request for
+    /// scattered runs may have more runs than the limit.
     pub lacking: Vec<PieceRange>,
     /// The piece that one of the caller's clients has been waiting for too long. The home leases it
     /// regardless of its limits on runs, unless a member can supply it.

@@ -51,8 +51,8 @@ struct PauseReport {
     until: Instant,
 }
 
-/// How long a pause is trusted if one, two or three members report it. The last value is in effect
-/// unlimited.
+/// How long a pause is trusted if one, two or three members report it. Each period begins with a
+/// member's first report.
 const TRUST_PERIODS: [Duration; 3] = [times::STALE, times::FORGET_AFTER, times::LONGEST_WAIT];
 
 impl PauseReport {

@@ -125,7 +125,7 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
         for host in &registries {
             plan.add_or_refuse(setup, host, |plan| add(setup, &lookup, host, plan));
         }
-        if setup.covers_all {
+        if setup.includes_unnamed_registries {
             let label = if setup.registries.is_empty() {
                 ALL_REGISTRIES
             } else {

@@ -75,7 +75,7 @@ impl<'a> RuntimeSetup<'a> {
         let root = FsRoot::new(&args.root);
         let mut setup = Self {
             args,
-            covers_all: false,
+            includes_unnamed_registries: false,
             is_in_pod: false,
             version: None,
             record: ChangeRecord::load(&root, args.runtime)?,
@@ -84,7 +84,8 @@ impl<'a> RuntimeSetup<'a> {
             registries: Vec::new(),
         };
         setup.registries = registries(&setup)?;
-        setup.covers_all = setup.registries.is_empty() || args.selects_all_registries();
+        setup.includes_unnamed_registries =
+            setup.registries.is_empty() || args.selects_all_registries();
         Ok(setup)
     }
 

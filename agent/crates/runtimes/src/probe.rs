@@ -100,7 +100,7 @@ pub(super) async fn run(
             }
         }
     }
-    if !setup.covers_all && non_registries.len() == registries.len() {
+    if !setup.includes_unnamed_registries && non_registries.len() == registries.len() {
         let all: Vec<_> = non_registries.into_iter().map(|(_, why)| why).collect();
         bail!(
             "the agent's configuration names no registry\n{}",
@@ -112,7 +112,7 @@ pub(super) async fn run(
     };
     // If the agent mirrors all registries, the image may be on one that its configuration does not
     // list.
-    let image_registry = if setup.covers_all {
+    let image_registry = if setup.includes_unnamed_registries {
         image.split('/').next()
     } else {
         None

@@ -143,7 +143,7 @@ pub(super) struct RuntimeSetup<'a> {
     /// The registries to configure by name.
     pub(super) registries: Vec<HostPort>,
     /// Whether the agent is also to serve the registries that are not in `registries`.
-    pub(super) covers_all: bool,
+    pub(super) includes_unnamed_registries: bool,
     /// Whether this is the Helm chart's init container, which runs before its agent starts.
     pub(super) is_in_pod: bool,
     /// The version of the running containerd, if it is known.

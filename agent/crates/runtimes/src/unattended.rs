@@ -108,7 +108,8 @@ async fn write(
         let mut names = plan.refused.iter().flat_map(|(names, _)| names.split(", "));
         names.any(|refused| refused == name)
     };
-    setup.covers_all &= !is_refused(ALL_REGISTRIES) && !is_refused(UNNAMED_REGISTRIES);
+    setup.includes_unnamed_registries &=
+        !is_refused(ALL_REGISTRIES) && !is_refused(UNNAMED_REGISTRIES);
     setup.registries.retain(|host| {
         !plan.skipped.contains(host)
             && !is_refused(&host.to_string())
@@ -172,7 +173,7 @@ async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
         return Ok(());
     }
     let uses_agent = |name: &ImageName| {
-        setup.covers_all
+        setup.includes_unnamed_registries
             || name
                 .registry()
                 .parse()

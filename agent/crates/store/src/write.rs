@@ -1,9 +1,9 @@
 //! Adds pieces to a blob. This module also checks stored pieces before they are uploaded, and drops
 //! those that are corrupt.
 //!
-//! A piece's *midstates* are the internal states of SHA-256 at each eighth of it. A piece is
-//! *unconfirmed* while it has been checked only against midstates that a member has vouched for,
-//! and not against the digest in its proof (see `guarantees`).
+//! A piece's *midstates* are the states of the blob's SHA-256 at each eighth of the piece. A piece
+//! is *unconfirmed* while it has been checked only against midstates that a member has vouched for,
+//! and not against the BLAKE3 digest in its proof (see `guarantees`).
 
 use std::io;
 use std::sync::Arc;
@@ -153,9 +153,9 @@ impl Blob {
         let is_behind = disk_latency.is_behind(clock::now());
         let share = self.with_state(|state| {
             if state.is_transient {
-                BufferShare::Overdraft
+                BufferShare::FullOverdraft
             } else if state.fills_gaps || state.ends_readers() {
-                BufferShare::MostOverdraft
+                BufferShare::PartialOverdraft
             } else if state.must_keep {
                 BufferShare::Half
             } else if is_behind {

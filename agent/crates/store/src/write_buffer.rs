@@ -86,10 +86,10 @@ pub(super) enum BufferShare {
     All,
     /// The budget and three quarters of the overdraft, for a blob that is truncated or about to be.
     /// The last quarter is left for transient blobs.
-    MostOverdraft,
+    PartialOverdraft,
     /// The budget and the whole overdraft, for a transient blob. Its pieces must pass through even
     /// if other blobs have filled the buffer.
-    Overdraft,
+    FullOverdraft,
 }
 
 /// The buffered pieces of one blob.
@@ -149,8 +149,8 @@ impl WriteBuffer {
             BufferShare::Half => self.usual_bytes_max.min(self.bytes_max / 2),
             BufferShare::Usual => self.usual_bytes_max,
             BufferShare::All => self.bytes_max,
-            BufferShare::MostOverdraft => self.bytes_max + overdraft / 4 * 3,
-            BufferShare::Overdraft => self.bytes_max + overdraft,
+            BufferShare::PartialOverdraft => self.bytes_max + overdraft / 4 * 3,
+            BufferShare::FullOverdraft => self.bytes_max + overdraft,
         };
         let mut pieces = lock(&self.pieces);
         let fits = pieces.is_open && self.usage.grow(piece.bytes().len() as u64, bytes_max);

@@ -60,7 +60,7 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
         && client_request.method == Method::HEAD
         && !client_request.is_no_cache()
         && repository.allows_stale()
-        && request.image().is_some()
+        && request.trusted_image_name().is_some()
         && authorizer
             .manifest_granted_at(repository, &client_request.upstream_request, index.digest)
             .is_some();

@@ -25,7 +25,12 @@ pub(super) fn fetch_missing(
     digest: Digest,
     manifest: &ImageManifest,
 ) {
-    let Some((images, name)) = request.state.images.clone().zip(request.image()) else {
+    let Some((images, name)) = request
+        .state
+        .images
+        .clone()
+        .zip(request.trusted_image_name())
+    else {
         return;
     };
     let policy = images.repositories().policy(name.repository());

@@ -251,7 +251,7 @@ impl<'a> RegistryRequest<'a> {
 
     /// Returns the image's name at the registry that the client has named. Returns `None` unless
     /// that is a trusted registry.
-    pub(super) fn image(&self) -> Option<ImageName> {
+    pub(super) fn trusted_image_name(&self) -> Option<ImageName> {
         let is_trusted = self.client_request.is_trusted
             && self.client_request.bypass.is_none()
             && self.has_no_query();
@@ -400,7 +400,7 @@ impl<'a> RegistryRequest<'a> {
     /// Records the repository's name as image names spell it, if its registry is trusted. With that
     /// fact, the repository's manifests are listed among this node's images.
     pub(super) fn record_repository(&self) {
-        if let Some(image) = self.image() {
+        if let Some(image) = self.trusted_image_name() {
             let name = FactValue::Text(image.repository().to_owned());
             self.outage_grants()
                 .record(&self.repository, Subject::Name, name, WallTime::now());

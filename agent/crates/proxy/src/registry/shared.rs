@@ -107,7 +107,7 @@ pub(super) async fn stale_response<'a>(
 /// Returns the name of the manifest or blob, if a client pulls it from a shared repository.
 fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageName)> {
     let images = request.state.images.as_ref()?;
-    let name = request.image()?;
+    let name = request.trusted_image_name()?;
     let client_request = request.client_request;
     let is_manifest = request.path.is_manifest();
     let is_shared = images.repositories().policy(name.repository()).shared

@@ -100,7 +100,7 @@ fn explain(
             if setup.is_selected_registry(&host) {
                 plan.likely_causes
                     .push(LikelyCause::for_registries(&[host], problem));
-            } else if setup.covers_all {
+            } else if setup.includes_unnamed_registries {
                 plan.notes
                     .push(format!("left out: {host}, because {problem}"));
             }

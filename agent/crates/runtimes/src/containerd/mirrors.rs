@@ -37,12 +37,18 @@ pub(super) fn lookup(
         first_endpoint(name).map(|endpoint| endpoint.trim_end_matches('/')) == Some(&url)
     };
     let mut missing: Vec<_> = setup.registries.iter().map(registry_name).collect();
-    missing.extend(setup.covers_all.then(|| WILDCARD.to_owned()));
+    missing.extend(
+        setup
+            .includes_unnamed_registries
+            .then(|| WILDCARD.to_owned()),
+    );
     missing.retain(|name| !is_agent_first(name));
     let credentials = NodeCredentials::from_settings(settings, &setup.config)?;
     let needs_credentials = credentials.hosts().any(|host| {
         let name = registry_name(host);
-        missing.contains(&name) || setup.covers_all || first_endpoint(&name) == Some(&url)
+        missing.contains(&name)
+            || setup.includes_unnamed_registries
+            || first_endpoint(&name) == Some(&url)
     });
     // Only a `hosts.toml` can pass credentials to the agent. An existing entry without the agent
     // would have to be edited. In both cases, appending is not enough.
@@ -54,7 +60,8 @@ pub(super) fn lookup(
         let next_steps = format!("registry.mirrors in {path} names the agent: nothing was written");
         // containerd applies the wildcard only to registries without an entry of their own.
         let others = mirrors.iter().map(|(name, _)| name);
-        let others = others.filter(|name| setup.covers_all && !is_agent_first(name));
+        let others =
+            others.filter(|name| setup.includes_unnamed_registries && !is_agent_first(name));
         let notes = others.map(|name| {
             format!(
                 "left out: {name}. Its own entry in registry.mirrors does not begin with the \

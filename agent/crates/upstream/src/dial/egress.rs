@@ -52,9 +52,9 @@ impl Egress {
         self.tls.secure(link, name, port, extra_ca, key).await
     }
 
-    /// Opens a connection for plain HTTP or, with `is_raw`, for any bytes. A raw connection is a
-    /// tunnel through the proxy for HTTPS URLs, if there is one, because such a connection mostly
-    /// carries TLS.
+    /// Opens a connection for plain HTTP or, with `is_raw`, for any bytes. If `HTTPS_PROXY` applies
+    /// to the host, a raw connection is a `CONNECT` tunnel through that proxy, because such a
+    /// connection mostly carries TLS.
     pub async fn open(
         &self,
         host: &str,
