@@ -334,8 +334,8 @@ impl Membership {
     /// Handles a received datagram. `from` is used only as a return address, never as an identity.
     ///
     /// # Errors
-    /// Returns why the datagram, or an earlier one that it released (`seal`), was dropped in whole
-    /// or in part.
+    /// Returns why the datagram was dropped in whole or in part. The error may also concern an
+    /// earlier datagram, which `seal` has held until this one answered its check against replays.
     pub fn handle_datagram(
         &mut self,
         from: SocketAddr,

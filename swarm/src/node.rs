@@ -62,7 +62,8 @@ use crate::times;
 use crate::tuning::Tuning;
 use crate::upload::{TurnTicket, Uploads};
 
-/// The time between the pulses of a node that has no work.
+/// The time between the pulses of a node that has no work. It is no backoff, and only borrows that
+/// constant's length of one second.
 const IDLE_PULSE: Duration = times::BACKOFF;
 
 /// A member of the cluster.
@@ -184,6 +185,7 @@ impl Node {
             active.pull.downloader.set_has_zones(has_zones);
             active.homes_stale_since.get_or_insert(now);
         }
+        // This ranks the homes again for a limited number of pulls. Later pulses do the rest.
         self.refresh_homes(view, now);
     }
 

@@ -88,6 +88,7 @@ impl Endpoint {
             agent_origin,
             prefix: self.prefix.to_owned(),
             base_path: self.base_path().to_owned(),
+            // Only the URLs of a registry mirror have an `ns` parameter to repeat.
             namespace: None,
         }
     }

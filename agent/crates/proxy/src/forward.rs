@@ -116,9 +116,11 @@ impl Forwarder {
     ) -> SendResult<Incoming> {
         let mut http_request = Request::new(body);
         *http_request.method_mut() = method.clone();
+        // For a pull-through cache, `sent_url` adds the `ns` parameter to `request.url`.
         *http_request.uri_mut() = request.sent_url();
         *http_request.headers_mut() = request.headers.clone();
         http_request.extensions_mut().insert(request.auth.clone());
+        // `verbatim` says which headers must stay unchanged, because a signature covers them.
         if let Some(verbatim) = request.verbatim {
             http_request.extensions_mut().insert(verbatim);
         }

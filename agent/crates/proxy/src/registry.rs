@@ -10,6 +10,9 @@
 //! In these modules, a registry's *root* is its path `/v2/`. A request is *plain* if it has neither
 //! a range nor a condition. The *node identity* is the cloud role behind the passwords of the
 //! kubelet's credential providers.
+//!
+//! `MissReason::Unusual` is a request that only the registry can answer, and `MissReason::Unsuited`
+//! a response that cannot be shared.
 
 mod background_checks;
 mod challenges;
@@ -209,7 +212,7 @@ impl Adapter for RegistryRequest<'_> {
             };
             // A client can provoke a rate limit on itself, which must not widen its access. So
             // unless the verdict is `Down`, the node identity does not apply, and the caller has
-            // reduced `policy` from `allow` to `seen`.
+            // reduced `policy` from `allow` (any client) to `seen` (clients with a grant).
             let terms = StaleTerms {
                 policy,
                 has_node_identity: configured.has_node_identity && verdict == Verdict::Down,
@@ -356,6 +359,8 @@ async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
     {
         return Err(UpstreamError::Broken("it is no manifest").into());
     }
+    // `resolved_tag` describes the served manifest, even if it was requested by digest. `item` is
+    // `None` for a tag, which any digest may answer.
     let is_requested = |digest| request.item().is_none_or(|item| item.digest == digest);
     if let Some(resolved_tag) = served
         .resolved_tag

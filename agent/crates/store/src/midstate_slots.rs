@@ -169,8 +169,8 @@ impl Blob {
         let jobs = self.context.jobs.clone();
         drop(jobs.spawn_blocking(move || {
             let files = self.files().ok()?;
-            // An unconfirmed piece (see `guarantees`) keeps the midstates that it arrived with,
-            // because the member that has vouched for it has signed only those.
+            // An *unconfirmed* piece has been checked only against the midstates that it arrived
+            // with (see `guarantees`). It keeps them, because its guarantor has signed only those.
             new.retain(|piece, _| !self.is_unconfirmed(*piece));
             let proofs = if new.is_empty() {
                 Ok(Vec::new())
@@ -186,7 +186,7 @@ impl Blob {
                 }
             }
             // A blob with buffered pieces saves its midstates when it is written to the disk and
-            // published (see `publish`).
+            // moved among the complete blobs (see `publish`).
             if files.buffered_pieces() == 0 {
                 files.save_midstates();
             }

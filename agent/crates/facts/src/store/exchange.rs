@@ -6,6 +6,9 @@
 //!
 //! Finding a fact does not depend on those copies. In an outage, the scope's first home runs a
 //! *survey*: it asks all members, and shares the result among concurrent requests.
+//!
+//! An *empty* fact says that nothing is known about its subject. Any other fact without a value is
+//! a withdrawal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
@@ -203,6 +206,9 @@ impl FactExchange {
         if request.purpose == FactPurpose::Compare {
             let has = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
             facts.retain(|(subject, fact)| {
+                // A grant for a repository may overrule the one for only its manifests. A tag has
+                // two subjects: `NarrowTag` is for clients that accept no image index, and `Tag`
+                // for the others.
                 let overruled = match subject {
                     Subject::Access(grantee) => Some(Subject::manifest_access(*grantee)),
                     _ => subject.other_tag_subject(),
@@ -235,6 +241,8 @@ impl FactExchange {
     /// extra access: no value is made newer, and no withdrawal older.
     async fn receive(&self, sender: NodeId, scope: &Scope, mut facts: SentFacts) -> Facts {
         let now = WallTime::now();
+        // `offset` takes the earliest and the latest time, on this node's clock, at which the facts
+        // may have been sent.
         if facts.has_times() && facts.offset(now, now) != ClockOffset::default() {
             // A comparison of no facts is the round trip. A slower one than `CLOCK_TOLERANCE` would
             // measure the offset too roughly.

@@ -3,7 +3,8 @@
 //! A *name* here is the hash that identifies a task. A client's description of a file (`FileHints`)
 //! grants no access. Whatever the agent uses of it (the digest, the identifier and the client's own
 //! filter) is part of the task name, so different values or a different URL lead to a different
-//! task.
+//! task. The *identifier* is a text that tells files with the same URL apart, and a *filter* lists
+//! the query parameters that do not identify the file.
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;
@@ -56,6 +57,7 @@ pub(crate) fn for_version(
     }
     let length = length.unwrap_or_default();
     let mut name = NameHasher::for_version(&url, hints, version, length);
+    // `stored_headers` also has the request's delegation and certificate, in the form of headers.
     name.add_varying_headers(&request.stored_headers(), response)?;
     let mut client = request.clone();
     // Load balancers give each client a cookie of its own, but a package with a digest is the same
@@ -295,9 +297,9 @@ mod tests {
             .chain([usual])
             .collect();
         assert_eq!(all.len(), 8);
-        for kept in ["private", "no-store"] {
-            let response = headers(&[("etag", "\"1\""), ("cache-control", kept)]);
-            assert_eq!(name(URL, &[], &response), None, "{kept}");
+        for directive in ["private", "no-store"] {
+            let response = headers(&[("etag", "\"1\""), ("cache-control", directive)]);
+            assert_eq!(name(URL, &[], &response), None, "{directive}");
         }
     }
 

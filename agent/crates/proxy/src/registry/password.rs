@@ -25,7 +25,7 @@ use crate::outage::RouteInfo;
 /// registry fails.
 const TEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before a test is repeated.
+/// The delay before a test is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request that needs a valid password and no further permission, like the request of
@@ -77,6 +77,7 @@ pub(super) async fn revoke_if_wrong(
         return;
     }
     let authorizer = &services.authorizer;
+    // The password may have been accepted under another scheme or host of the same registry.
     let aliases = registry.aliases(&services.upstream);
     let accepts = |alias| authorizer.outage_grants.is_accepted(alias, identity);
     let was_valid = test.is_some() && join_all(aliases.iter().map(accepts)).await.contains(&true);

@@ -34,6 +34,7 @@ impl PullIo {
         let lost_pieces = lost_pieces - *self.status.lost_before.get_or_insert(lost_pieces);
         match status {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
+            // `Streamed` is a transient blob whose bytes have all matched the digest.
             BlobStatus::Complete | BlobStatus::Streamed => return Some(Ok(())),
             BlobStatus::Gone => {
                 return Some(Err(PullError::store("the blob was removed from the cache")));
@@ -59,8 +60,8 @@ impl PullIo {
             has_neighbours: !self.sessions.is_empty() || has_exporters,
         };
         let error = match node.poll_give_up(&self.id().task, conditions, now)? {
-            // Without a client, runs fail as refused although the upstream was never asked. A
-            // client that the upstream has refused still counts for `is_empty`.
+            // Without a client, runs fail as refused although the upstream was never asked.
+            // `is_empty` stays false after a client has been removed because of a refusal.
             GiveUpReason::Refused if !self.clients.is_empty() => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)
