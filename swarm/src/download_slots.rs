@@ -24,7 +24,8 @@ pub const BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// this. More batches are then decrypted, hashed and written in parallel.
 const WINDOW_BYTES_MAX: u64 = 4 * BYTES_MAX;
 
-/// The time for which the bytes in flight should keep the link busy.
+/// The time for which the bytes in flight should keep the link busy. It only shares its value with
+/// `REPEAT_DELAY_MIN`: nothing is delayed or repeated here.
 const WINDOW_TIME: Duration = times::REPEAT_DELAY_MIN;
 
 /// The download slots in use and the pulls waiting for one. `W` identifies a pull.
@@ -189,7 +190,8 @@ impl<W: PartialEq> DownloadSlots<W> {
     }
 
     /// Adjusts the number of extra slots to the time that peers take to respond to a turn
-    /// ([`crate::upload::Uploads::response_time`]).
+    /// ([`crate::upload::Uploads::response_time`]). There are two for each piece that arrives in
+    /// that time, up to `Tuning::more_in_flight`.
     pub fn adapt_to_latency(&mut self, response_time: Duration, now: Instant) {
         let before = self.free_slots();
         self.extra_slots = self.sample_span(now).map_or(0, |span| {

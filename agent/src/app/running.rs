@@ -1,6 +1,7 @@
 //! A running agent: how it serves, hands over to a successor, and stops. The *successor* is the
 //! agent that replaces this one. The replaced agent is then *retired*, and only finishes its
-//! clients' transfers.
+//! clients' transfers. It reaches the current agent through the *back channel*, a socket pair. Each
+//! successor gets that channel and the listening sockets in its `Inheritance`.
 //!
 //! | tokio task | owner |
 //! |---|---|
@@ -204,7 +205,9 @@ impl AgentTasks {
         self.client_tasks.close();
     }
 
-    /// Waits until the connections have closed, or carry no transfer any more.
+    /// Waits until the connections have closed, or carry no transfer any more. The check for
+    /// transfers begins after `NEXT_REQUEST_MAX`, the longest gap between two requests of an
+    /// image's pull or push.
     async fn finish_clients(&self, proxy: &Proxy) {
         let ended = async {
             sleep(NEXT_REQUEST_MAX).await;
@@ -415,8 +418,7 @@ impl RunningAgent {
     /// Finishes the transfers of an agent that has been replaced.
     pub(super) async fn retire(self) {
         let sender = self.inheritance.back_channel.sender.clone();
-        // This closes the agent's copies of the listeners, and of the receiving end of the back
-        // channel, on which retired agents reach the current one.
+        // This closes the agent's copies of the listeners, and of the back channel's receiving end.
         drop(self.inheritance);
         let tasks = &self.backend.tasks;
         let finished = async {
@@ -430,6 +432,8 @@ impl RunningAgent {
                 }
             }
         };
+        // `keep_successor_waiting` never returns. While it runs, the current agent waits for these
+        // transfers before it stops.
         tokio::select! {
             () = finished => {}
             () = sender.keep_successor_waiting(&self.proxy.transfers) => {}
@@ -440,9 +444,10 @@ impl RunningAgent {
     /// Returns a future that completes at a good moment to stop, and early enough to stop by
     /// `deadline`.
     ///
-    /// It first waits for the running image pulls and pushes, and then for a moment without any
-    /// transfer. If systemd holds all listeners, the first wait is skipped, because the remaining
-    /// requests of a pull can queue there for the next agent.
+    /// It first waits for the running image pulls and pushes (*jobs*), and then for a moment
+    /// without any transfer. If systemd holds all client listeners (socket activation), the first
+    /// wait is skipped, because the remaining requests of a pull can queue there for the next
+    /// agent.
     pub(super) fn transfers_ended(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
         let can_clients_queue = self.inheritance.activated().len() == self.listener_kinds.len();

@@ -136,7 +136,8 @@ impl EntryState {
                 "it keeps its last revision, and waits for the end of the hub's rate limit".into(),
             );
         }
-        // A node that has a revision counts as working until a recent attempt has confirmed it.
+        // A node that has a revision reports `Working`, and not `Ready`, until a recent attempt has
+        // confirmed that revision.
         let awaits_attempt = needs_attempt && self.is_ready && !self.is_behind && !is_rate_limited;
         let is_downloading = done > 0 && done < bytes;
         if awaits_attempt || is_downloading {

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// Limit on addresses across all objects. It fits a service of tens of thousands in a few MiB.
-/// Further addresses are dropped, and `SeedIndex` keeps far fewer anyway.
+/// Limit on addresses across all objects. It fits a Service of tens of thousands of pods in a few
+/// MiB. Further addresses are dropped. `SeedIndex`, which combines all sources of bootstrap
+/// addresses, keeps far fewer anyway.
 pub(super) const ADDRESSES_MAX: usize = 65_536;
 
 /// The addresses of each object, by name. Objects without addresses are not stored.

@@ -4,7 +4,7 @@
 //! bootstrap addresses. After joining, it compares its view (its list of members) with those of
 //! random members, often for a few seconds and then occasionally. It also keeps contacting
 //! bootstrap addresses occasionally, so that partitions heal. Discovery supplies the addresses, and
-//! foca handles the responses.
+//! foca, the SWIM library, handles the responses.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -21,7 +21,9 @@ use crate::respond::registry_error;
 const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 
 /// Returns the runtime that has sent a request, if that can be this host's own. Runtimes in pods
-/// and on other hosts send the same `User-Agent`, but say nothing about this node's pulls.
+/// and on other hosts send the same `User-Agent`, but say nothing about this node's pulls. The
+/// host's runtime connects from this host to the *runtime address*, which `darter node configure`
+/// gives it: loopback, or the listener's only address.
 pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
     // `darter node configure` gives only CRI-O and podman a port that mirrors one further registry,
@@ -70,8 +72,8 @@ pub(crate) fn answer_test(client_request: &ClientRequest, metrics: &Metrics) -> 
     if !client_request.is_read() || !is_test_path(client_request.requested.path()) {
         return None;
     }
-    // docker and CRI-O begin the test with `/v2/`. The registry's challenge to that request is
-    // forgotten here, or it would count as the refusal of a private image.
+    // docker and CRI-O begin the test with `/v2/`. The registry's challenge to that request, which
+    // names no image, is forgotten here, or it would count as the refusal of a private image.
     let host = client_request.contacted.authority();
     metrics.misses.mirror_challenges.close(&host);
     metrics.misses.challenges.close_nameless(&host);

@@ -12,9 +12,10 @@
 //! A blob's *journal* lists its stored pieces, each with its proof. File names are derived only
 //! from digests (rule S11 in docs/dev/requirements.md). Here a digest is a task's name,
 //! `TaskId::digest`, which is not always the digest of its bytes. Each directory is opened one
-//! component at a time without following links. It must belong to the agent's user and must not be
-//! writable by others (S5). One process at a time holds the lock on the top directory. Only the top
-//! directory stays open, so subdirectories can be recreated if the cache is emptied.
+//! component at a time without following links. The top directory, `partial/`, `blobs/` and the
+//! subdirectories of those two must belong to the agent's user and must not be writable by others
+//! (S5). One process at a time holds the lock on the top directory. Only the top directory stays
+//! open, so subdirectories can be recreated if the cache is emptied.
 //!
 //! [`super::listing`] lists the files. [`super::journal`] and [`super::partial`] handle their
 //! contents.

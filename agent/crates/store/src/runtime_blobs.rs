@@ -97,7 +97,7 @@ impl Store {
         let is_importable = self.has_runtime()
             && task.content() == Some(*task.digest())
             && lock(&self.fault).is_none()
-            && lock(&self.index).get(&task).is_none_or(is_unfinished);
+            && lock(&self.index).get(&task).is_none_or(is_abandoned);
         if !is_importable {
             return None;
         }
@@ -138,7 +138,7 @@ impl Store {
         };
         {
             let index = lock(&self.index);
-            names.retain(|digest| index.get(&TaskId::blob(*digest)).is_none_or(is_unfinished));
+            names.retain(|digest| index.get(&TaskId::blob(*digest)).is_none_or(is_abandoned));
         }
         let mut found = Vec::new();
         let mut unreadable = None;
@@ -209,6 +209,7 @@ impl Store {
             let read = self.context.blocking(move || {
                 let mut bytes = vec![0; geometry.piece_length(piece) as usize];
                 file.read_exact_at(&mut bytes, geometry.offset(piece))?;
+                // This hashes the piece into the blob's digest, and returns any midstates.
                 let states = hasher.record(&[&bytes]);
                 Ok((hasher, states, PieceDigest::of(&bytes)))
             });
@@ -260,7 +261,7 @@ impl Store {
         let _disk = lock(&self.context.disk_lock);
         let abandoned = {
             let mut index = lock(&self.index);
-            if !index.get(&task).is_none_or(is_unfinished) {
+            if !index.get(&task).is_none_or(is_abandoned) {
                 return Ok(false);
             }
             index.remove(&task)
@@ -342,6 +343,7 @@ impl Store {
         }
         let _writing = lock(&blob.write_lock);
         let may_offload = || {
+            // A blob is published when it moves from `partial/` to `blobs/`.
             let is_unpublished = blob.with_state(|state| {
                 state.status() == BlobStatus::Complete && state.area == CacheArea::Partial
             });
@@ -536,11 +538,12 @@ pub(super) fn recover(context: &Arc<StoreContext>, index: &mut BTreeMap<TaskId, 
 
 /// Returns whether the blob cannot serve all its pieces, and nobody uses it. The runtime's complete
 /// copy then replaces it.
-fn is_unfinished(blob: &Arc<Blob>) -> bool {
+fn is_abandoned(blob: &Arc<Blob>) -> bool {
     !in_use(blob) && blob.stored_pieces().count() < blob.geometry().pieces()
 }
 
-/// Creates a complete blob whose bytes are at `location`, or else in the runtime's store.
+/// Creates a complete blob whose bytes are at `location`, or else in the runtime's store. `idle` is
+/// the time since its last use.
 fn new_external_blob(
     context: &Arc<StoreContext>,
     task: TaskId,

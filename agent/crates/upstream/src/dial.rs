@@ -252,7 +252,8 @@ pub struct Dialer {
 
 impl Dialer {
     /// Creates a dialler. `listeners` are the addresses on which this agent listens. `local_hosts`
-    /// are the configured hosts, which may have loopback or link-local addresses.
+    /// are the configured hosts, which may have loopback or link-local addresses. The addresses of
+    /// a cloud's metadata service are refused even for them.
     pub fn new(
         listeners: &[SocketAddr],
         local_hosts: impl IntoIterator<Item = HostPattern>,

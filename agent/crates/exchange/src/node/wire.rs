@@ -48,4 +48,5 @@ impl WireTracker {
     }
 }
 
+// This implements the five methods of `Tracker` through `WireTracker::call`.
 tracker_by_messages!(WireTracker);

@@ -43,7 +43,8 @@ pub(super) struct RangeRead {
     /// Whether the task is itself a range of its upstream's file: a part, or the range of an S3
     /// request whose signature covers the `Range` header.
     pub(super) is_slice: bool,
-    /// What the client's headers say about its purpose. `is_fresh` means `no-cache`.
+    /// What the client's headers say about its purpose. `is_fresh` means `no-cache`. `keeps_copy`
+    /// means that the client reads in order to fill the cache.
     pub(super) intent: Intent,
 }
 
@@ -101,8 +102,8 @@ pub(super) enum Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Check {
     None,
-    /// The client has sent `no-cache`, and a second copy of the range exists in this form. That
-    /// copy is compared with the client's bytes, because other clients may read that copy.
+    /// The client has sent `no-cache`, and a second copy of the range exists in this form. Other
+    /// clients may read that copy, so it is compared with the bytes that this client gets.
     OtherCopy(Form),
     /// The client resumes a download. The end is withheld until the agent has checked that no wrong
     /// bytes are known among those that the client received earlier.
@@ -142,7 +143,8 @@ pub(super) enum Resumption {
 }
 
 impl Resumption {
-    /// Returns the kind of resumption that a range may be, if any.
+    /// Returns the kind of resumption that a range may be, if any. `Sizes::tail_bytes_max` is the
+    /// greatest length at which a range may still be a table of contents.
     pub(super) fn classify(
         intent: Intent,
         range: &Range<u64>,
@@ -260,6 +262,7 @@ impl Planner<'_> {
         entry.map(|(_, has)| *has).ok_or(form)
     }
 
+    /// Returns whether this node or another member has the range in this form.
     fn is_held(&self, form: Form) -> Decided<bool> {
         Ok(self.known.local_forms.contains(&form) || self.members_have(form)?)
     }
@@ -312,6 +315,8 @@ impl Planner<'_> {
     /// Returns the form to turn to after a failure. None is tried twice.
     fn form_after_failure(&self, failed: (Form, Failure)) -> Decided<Option<Form>> {
         let is_untried = |form: &Form| self.known.failed.iter().all(|(tried, _)| tried != form);
+        // A blob counts as splittable if it is longer than two parts. Streaming it in parts then
+        // needs less space than storing it whole.
         let can_split = self.sizes.is_splittable(self.read.length) && !self.known.verifies_first;
         let parts = Some(Form::Parts).filter(|form| can_split && is_untried(form));
         match failed {

@@ -61,6 +61,7 @@ pub(super) async fn open(
     if rest.is_empty() {
         return Ok(stream::empty().boxed());
     }
+    // A part of a large file does not count as whole, because the file's digest checks its bytes.
     if is_verified || !read.is_whole() {
         return open_at_supplier(read.continued(rest)).await;
     }
@@ -104,7 +105,9 @@ fn compare_at_end(bytes: BlobStream, checked: BlobStream) -> BlobStream {
     chunks.boxed()
 }
 
-/// Drops the first bytes, which were delivered, and fails if they differ from the client's.
+/// Drops the first bytes, which were delivered, and fails if they differ from the client's. They
+/// are compared only if `delivered` has a checksum. Only the read of a whole, unverified blob keeps
+/// one.
 fn skip_delivered(mut bytes: BlobStream, delivered: Delivered) -> BlobStream {
     let rest = async move {
         let mut checksum = crc32fast::Hasher::new();

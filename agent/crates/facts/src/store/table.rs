@@ -1,5 +1,16 @@
 //! The facts of one node, within limits on their size. The table does no IO and reads no clock.
 //!
+//! A fact is about one *subject* in one *scope*. A scope is a repository, or a whole server if its
+//! `repository` is empty. A fact keeps its `last_value` after a withdrawal, while `value()` is then
+//! `None`.
+//!
+//! Grants, and the refusals that withdraw them, have two kinds of subject:
+//!
+//! - `Subject::Access` is a grant for the repository. In a server's scope, it says whether the
+//!   server accepts a password.
+//! - `Subject::FileAccess` is a *narrow* grant: for one of a hub's files, for a *class* (a group)
+//!   of them, for the repository's manifests, or for one pulled image.
+//!
 //! Grants sort before all other subjects of a scope, and several functions rely on that.
 
 use std::cmp::Reverse;
@@ -118,7 +129,7 @@ impl FactTable {
     }
 
     /// Removes expired grants, and with them the hashes of their credentials. Returns whether there
-    /// were any.
+    /// were any. `credentials_ttl` is the operator's limit on their age (`login_ttl`), if set.
     pub(super) fn expire(&mut self, credentials_ttl: Option<Duration>, now: WallTime) -> bool {
         let before = self.bytes;
         let subjects = self.scopes.values().flat_map(BTreeMap::keys);
@@ -128,6 +139,7 @@ impl FactTable {
             .collect();
         self.retain(|scope, subject, fact| {
             let grantee = match (subject.grantee(), &fact.last_value) {
+                // A grant to a token has its own time of expiry.
                 (_, Some(FactValue::Until(end))) => return now < *end,
                 (Some(grantee @ (Grantee::Credentials(_) | Grantee::Token(_))), _) => grantee,
                 _ => return true,
@@ -476,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn only_grants_to_credentials_expire() {
+    fn a_grant_to_credentials_expires_and_an_anonymous_one_does_not() {
         let mut table = FactTable::default();
         for subject in [
             access(0),

@@ -1,5 +1,10 @@
 //! The tokens that clients have fetched through the agent, and the identity behind each. This
 //! module keeps only the hashes of tokens, and never a token itself.
+//!
+//! An *identity* is what a client's grants are recorded under for outages. For such a token, it
+//! stands for the credentials with which the client has fetched the token. A `Principal` is a
+//! client: the hash of the credentials that it has sent, its identity, and how it proves that
+//! identity.
 
 use std::time::Duration;
 
@@ -28,9 +33,9 @@ pub(crate) struct IssuedToken {
     pub(crate) expires: Instant,
 }
 
-/// A registry, the hash of a request with the token, and a repository for which the token was
-/// requested. `None` stands for any other repository. The key has the repository because some
-/// services issue the same token for all repositories.
+/// A registry, the hash of the token and the client's other credentials, and a repository for which
+/// the token was requested. `None` stands for any other repository. The key has the repository
+/// because some services issue the same token for all repositories.
 type TokenKey = (Server, CredentialHash, Option<String>);
 
 /// The tokens, and whether the registry has accepted each.

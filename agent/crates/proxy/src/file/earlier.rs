@@ -36,9 +36,11 @@ pub(super) fn name(
     if hints.digest.is_some() || !(hints.is_by_rule || hints.filter.is_empty()) {
         return None;
     }
+    // `false` leaves the parameters of a signature in the URL.
     let url = strip_parameters(&request.url.to_string(), &hints.filter, false);
     let version = request.version.as_ref()?.value().as_bytes();
     let mut name = NameHasher::for_version(&url, hints, version, length);
+    // The stored headers also include the request's delegation and client certificate.
     name.add_varying_headers(&request.stored_headers(), response)?;
     if let Some(credential_hash) = credential_hash(&request.stored_headers())
         && !CacheControl::from_headers(response).is_public
