@@ -50,7 +50,8 @@ impl Isolation {
         if self.failed.len() < threshold {
             return false;
         }
-        // The first period lasts `times::STALE`, and each further one twice as long.
+        // The first period lasts `times::STALE`, the time for which an observation stays valid.
+        // Each further one is twice as long, up to `times::BACKOFF_MAX`.
         self.until = Some(now + backoff(times::STALE, self.periods, times::BACKOFF_MAX));
         self.periods = self.periods.saturating_add(1);
         self.failed.clear();

@@ -36,7 +36,8 @@ pub(super) struct Standby {
     /// The key of [`Inheritance`], which keeps the tokens of clients valid from one agent to the
     /// next.
     key: [u8; 32],
-    /// The sending end of the channel to the current agent. It closes when no successor is left.
+    /// The sending end of the channel to the successor, which passes the receiving end on if it is
+    /// replaced in turn. The channel closes when no such agent is left.
     successor: BackChannelSender,
     admin: Arc<AdminState>,
 }
@@ -71,6 +72,7 @@ impl Standby {
             listeners: self.listeners,
             back_channel: BackChannel::new()?,
             key: self.key,
+            // The standby no longer has the ports for gossip and peers.
             member_ports: Vec::new(),
             cache_dir: self.setup.config.cache.dir.clone(),
         };

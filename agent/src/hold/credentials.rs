@@ -17,9 +17,9 @@ use crate::preheat::docker_credentials::basic;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The Helm chart sets an entry's `login_file` to ENTRY/SECRET/KEY below this directory, which
-/// names a Secret and a key in it. The chart mounts the Secret there only for earlier releases of
-/// the agent, because a new mount needs a new pod. If the file is missing, the agent reads the
-/// Secret from the API server.
+/// names a Secret and a key in it. If the file is missing, the agent reads the Secret from the API
+/// server, so that a new entry needs no new mount, and hence no new pod. The chart mounts the
+/// Secret there only for releases up to 0.4.0, which cannot do that.
 const CHART_CREDENTIALS: &str = "/etc/darter/logins/";
 
 /// The key under which a pull Secret has its data. It is the chart's default key for an image.

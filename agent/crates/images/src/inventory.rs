@@ -41,7 +41,7 @@ const RUNTIME_WAIT: Duration = Duration::from_secs(1);
 /// enough for 4 GiB.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause between two checks of whether those blobs have been hashed.
+/// The delay between two checks of whether those blobs have been hashed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of a query to containerd, and the time that it took.
@@ -149,7 +149,8 @@ impl Inventory {
         let image = images
             .into_iter()
             .find(|image| image.resolve(name).is_some())?;
-        // A pull of the image usually follows, so its blobs are about to be requested.
+        // A pull of the image usually follows. So the cache starts to hash the blobs that only
+        // containerd has, which peers cannot get before that.
         self.content.request_sharing(&image.contents).await;
         Some(image)
     }
@@ -158,6 +159,7 @@ impl Inventory {
     /// that are here.
     pub(crate) async fn wait_until_shared(&self, image: &Image) {
         let deadline = Instant::now() + SHARING_TIMEOUT;
+        // `request_sharing` returns `true` once no blob is left to hash.
         while !self.content.request_sharing(&image.contents).await && Instant::now() < deadline {
             sleep(RETRY_DELAY).await;
         }
@@ -271,6 +273,7 @@ impl Inventory {
             // private blob.
             let is_served = |item: ImageContent| match served.get(&name.with_digest(item.digest)) {
                 _ if in_runtime => true,
+                // `item.manifest` is a manifest's media type, and `None` for a blob.
                 _ if item.manifest.is_none() => {
                     recorded::had_blob(&self.facts, name.repository(), item.digest)
                 }

@@ -192,7 +192,8 @@ impl Images {
         }
     }
 
-    /// Returns the service that finds the copies of blobs from other repositories.
+    /// Returns the service that finds the layers that a client has skipped, because it had them
+    /// from another repository.
     #[must_use]
     pub fn copies(&self) -> BlobCopies<'_> {
         BlobCopies {
@@ -209,8 +210,9 @@ impl Images {
         let manifests = contents.filter(|item| item.manifest.is_some());
         let mut found: Vec<_> = manifests.map(|item| (item.task(), item.length)).collect();
         // The inventory has only the images of trusted registries, which are those that the
-        // operator has listed. A manifest from any other registry is cached under a task of its
-        // repository's own, so it is looked up separately.
+        // operator has listed. A manifest from any other registry is cached under a separate task
+        // for each repository, so it is looked up for `route.scope`, the repository at the server
+        // that a pull contacts.
         for route in proxy.routes(name).iter().filter(|route| !route.is_trusted) {
             found.extend(self.copies().manifests_from(&route.scope, name).await);
         }
@@ -416,8 +418,8 @@ impl Images {
                 }
                 Some(ImageRequest::Announce(plan)) => {
                     let sent = stream.send_last(&self.rollouts.is_enabled_for(&plan)).await;
-                    // If the rolling update is news to this node, it tells all members with
-                    // `Ahead`.
+                    // The sender has reported a rolling update to this node, as the repository's
+                    // home. If that is news here, this node tells all members with `Ahead`.
                     if self.rollouts.receive(&plan) {
                         self.rollouts.broadcast(&plan).await;
                     }

@@ -4,7 +4,8 @@
 //!
 //! [`CredentialProviders`] runs the kubelet's image credential providers, whose passwords belong to
 //! the *node identity*: the node's role at its cloud. The caller decides which requests may use
-//! these passwords. [`pull_secret_passwords`] reads an image pull Secret.
+//! these passwords. If a registry refuses one, a [`Renewal`] says whether the provider has a newer
+//! one. [`pull_secret_passwords`] reads an image pull Secret.
 //!
 //! | module | subject |
 //! |---|---|

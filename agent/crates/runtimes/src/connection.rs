@@ -86,10 +86,10 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
         }
         Err(Untested::OnlyFiles) => {}
     }
-    // The proof is what the agent must later see to count a registry as connected after all.
-    // containerd's CRI plugin reads its settings only at its start, so earlier requests prove
+    // The agent counts a registry as connected after all once it sees this evidence. containerd's
+    // CRI plugin reads its settings only at its start, so a request before its next start proves
     // nothing.
-    let proof = if connection.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
+    let evidence = if connection.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
         ConnectionEvidence::after_restart(containerd::socket(setup))
     } else {
         ConnectionEvidence::Request
@@ -103,10 +103,12 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                 condition: Condition::NotConnected {
                     runtime,
                     registries,
+                    // If the runtime asks another host first, the agent still gets the requests
+                    // that fail there. So only a new test can show that this is fixed.
                     proof: if index < plan.preceded.len() {
                         ConnectionEvidence::Test
                     } else {
-                        proof.clone()
+                        evidence.clone()
                     },
                 },
                 ..cause.problem
@@ -149,7 +151,7 @@ fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> 
 struct Tested {
     /// The registries whose request has arrived, as image names spell them.
     seen: BTreeSet<String>,
-    /// The likely causes that the runtime's own account of its settings suggests.
+    /// The likely causes that the output of `docker info` suggests.
     more_causes: Vec<LikelyCause>,
 }
 

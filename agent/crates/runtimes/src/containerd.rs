@@ -52,6 +52,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
         None => ContainerdFlavour::detect(&setup.root)?,
     };
     let mut plan = plan_hosts(setup, kind)?;
+    // This lets the agent read containerd's blobs, so that it keeps no second copy of a layer.
     blobs::plan(setup, kind, &mut plan)?;
     Ok(plan)
 }
@@ -121,7 +122,9 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
         }
         plan = rancher::plan(setup, kind, &others)?;
     }
+    // `lookup.folders` has the directories of `config_path`, where containerd reads `hosts.toml`.
     if !lookup.folders.is_empty() {
+        // A registry that cannot be configured goes into `plan.refused`, and the others go on.
         for host in &registries {
             plan.add_or_refuse(setup, host, |plan| add(setup, &lookup, host, plan));
         }
@@ -136,6 +139,7 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
     }
     plan.notes
         .extend(rancher::regeneration_warnings(kind, &plan.files));
+    // Some snapshotters fetch layers themselves, and ignore the mirrors.
     snapshotter::check(root, &settings, &mut plan);
     // The plan also notes the certificates that containerd has for registries.
     plan.tls.add_hosts(root, &lookup.folders, &setup.registries);

@@ -31,9 +31,9 @@ pub(crate) struct Download {
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
     pub(super) runs_ahead: AtomicUsize,
-    /// Whether the agent checks a file in parts against its digest while the client reads it. The
-    /// pulls of its parts then hash pieces from peers on arrival. It stays `false` for a client
-    /// that has sent `no-cache`.
+    /// Whether the pulls of a file's parts compute the SHA-256 of pieces from peers on arrival, so
+    /// that the check of the file's digest can skip those pieces. It is `false` without such a
+    /// check, and for a client that has sent `no-cache`, whose check hashes all bytes itself.
     pub(super) is_hashed: AtomicBool,
     /// Whether the client has got bytes of any part from the agent that has replaced this one, or
     /// straight from the upstream.

@@ -86,15 +86,20 @@ pub(super) async fn find_or_pull(
             pulls_max: PULLS_MAX,
         };
         let handle = match running::join(pulls, demand).await {
+            // The pull has lost its last client, and has ended before this one could join.
             Err(PullError::Abandoned) => continue,
             joined => joined?,
         };
         let download = handle.download.clone();
         let mut reader = PullReader::pulled(handle, range, &needed);
-        // The client can no longer be sent an error status, so failing early would gain nothing.
+        // *Early failure*: if nobody is likely to deliver its piece, the first read fails before
+        // the response's headers are due, so that the client can still get the upstream's status.
         if request.is_committed {
+            // The client can no longer be sent an error status.
             reader.disable_early_failure();
         } else if request.is_withheld_entirely {
+            // The client gets no byte until the whole range has been read, so the first read does
+            // not begin the response.
             reader.extend_early_failure_to_all_reads();
         }
         // A runtime repeats a request after a 429, but curl and wget do not. So the reader of a

@@ -40,7 +40,7 @@ pub(super) async fn open(
             verify_digest(chunks.boxed(), digest, || PullError::Poisoned)
         }
         // The upstream may have sent a checksum in its headers. A mismatch fails the body only at
-        // its end.
+        // its end, so the last chunk waits for that end.
         _ => withhold_last_chunk(chunks.boxed()),
     })
 }

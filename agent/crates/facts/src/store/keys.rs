@@ -46,7 +46,7 @@ const CREDENTIALS_KEYS_MAX: usize = 13;
 /// after it in the order of IDs.
 const FOLLOWERS: usize = 4;
 
-/// How long a follower has to confirm the keys, and the pause before they are sent again.
+/// How long a follower has to confirm the keys, and the delay before they are sent again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A nonce and a ciphertext.
@@ -175,7 +175,7 @@ impl LastingKeys {
             own: self.own,
             credentials_keys: copies.collect(),
         };
-        // Encoding plain data into a `Vec` cannot fail.
+        // `open` decodes an `Option`. Encoding plain data into a `Vec` cannot fail.
         postcard::to_stdvec(&Some(file)).unwrap_or_default()
     }
 }

@@ -56,7 +56,8 @@ pub(super) async fn dial(
 }
 
 /// Copies both ways until both ends have closed or the tunnel is idle. Half-closes are propagated.
-/// After `stop`, the idle timeout is shorter. Returns the number of bytes in both directions.
+/// After `stop`, the idle timeout is shorter. `guard` counts the server's bytes for the metrics.
+/// Returns the number of bytes in both directions.
 pub(super) async fn relay(
     client: impl Io,
     server: UpstreamStream,

@@ -23,6 +23,7 @@ pub(super) fn add(
     host: &HostPort,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
+    // A registry that shares its settings with another through a symlink cannot use the agent.
     links::check(&setup.root, &lookup.folders, host)?;
     let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
     rancher::check_embedded(&hosts)?;
@@ -74,6 +75,8 @@ fn with_agent(
     let agent = agent_host(&upstream, setup.tls_cert());
     let mut agent = insert(&path, &mut document, &url, agent)?;
     if let Some(agent) = &mut agent {
+        // If the file never lets containerd resolve a tag at the registry itself, a header in the
+        // entry tells the agent that containerd has no such fallback.
         fallback::set(agent, upstream.excludes_registry);
     }
     let credential = lookup.credentials.sealed(host, &setup.config);
@@ -81,6 +84,7 @@ fn with_agent(
         plan.add_problem(problem);
         None
     });
+    // `credentials::set` returns whether the entry now holds the credentials.
     let is_secret = agent.is_some_and(|agent| credentials::set(agent, credential.as_deref()));
     if is_secret {
         plan.notes.push(format!(
@@ -101,10 +105,11 @@ fn with_agent(
     Ok(())
 }
 
-/// Plans the registry's entry below [`HostsLookup::list_as_path`], where some versions of
-/// containerd look instead. The entry is a link to `target`, the registry's directory in
-/// `config_path`. If the operator has a directory there, the agent is added to that one. Without
-/// `host`, the entry is `_default`, and an operator's directory stays unchanged.
+/// Plans the registry's entry below [`HostsLookup::list_as_path`]. Some versions of containerd look
+/// there, because they take the list of directories in `config_path` for one path. The entry is a
+/// link to `target`, the registry's directory in `config_path`. If the operator has a directory in
+/// the entry's place, the agent is added to that one. Without `host`, the entry is `_default`, and
+/// an operator's directory stays unchanged.
 pub(super) fn link_below_list_path(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
@@ -124,6 +129,7 @@ pub(super) fn link_below_list_path(
         let mut folders = lookup.folders.iter();
         folders.any(|folder| canonical(from) == canonical(&folder.join(DEFAULT_FOLDER)))
     };
+    // `existing.from` is the directory that containerd reads the registry's settings from, if any.
     match (&existing.from, host) {
         // The link exists already.
         (Some(from), _) if canonical(from) == canonical(target) => {}
