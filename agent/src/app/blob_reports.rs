@@ -138,7 +138,8 @@ impl BlobReporter {
                 task.content().is_none() && self.pulls.sizes().is_large(geometry.length());
             // A running pull has already registered with its home, and reports to it itself.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
-                self.pulls.announce_stored(home, task, true).await;
+                let may_gossip = true;
+                self.pulls.announce_stored(home, task, may_gossip).await;
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
         }
@@ -172,6 +173,7 @@ impl BlobReporter {
     /// Reports a blob to the home that asked, unless enough complete holders are known by now.
     /// `ADVERTISERS` are enough, because a home has only that many announce a blob in gossip.
     async fn reply(&self, task: TaskId, home: NodeId) {
+        // Gossip says how many quarters of the blob each holder has.
         let holders = self
             .gossip
             .holders(&task)
@@ -182,7 +184,8 @@ impl BlobReporter {
             && self.store.find(&task).is_some()
             && !self.pulls.running.tasks().contains(&task)
         {
-            self.pulls.announce_stored(home, task, true).await;
+            let may_gossip = true;
+            self.pulls.announce_stored(home, task, may_gossip).await;
         }
     }
 }

@@ -39,12 +39,14 @@ impl Node {
             }
             NodeMessage::Offered(number, answer) => match *answer {
                 SessionAnswer::Open(theirs) => {
+                    // `handle_offered` returns whether this node has opened the session.
                     if !self.handle_offered(number, theirs, now) {
                         self.send(from, task, NodeMessage::SessionEnded { serving: false });
                     }
                 }
                 SessionAnswer::Final(theirs) => {
-                    // The peer is not pulling the task, so the session ends with its offer.
+                    // The peer is not pulling the task, so the session ends with its offer. It
+                    // goes on serving any stored pieces that it has offered.
                     let serving = theirs.have.is_some();
                     if self.handle_offered(number, theirs, now) {
                         self.handle_session_ended(from, &task, serving, now);
@@ -55,11 +57,13 @@ impl Node {
             NodeMessage::SessionEnded { serving } => {
                 self.handle_session_ended(from, &task, serving, now);
             }
-            NodeMessage::Ask(holds) => {
-                if let Err(refusal) = self.handle_turn_request(from, task, holds, view, now) {
+            NodeMessage::Ask(have_count) => {
+                if let Err(refusal) = self.handle_turn_request(from, task, have_count, view, now) {
                     self.send(from, task, NodeMessage::NoTurn(refusal));
                 }
             }
+            // The `ticket` identifies the turn. Its recipient replies with `Take`, or declines with
+            // `Pass`.
             NodeMessage::Turn(ticket, suggested) => {
                 self.handle_turn(from, &task, ticket, suggested, now);
             }

@@ -121,6 +121,8 @@ impl BlobReader {
         }
         let offset = self.offset;
         let end = if self.from_start {
+            // The caller takes over the hash state, so the read ends at the piece boundary that the
+            // hashing has reached. The call returns `None` at once unless the blob is truncated.
             self.blob
                 .wait_for_digest_at(offset, self.lost_pieces_at_start)
                 .await?

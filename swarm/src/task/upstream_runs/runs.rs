@@ -1,4 +1,8 @@
 //! Starts, continues and ends runs, which are the range requests to the upstream.
+//!
+//! A *hedge* is a second run for the rest of a slow one. A pull is *scattered* if its readers want
+//! many short ranges, which then share one lease and one run. The node collects the measurements in
+//! `upstream.sample`, and `upstream.advice` has what it has learnt from those of all its pulls.
 
 use std::time::{Duration, Instant};
 
@@ -38,6 +42,7 @@ impl Downloader {
         if self.is_scattered
             && let Some(span) = self.clamp_range(lease.pieces)
         {
+            // Within its span, the lease covers the ranges that the last call has listed.
             let pieces = scatter::leased(span, &self.link.pull_calls.scattered).collect();
             let actions = self.upstream.start_scattered(granted, span, pieces, now);
             self.actions.extend(actions);
@@ -134,6 +139,7 @@ impl Downloader {
             let finished = run.next >= run.pieces.end();
             // A former home gets no reports.
             let reported = !run.unreported || run.lease.is_none_or(|(to, _)| Some(to) != home);
+            // A new home's lease has shortened such a run, so its response has further bytes.
             if finished && run.extent == ResponseExtent::BeyondRun {
                 run.extent = ResponseExtent::Exact;
                 actions.push_back(Action::Stop { run: *id });
@@ -173,6 +179,7 @@ impl Downloader {
 
     /// Fails the runs that have credit but have received nothing within their timeout.
     fn drop_dead_runs(&mut self, now: Instant) {
+        // If this node has just been frozen or starved of CPU, the bytes may be waiting unread.
         if !self.may_judge_silence(now) {
             return;
         }
@@ -187,15 +194,16 @@ impl Downloader {
             .collect();
         for run in dead {
             tracing::debug!(task = %self.id, ?run, "the registry is silent");
+            let switches_credentials = false;
             self.upstream
-                .record_failure(run, ErrorClass::Down, false, now);
+                .record_failure(run, ErrorClass::Down, switches_credentials, now);
             self.actions.push_back(Action::Stop { run });
         }
     }
 
     /// `awaiting_upload` has the fetched pieces that no neighbour has taken yet. This removes those
-    /// that were fetched long ago, or that no neighbour lacks, so that they do not keep this node
-    /// from fetching more.
+    /// that no neighbour lacks, or that have waited as long as it takes to give up on a silent
+    /// member (`times::GONE`), so that they do not keep this node from fetching more.
     fn prune_awaiting_upload(&mut self, now: Instant) {
         let neighbours = &self.neighbours;
         self.upstream.awaiting_upload.retain(|piece, since| {

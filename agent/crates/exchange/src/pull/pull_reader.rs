@@ -148,6 +148,7 @@ impl PullReader {
             let Some(bytes) = pull_reader.next().await? else {
                 return Ok(None);
             };
+            // Prefetching waits until the client has a whole piece of each layer that it reads.
             if pull_reader.reader.position() != piece
                 && let Some(request) = &mut request
             {
@@ -190,6 +191,8 @@ impl PullReader {
                         return "the source limits the rate of requests, and no peer has the bytes";
                     }
                 }
+                // These are the awaited pieces that no peer offers while the upstream keeps
+                // failing.
                 if lock(&handle.unavailable_pieces).contains(&piece) {
                     return "the source keeps failing, and no peer has the first bytes";
                 }
@@ -207,6 +210,8 @@ impl PullReader {
                     error.or(Some(StoreError::Gone.into()))
                 }
                 bytes => {
+                    // Once a client has bytes, the proxy can no longer forward its request instead.
+                    // The pull considers that before it gives up.
                     handle.has_served.store(true, Ordering::Release);
                     return Ok(bytes?);
                 }

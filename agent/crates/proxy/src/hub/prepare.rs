@@ -59,6 +59,8 @@ impl Preparation {
             let page = self.get(HubItem::ROOT, &[&query]).await?;
             match NextPage::from_headers(&documents::headers(&page)) {
                 NextPage::Query(next) => query = next,
+                // `Unknown` is a next page whose link has no query, or one that may have a
+                // credential.
                 NextPage::End | NextPage::Unknown => break,
             }
         }
@@ -113,6 +115,8 @@ impl Preparation {
         let mut response = forwarder.require_success(followed.await.ok()?).ok()?;
         if wants_listing {
             listing::keep_pagination_on_server(hub, &upstream_request.url, response.headers_mut());
+            // The entries are the objects at depth 1, in the listing's array. Their hints would
+            // lead clients to Xet, the hub's chunk-based protocol, which bypasses the agent.
             response = rewrite::entries(response, EntryScanner::json(1), listing::without_xet_hint);
         }
         let (head, body) = response.into_parts();

@@ -89,6 +89,7 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
     let Some(images) = request.state.images.clone() else {
         return;
     };
+    // `bypass` is set if a setting keeps the request out of the swarm.
     if client_request.bypass.is_some() || !request.repository.allows_stale() {
         return;
     }
@@ -152,6 +153,7 @@ struct Prover {
 impl Prover {
     /// Examines a manifest, or those platforms of an index that this node has.
     async fn examine_image(&self, root: ImageContent) {
+        // An `ImageContent` has its media type in `manifest`, which is `None` for a blob.
         if !root.manifest.is_some_and(|kind| kind.is_index()) {
             return self.examine_manifest(root).await;
         }
@@ -172,6 +174,7 @@ impl Prover {
             }
             return;
         }
+        // This parses the manifest, and extends the client's grant for it to the listed blobs.
         let listed = self.authorizer.record_cached_manifest(
             &self.repository,
             &self.client,
@@ -427,6 +430,8 @@ impl Prover {
         range: Range<u64>,
     ) -> Option<Comparison> {
         let ranges = [range.clone()];
+        // The request goes to the URL that the registry has last redirected this client to, if that
+        // is cached, and otherwise to the registry.
         let followed = self
             .upstream
             .get_ranges_from_cached_target(request, &ranges);

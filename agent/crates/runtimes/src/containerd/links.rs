@@ -12,6 +12,7 @@ use crate::names::same_registry;
 use crate::root::FsRoot;
 
 /// Fails if a link in `folders` joins the settings of `host` and those of another registry.
+/// `folders` are those of containerd's `config_path`, which have a directory for each registry.
 pub(super) fn check(root: &FsRoot, folders: &[PathBuf], host: &HostPort) -> anyhow::Result<()> {
     let mut of_host = Vec::new();
     let mut others = Vec::new();

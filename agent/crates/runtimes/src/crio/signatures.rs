@@ -19,8 +19,8 @@ const FOLDER: &str = "/etc/containers/registries.d";
 /// The file that `darter node configure` writes.
 const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 
-/// Returns the file with the scopes of `mirrors`, if there are any, or if an earlier run has
-/// written the file.
+/// Returns the file with the scopes of `mirrors`, if there are any, or if the file already
+/// exists. `darter node configure` owns all of it (`DesiredFile::exclusive`).
 pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Option<DesiredFile>> {
     let mut existing = Map::new();
     let mut agent_scopes = Map::new();

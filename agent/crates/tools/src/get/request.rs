@@ -56,7 +56,8 @@ pub(super) enum AttemptError {
         who: String,
         status: StatusCode,
         /// Whether the upstream was asked directly, or the agent has relayed a refusal that a
-        /// direct request would only repeat. `dfget --verbose` logs the name of this field.
+        /// direct request would only repeat. The name of this field appears in the `--verbose` log
+        /// of `dfget`, this command's mode for Dragonfly v1's scripts.
         by_source: bool,
         /// What a model hub says about the error.
         explanation: Option<String>,
@@ -136,8 +137,8 @@ impl FetchRoute<'_> {
                 };
             }
         };
-        if let Some(mark) = file_mark(options) {
-            headers.insert(FILE_REQUEST, mark);
+        if let Some(value) = file_request_value(options) {
+            headers.insert(FILE_REQUEST, value);
         }
         let mut request = Request::new(Empty::new());
         *request.uri_mut() = url.clone();
@@ -193,7 +194,7 @@ fn is_older_agents_refusal(text: &[u8]) -> bool {
 
 /// Returns the value of [`FILE_REQUEST`], the header that asks the agent to serve the file from the
 /// swarm. It has the values of `--filter`, `--identifier` and `--digest`.
-fn file_mark(options: &GetOptions) -> Option<HeaderValue> {
+fn file_request_value(options: &GetOptions) -> Option<HeaderValue> {
     let mut form = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
         ("filter", &options.filter),
