@@ -118,6 +118,7 @@ async fn receive_fact(connection: UnixStream, facts: Arc<FactStore>) {
 /// Counts a retired agent as one running transfer until it closes `connection`, so that this agent
 /// does not stop before the retired one.
 async fn count_as_transfer(mut connection: UnixStream, transfers: Transfers) {
+    // A purpose names a transfer's client and URL, and this transfer has neither.
     let _transfer = transfers.begin(TransferPurpose::default());
     let closed = transfers
         .stopping

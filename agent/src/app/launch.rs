@@ -30,8 +30,8 @@ use crate::cli::AgentArgs;
 /// The interval between checks whether a predecessor has appeared or its ports are free.
 const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs the agent until it has stopped or handed over. `activated` comes from
-/// [`super::activation::take`].
+/// Runs the agent until it has stopped or handed over. `activated` has the listeners that systemd
+/// has passed to the process ([`super::activation::take`]).
 ///
 /// # Errors
 /// Fails if no agent can start.
@@ -40,6 +40,7 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
     let log = LogHandle::start();
     descriptors::raise();
     let config_map = args.pod.pod_config_map.as_ref();
+    // An agent in a pod watches its mounted ConfigMap for changes to the section `hold`.
     let hold_watch =
         config_map.map(|_| HoldWatch::new(&args.config, args.pod.pod_checksum.clone()));
     let config = load(&args.config);
@@ -54,13 +55,16 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
     });
     let setup = apply_log_settings(config, &log).map(|setup| Setup {
         pod: args.pod.clone(),
+        // A container that restarts during a rollout may read the file of the next pod. The
+        // credentials of its `hold` entries may be meant for another hub than this agent's.
         withholds_credentials: hold_watch
             .as_ref()
             .is_some_and(HoldWatch::has_started_with_file_for_next_pod),
         ..setup
     });
-    // A fresh inheritance has only the listeners from systemd. It is used if there is no
-    // predecessor.
+    // An *inheritance* is what an agent starts with, above all its listeners. `adapt` binds those
+    // that a configuration needs and the inheritance lacks. A fresh inheritance has only the
+    // listeners from systemd, and is used if there is no predecessor.
     let fresh = Inheritance::new(activated)?;
     let (agent, has_taken_over) = match directory.as_ref().filter(|_| args.take_over) {
         Some(directory) => tokio::select! {

@@ -15,7 +15,7 @@ use super::record::{HeldFile, HoldRecord, hex_digits};
 use super::resume::Resumption;
 
 /// Fetches the files of a revision that the node lacks, and then makes the whole revision visible
-/// to pods in one step.
+/// to pods in one step. `resumption` knows the files that were complete before this attempt.
 pub(super) async fn fetch(
     download: &Download<'_>,
     revision: &Revision,
@@ -41,6 +41,7 @@ pub(super) async fn fetch(
         .on_disk(move |disk| disk.begin_revision(&name, lacking_bytes))
         .await?;
 
+    // This reuses or downloads each file.
     let files = resumption.complete(revision, download).await?;
     let name = download.name.to_owned();
     let is_unchanged = download.matches_previous_revision(&files);
@@ -74,6 +75,7 @@ pub(super) async fn store_documents(
             task: Some(task),
             has_version: true,
         };
+        // The swarm serves the document from that file, after checking it against its saved hash.
         download::serve_from_file(context, &document, HashCheck::Needed).await?;
         stored.push(document);
     }

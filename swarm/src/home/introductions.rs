@@ -3,9 +3,10 @@
 //! Two members are *neighbours* if the home has introduced them to each other, so that they
 //! exchange the task's pieces. A member's *degree* is the number of its neighbours.
 //!
-//! The few nodes with too few neighbours finish last and determine when a pull ends, while more
-//! than [`DEGREE`] neighbours bring no speedup. Traffic between zones is billed, so no edge leaves
-//! a zone. The home decides separately which pieces cross between zones (`home::swarm::imports`).
+//! The few nodes with too few neighbours finish last and determine when the whole swarm is done,
+//! while more than [`DEGREE`] neighbours bring no speedup. Traffic between zones is billed, so no
+//! edge leaves a zone. The home decides separately which pieces cross between zones
+//! (`home::swarm::imports`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -29,6 +29,7 @@ impl Node {
     /// Records that a call or an offer is leaving this node.
     pub(super) fn record_sent(&mut self, number: RequestNumber, view: &dyn NodeView) {
         if let Some(request) = self.requests.get_mut(&number) {
+            // `received` counts the packets from the recipient. Any further one is a sign of life.
             request.packets_at_send = view.received(request.to);
             request.packets_at_check = request.packets_at_send;
         }
@@ -156,6 +157,7 @@ impl Node {
         kind: RequestKind,
         now: Instant,
     ) -> RequestNumber {
+        // An idle node checks its timeouts less often.
         self.mark_active(now);
         self.last_request.0 += 1;
         // An offer of a session gets more time, because opening a connection to the peer may take
@@ -187,7 +189,8 @@ impl Node {
         Some((peer, task))
     }
 
-    /// Detaches the requests of a pull that has ended. Its calls still show whether homes respond.
+    /// Detaches the requests of a pull that has ended. Its calls become *notices*, whose replies no
+    /// pull awaits. They still show whether homes respond.
     pub(super) fn detach_requests(&mut self, ended: &TaskId) {
         self.requests.retain(|_, request| {
             if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended) {

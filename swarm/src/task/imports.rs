@@ -20,8 +20,8 @@ impl Downloader {
             .is_some_and(|neighbour| neighbour.is_exporter)
     }
 
-    /// Whether the home has named a member of another zone. This node has no session with it, so
-    /// this node does not know all the pieces that it can get from there.
+    /// Whether the home has named an exporter. This node normally has no session with an exporter,
+    /// and so does not know all the pieces that it can get from there.
     #[must_use]
     pub fn has_exporters(&self) -> bool {
         self.neighbours
@@ -49,12 +49,14 @@ impl Downloader {
         if !self.imports_from(peer) {
             return;
         }
-        // An import is new to this zone, like a piece from the upstream, so this node suggests it
-        // to the peers that it uploads to.
+        // An import is new to this zone, like a piece from the upstream. Such a piece is
+        // *unshared* until a peer has it, and this node suggests it to the peers that it uploads
+        // to.
         for piece in pieces.iter() {
             self.upstream.mark_unshared(piece);
         }
-        // The home assigns further imports as it learns that earlier ones have arrived.
+        // The home assigns further imports as it learns that earlier ones have arrived, so the next
+        // PullPiece call does not wait.
         self.link.pull_calls.is_due_at_once = true;
     }
 }

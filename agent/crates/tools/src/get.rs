@@ -147,6 +147,7 @@ impl<'a> GetContext<'a> {
             .parse()
             .map_err(|error: http::uri::InvalidUri| {
                 let cause = request::AttemptError::Broken(format!("invalid URL: {error}"));
+                // No reason fits, because the agent has not been tried. `Asked` is a placeholder.
                 TransferError::Upstream {
                     bypass: BypassReason::Asked,
                     cause,
@@ -155,6 +156,7 @@ impl<'a> GetContext<'a> {
         let transfer = Transfer {
             url: &uri,
             headers: self.headers.clone(),
+            // This names the download, so that a later invocation can resume its partial file.
             identity: self.options.identity(url),
             target,
             options: self.options,
@@ -248,6 +250,7 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         for line in warnings(options) {
             terminal::print_error(line);
         }
+        // A model comes from the hub that the agent uses, unless the user has named another.
         let source = match source.resolve(&options.agent).await {
             Ok(source) => source,
             Err(error) => return terminal::fail(&format!("{error:#}")),

@@ -148,8 +148,8 @@ impl FileDigest {
     }
 
     /// Ends the part and releases its copy. The client may have got bytes before they were stored
-    /// (see `arriving`). Only now has the store compared all of those with the stored pieces, so
-    /// only now may it keep their midstates.
+    /// (see `pull::arriving`). Only now has the store compared all of those with the stored pieces,
+    /// so only now may it keep their midstates.
     pub(super) async fn end_part(&mut self) -> Result<(), PullError> {
         let copy = self
             .copy

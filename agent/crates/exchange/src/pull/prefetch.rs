@@ -54,7 +54,8 @@ pub(super) struct LayerRequestGuard {
 }
 
 impl LayerRequestGuard {
-    /// Records that the client has received a whole piece.
+    /// Records that the client has received a whole piece. Until then, this request keeps further
+    /// prefetches for its image from starting.
     pub(super) fn record_first_piece(&mut self) {
         if !std::mem::replace(&mut self.has_first_piece, true) {
             let prefetch = &self.pulls.prefetch;
@@ -96,7 +97,8 @@ impl Pulls {
 }
 
 /// Records a request for a blob, which may be a layer of a manifest that the client has received.
-/// Returns `None` if it is not, or if the client is unknown.
+/// Returns `None` if it is not, or if the client is unknown. A request for a range counts only if
+/// the client has requested the whole layer before.
 pub(super) fn record_request(
     pulls: &Arc<Pulls>,
     request: &BlobRequest,

@@ -99,6 +99,7 @@ struct SegmentedFile {
     pulls: Arc<Pulls>,
     task: TaskId,
     upstream_request: UpstreamRequest,
+    /// The byte counts and the bandwidth limit, which the pulls of all segments share.
     download: Arc<Download>,
 }
 
@@ -200,7 +201,8 @@ impl SegmentDelivery {
             upstream_read: Mutex::default(),
             failures: AtomicU32::new(0),
             next_offset: AtomicU64::new(0),
-            // Jitter prevents the members from all reading the upstream at once.
+            // The member with the claim may wait `LONGEST_WAIT` for the upstream's response. Jitter
+            // prevents the other members from all reading the upstream at once after that.
             claim_timeout: times::LONGEST_WAIT.mul_f64(1.0 + rand::rng().random::<f64>()),
         }
     }
@@ -268,6 +270,7 @@ impl SegmentDelivery {
             if let Some(length) = self.file.length(offset).await {
                 return Ok(length);
             }
+            // A member may have the segment although the home does not know, so all are asked.
             let tracker = &self.file.pulls.context.tracker;
             if let Some(length) = tracker.search_length(self.file.segment(offset)).await {
                 return Ok(length);
@@ -300,6 +303,7 @@ impl SegmentDelivery {
                     // the upstream.
                     Err(error) if offset == 0 => return Err(error),
                     Err(_) => sleep(RETRY_DELAY).await,
+                    // The next round finds out whether the segment is complete.
                     Ok(_) => {}
                 }
                 continue;

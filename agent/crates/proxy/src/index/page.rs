@@ -26,8 +26,8 @@ const ARCHIVES: [&str; 6] = [".whl", ".tar.gz", ".zip", ".tgz", ".tar.bz2", ".ta
 /// files (PEP 503) needs neither element.
 const TEXT_ELEMENTS: [&str; 2] = ["p", "div"];
 
-/// The servers to which the index's lists of files link. Remote clients may download packages only
-/// from these.
+/// The servers to which the index's lists of files link. *Remote* clients, which are not known to
+/// be on this machine, may download packages only from these.
 #[derive(Default)]
 pub(crate) struct LinkedHosts {
     servers: LruTable<String, (), HOSTS_MAX>,
@@ -51,6 +51,7 @@ pub(super) struct IndexPage {
     base: Url,
     /// The page's URL as the client sees it. It is `None` once the page has a `<base>` of its own.
     client_base: Option<Url>,
+    /// The agent's scheme and host as the client sees them.
     agent_origin: String,
     /// Whether the last tag lies inside an HTML comment, where a `<base>` has no effect.
     is_in_comment: bool,
@@ -101,6 +102,7 @@ impl IndexPage {
         // An uploader's text must not open a new server to remote clients.
         let is_unlisted =
             self.has_user_text && url.origin() != self.index_origin && !self.hosts.contains(server);
+        // The agent's path has no scheme, so the link's must be the one that the agent would use.
         if has_credentials
             || is_unlisted
             || url.scheme() != scheme_of(&self.index, server)
@@ -115,6 +117,8 @@ impl IndexPage {
         if digest.is_some() || ARCHIVES.iter().any(|suffix| url.path().ends_with(suffix)) {
             self.hosts.servers.insert(server.to_owned(), ());
         }
+        // `folder()` gives the start of the package's path on the agent. It encodes the digest, the
+        // server, and this page, which the agent reads again if it has forgotten the server.
         let package = PackagePath {
             digest,
             page: self.path.clone(),

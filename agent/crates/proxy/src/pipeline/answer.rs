@@ -85,6 +85,7 @@ impl OutcomeResolver {
             .collect();
 
         let (mut request, mut outcome) = self.run_failover(own, via).await;
+        // After a refusal, the adapter may try once more with a new password, or without one.
         let alternative = match &outcome {
             Err(failure) => self
                 .adapters
@@ -101,6 +102,8 @@ impl OutcomeResolver {
                 better => outcome = better,
             }
         }
+        // The adapter adjusts the outcome to the client's request. For example, it may point a
+        // challenge at the agent.
         self.adapters
             .for_request(&request)
             .finish(own, &mut outcome)

@@ -105,9 +105,10 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     /// # Errors
     /// Fails if the request does, or if the response is no description.
     pub async fn commit(&self) -> Result<Option<String>, Api::Error> {
+        let with_sizes = false;
         let url = self
             .model
-            .description_url(self.hub, self.model.revision(), false);
+            .description_url(self.hub, self.model.revision(), with_sizes);
         let url = url.ok_or(RevisionError::InvalidUrl)?;
         let described: DescribedCommit = parse(&url, &self.api.get(&url).await?)?;
         Ok(described.sha)
@@ -165,7 +166,8 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         })
     }
 
-    /// Returns advice if the revision has several formats of the weights, or none.
+    /// Returns advice if the user's patterns leave out all weights, or if they leave out nothing
+    /// and the revision has the weights in several formats.
     #[must_use]
     pub fn format_advice(&self, revision: &Revision) -> Option<FormatAdvice> {
         // The files of a dataset have the same extensions, but are no weights.
@@ -239,9 +241,10 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     /// `commit` and certainly has all files. A description that names no commit is taken to be at
     /// `commit`.
     async fn described_files(&self, commit: Option<&str>) -> Option<Vec<ListedEntry>> {
+        let with_sizes = true;
         let url = self
             .model
-            .description_url(self.hub, self.model.revision(), true)?;
+            .description_url(self.hub, self.model.revision(), with_sizes)?;
         let response = self.api.get(&url).await.ok()?;
         let DescribedFiles { sha, siblings } = parse(&url, &response).ok()?;
         let is_same_commit = sha.is_none() || sha.as_deref() == commit;
