@@ -33,6 +33,8 @@ pub(super) fn prepare(
         .map(|(task, _)| *task)
         .collect();
     client.room = preheats.store.pinnable_bytes(name);
+    // The purpose is to store the downloads, so they wait for a slow disk and do not become
+    // stream-only.
     client.keeps_copy = true;
 }
 

@@ -144,7 +144,8 @@ impl Leases {
 
     /// Returns the fetcher of each lease that has waited [`times::GONE`] for a response from a
     /// registry other than `registry`. Such a lease must not hold up members whose own registry may
-    /// work. If `registry` is `None`, which means unknown, no fetcher is returned.
+    /// work. If `registry` is `None`, which means unknown, no fetcher is returned. `GONE` is used
+    /// only for its length.
     pub fn stuck_elsewhere(
         &self,
         registry: Option<UpstreamKey>,
@@ -167,6 +168,8 @@ impl Leases {
 
     /// Records a sign of life from `node`.
     pub fn mark_alive(&mut self, node: NodeId, now: Instant) {
+        // `last` becomes the previous sign of life. The estimator has it if `node` has timed out,
+        // and its leases have it otherwise. The estimator adapts its timeouts to such gaps.
         let mut last = self.silence.revive(node);
         for lease in self
             .active

@@ -212,6 +212,7 @@ impl Node {
     ) {
         let Some(at) = self.find(task) else { return };
         let mut ended = self.pulls.remove(at);
+        // Replies that are still to come must not reach a later pull of the same task.
         self.detach_requests(task);
         self.download_slots.leave(task);
         for ((peer, piece), bytes) in &ended.in_flight {
@@ -274,7 +275,8 @@ impl Node {
             (homes[0], Call::Register(request))
         };
         self.call(home, task, RequestKind::Notice, call, now);
-        self.announce(task, geometry, pull.poll_progress(true));
+        let is_whole = true;
+        self.announce(task, geometry, pull.poll_progress(is_whole));
     }
 
     /// Runs at each pulse, the node's periodic tick. Tells each pull which of the members that owe
@@ -286,6 +288,7 @@ impl Node {
         for at in 0..self.pulls.len() {
             let active = &mut self.pulls[at];
             if let Some(home) = &mut active.private_home {
+                // A private home has no other members whose signs of life it could be told.
                 home.handle_pulse([], now);
             }
             let packets = &mut active.packets;
@@ -392,6 +395,7 @@ impl Node {
             let runs = active.pull.downloader.active_runs();
             let runs_changed = active.runs != runs;
             active.runs = runs;
+            // Only `report_whole` announces the last quarter, once the digest has matched.
             let progress = active.pull.poll_progress(false);
             self.announce(task, geometry, progress);
             if self.record_upstream_sample(at, now) || runs_changed {
@@ -432,6 +436,7 @@ impl Node {
         }
         let task = active.pull.downloader.id();
         let kind = match call {
+            // A *notice* is a call for whose reply no pull waits.
             Call::ReportError(_) => RequestKind::Notice,
             _ => RequestKind::Pull(task, lease),
         };

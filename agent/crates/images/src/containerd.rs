@@ -28,6 +28,7 @@ use crate::manifest;
 pub(crate) struct RuntimeImage {
     pub(crate) namespace: String,
     pub(crate) name: ImageName,
+    /// The manifest or index that the name refers to.
     pub(crate) root: ImageContent,
     pub(crate) created_at: SystemTime,
     pub(crate) updated_at: SystemTime,

@@ -61,6 +61,8 @@ impl ImageSearch {
     /// Returns the most recently named image that has the tag in `name`, or that contains a
     /// manifest or blob with the digest in `name`. This node runs the survey if it is the home, or
     /// if the home does not reply.
+    ///
+    /// An image is *named* when containerd assigns its name, or when the registry confirms it.
     pub(crate) async fn latest(&self, name: &ImageName) -> Option<Image> {
         match self.query_home(name).await {
             Some(found) => found.filter(|image| image.resolve(name).is_some()),

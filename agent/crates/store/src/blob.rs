@@ -1,9 +1,9 @@
 //! One cached blob, complete or partial.
 //!
-//! Other modules define the terms that are used here: `journal` the *journal* and its *records*,
-//! `stream_only` a *transient* blob, `state` a *poisoned* blob (one with wrong bytes), `guarantees`
-//! an *unconfirmed* piece, and `held_files` a *held file*. The *held* pieces of a blob are simply
-//! those that it has stored, and have nothing to do with held files.
+//! A piece's *record* is its entry in the blob's journal, and has its proof. A *held file* is a
+//! file outside the cache that the agent has written for the configuration's `hold` list. The
+//! *held* pieces of a blob are simply those that it has stored, and have nothing to do with held
+//! files.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -290,6 +290,7 @@ impl Blob {
                         BlobFiles::new(self.task, self.geometry, pair, &self.check_memo);
                     opened.blob_offset = held_file_offset.unwrap_or(0);
                     let opened = Arc::new(opened);
+                    // After a failed sync to the disk, pieces are verified on every read.
                     if always_verify {
                         opened.set_always_verify();
                     }
@@ -348,8 +349,7 @@ impl Blob {
         self.task.content() != Some(*self.task.digest())
     }
 
-    /// Returns whether the bytes are in a held file: a file outside the cache that the agent has
-    /// written for the configuration's `hold` list.
+    /// Returns whether the bytes are in a held file.
     pub(super) fn is_in_held_file(&self) -> bool {
         self.with_state(|state| state.held_file_offset.is_some())
     }

@@ -22,6 +22,7 @@ impl Swarm {
         let distrusted = self.distrusted(from, now);
         // A member that has only just registered with a large swarm gets fewer neighbours. Members
         // that start at the same time will register soon, and are then introduced to this member.
+        // `SILENCE` is used only for its length.
         let registered_at = self
             .members
             .get(&from)

@@ -48,7 +48,8 @@ pub(super) async fn fetch_pieces(
     let vouchers = pulls.vouchers.clone();
     let length = batch::length(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(length as usize);
-    // A part has no digest of its own, but its reader may hash it for the digest of the whole file.
+    // `content` is the digest of the task's bytes, if it has one. A part has none, but its reader
+    // may hash it for the digest of the whole file.
     let is_hashed = task.content().is_some() || handle.download.is_hashed.load(Ordering::Relaxed);
     let request = BatchRequest {
         ticket,

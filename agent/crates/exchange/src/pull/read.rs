@@ -110,7 +110,8 @@ async fn open_several(
     blob: RequestedBlob,
     ranges: Vec<Range<u64>>,
 ) -> Result<BlobStream, PullError> {
-    // The response has begun by the time that any range but the first is read.
+    // The response has begun by the time that any range but the first is read. Those reads are
+    // therefore *committed*: the client can no longer be sent an error status.
     let mut committed = blob.clone();
     Arc::make_mut(&mut committed.request).is_committed = true;
     let blobs = once(blob.clone()).chain(std::iter::repeat(committed));
@@ -152,8 +153,8 @@ async fn fetch_ahead(
     ranges: &[PlannedRange],
 ) -> Option<impl Send + use<>> {
     let RequestedBlob { pulls, request } = blob;
-    // With `no-cache`, pieces that arrive before their range is opened count as cached, and would
-    // be fetched a second time for the comparison.
+    // `is_fresh` means that the client has sent `no-cache`. Pieces that arrive before their range
+    // is opened would then count as cached, and be fetched again to compare them with the upstream.
     if request.intent.is_fresh {
         return None;
     }
@@ -299,6 +300,7 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
     let rereads = match reread {
         _ if pulls.find_complete(&task).is_some() => false,
         Reread::Never => false,
+        // A member that holds the bytes before this range may have served them to the client.
         Reread::IfServed => blob.finds_holder_of_start().await,
         Reread::Always => true,
     };

@@ -55,8 +55,8 @@ impl Activity {
         }
     }
 
-    /// Returns the time of the last read, write or end of a request. The result is never `None`,
-    /// but the function needs the type of
+    /// Returns the time of the last read, write or end of a request. The result is never `None`.
+    /// It is an `Option` so that this function can be the value of
     /// [`ConnectionLimits::idle_since`](super::slots::ConnectionLimits::idle_since).
     pub fn last_io_at(&self) -> Option<Instant> {
         Some(lock(&self.state).last_io)

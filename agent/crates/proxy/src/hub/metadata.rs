@@ -70,7 +70,8 @@ impl HubFile {
     }
 }
 
-/// Returns the file that a response describes, if it has a length and an entity tag.
+/// Returns the file that a response describes, if it has a length and an entity tag. The caller
+/// decides `is_in_storage` and `is_granted`, which are `false` in the result.
 pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     let linked = response.get(LINKED_TAG);
     let (tag, size) = match linked {

@@ -30,6 +30,7 @@ pub const SEALED_PASSWORD: &str = "DarterSealed ";
 /// Seals a node's passwords for the agents that have these settings.
 pub struct PasswordSealer {
     mirror: Mirror,
+    /// The keys with which an agent seals URLs, tokens and passwords.
     keys: RealmKeys,
 }
 
@@ -125,6 +126,8 @@ pub(super) fn identity(
     let is_safe = *registry == client_request.named
         && upstream.is_same_server(client_request.url(), &with_tls)
         && client_request.url().query().is_none();
+    // A request is *anonymized* if the agent has removed the client's credentials from it, because
+    // they are meant for another server.
     if !is_safe || !client_request.is_read() || client_request.is_anonymized() {
         return None;
     }
@@ -141,6 +144,8 @@ pub(super) fn may_act_as_node(
     has_gateway: bool,
     client_request: &ClientRequest,
 ) -> bool {
+    // A *trusted client* is known to be on this machine, as the agent's own preheat is. A
+    // *confirmation* is the agent's own request for an image that containerd already has.
     let is_on_node = inbound.is_local || inbound.is_trusted_client || inbound.is_confirmation;
     let is_endpoint =
         client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);

@@ -64,7 +64,8 @@ pub(super) async fn from_registry(
     };
     let Some(resolved_tag) = served.resolved_tag else {
         // The tag may now point to something that the cluster cannot record. If the response names
-        // another digest than the facts, those facts are out of date.
+        // another digest than the facts, those facts are out of date. A tag has two facts: one for
+        // clients that accept an index, and one for the others.
         let known = tag_subjects(tag).map(|subject| {
             request
                 .fact(&subject)
@@ -80,7 +81,8 @@ pub(super) async fn from_registry(
     };
     let resolved = (resolved_tag, requested_at);
     request.record_tag(resolved);
-    // An `age_max` of zero means that `tag_ttl` is off.
+    // The tag's home passes the result on to other members. An `age_max` of zero means that
+    // `tag_ttl` is off.
     if let Some(query) = query.filter(|query| !query.age_max.is_zero()) {
         let homes = &*request.state.tags.homes;
         query.report(homes, Some(resolved)).await;
@@ -99,6 +101,7 @@ pub(super) async fn fetch(
     let client_request = request.client_request;
     let repository = &request.repository;
     let requested_at = Instant::now();
+    // A *plain* request has neither a range nor a condition.
     let needs_bytes = may_cache && client_request.is_plain();
     // The agent cannot read a compressed manifest, and its compressed length is not the manifest's
     // length.
@@ -123,6 +126,7 @@ pub(super) async fn fetch(
         .as_ref()
         .and_then(|(bytes, _)| identify_manifest(method, &headers, bytes));
     let served = ServedManifest {
+        // `Other` means that this reply counts neither as served by the swarm nor as a miss.
         reply: Reply::new(response, ServedFrom::Other),
         resolved_tag,
         looked_up_at: None,
@@ -143,6 +147,7 @@ pub(super) async fn fetch(
     let Some((resolved_tag, (bytes, _))) = resolved_tag.zip(found) else {
         return Ok(served);
     };
+    // A served manifest shows the outage monitor that this route to the registry works.
     if let Some(route_info) = request.route_info() {
         request.services.monitor.record_served(&route_info);
     }
@@ -181,8 +186,8 @@ fn identify_manifest(method: &Method, headers: &HeaderMap, bytes: &[u8]) -> Opti
 }
 
 /// Notifies the swarm that the client has this manifest, and may request its layers soon. If the
-/// manifest's `digest` is known, this also starts `complete`, and records which image the listed
-/// digests belong to.
+/// manifest's `digest` is known, this also records which image the listed digests belong to, and
+/// has `complete` fetch the blobs of an image that nodes keep or unpack.
 fn prepare_layers(
     request: &RegistryRequest<'_>,
     manifest: &ImageManifest,

@@ -351,8 +351,8 @@ async fn serve_http(
         }
     });
     let served = hyper::server::conn::http1::Builder::new()
-        // A `Chunk` only learns that its bytes were written if hyper queues it rather than copies
-        // it.
+        // A body's buffers (`body::Chunk`) count their bytes as hyper consumes them. With `writev`,
+        // hyper does that when it writes them. Otherwise it would copy them into its own buffer.
         .writev(true)
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)

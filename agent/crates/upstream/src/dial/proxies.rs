@@ -160,9 +160,10 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
         .ok()
         .filter(|address| *address != IpAddr::from(Ipv6Addr::LOCALHOST));
     let address = address.or_else(|| is_loopback(&host).then_some(Ipv4Addr::LOCALHOST.into()));
-    match address
-        .map(|address| filter::check_address(SocketAddr::new(address, port), true, listeners))
-    {
+    let may_be_local = true;
+    match address.map(|address| {
+        filter::check_address(SocketAddr::new(address, port), may_be_local, listeners)
+    }) {
         Some(Err(RefusedAddress::Own)) => Err(UnusableProxy::Own),
         _ => Ok(Some(proxy)),
     }
