@@ -17,7 +17,7 @@ const WAITS_PER_RUN: u32 = 4;
 /// Limit on the length that a fetcher gets by asking. It leaves most of a large blob to others.
 pub(crate) const BYTES_MAX: u64 = 128 << 20;
 
-/// The shortest time over which a rate is computed.
+/// The shortest time over which a rate is computed. A shorter measurement counts as this long.
 const ELAPSED_MIN: Duration = times::REPEAT_DELAY_MIN;
 
 /// A PullPiece call lists the ranges of pieces that its caller lacks. It asks for a run length with
@@ -29,8 +29,8 @@ const LENGTH_REQUEST_BASE: u32 = 1 << 31;
 /// begun after `wait`, and then delivered `bytes` within `elapsed`. `before` is the previous
 /// estimate.
 pub(crate) fn estimate(before: u64, wait: Duration, bytes: u64, elapsed: Duration) -> u64 {
-    // `time` is how long a run should deliver. It is capped at a second, because an upstream that
-    // takes much longer to respond is busy rather than distant.
+    // `time` is how long a run should deliver. It is capped at a second (`times::BACKOFF`), because
+    // an upstream that takes much longer to respond is busy rather than distant.
     let time = (wait * WAITS_PER_RUN).min(times::BACKOFF);
     let run_bytes = (bytes as f64 * time.div_duration_f64(elapsed.max(ELAPSED_MIN))) as u64;
     // A very short measurement gives only a lower bound on the rate, so it must not lower the
@@ -77,6 +77,7 @@ mod tests {
     #[test]
     fn a_length_request_coexists_with_other_empty_ranges() {
         let mut lacking = Vec::new();
+        // A `Mark` is a flag for the home that is also encoded as an empty range.
         darter_tracker::Mark::Last.put(&mut lacking);
         assert_eq!(requested(&lacking), 0);
         request(&mut lacking, 70);

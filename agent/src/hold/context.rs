@@ -154,7 +154,8 @@ impl HoldContext {
 
     /// Returns the preheat that fetches an entry to this node. For an image it also returns the
     /// current digest, if the registry reports it. The credentials are read anew each time. Like
-    /// the kubelet, this tries each password of a pull Secret until one works.
+    /// the kubelet, this tries each password of a pull Secret until one works. The preheat records
+    /// in `stale_responses` whether it has got any.
     pub(super) async fn job(
         &self,
         entry: &HoldEntry,
@@ -168,6 +169,7 @@ impl HoldContext {
             HoldSource::Model(_) => PreheatRequest::new(PreheatKind::Model, entry.source.clone()),
             HoldSource::File(_) => PreheatRequest::new(PreheatKind::File, entry.source.clone()),
         };
+        // With `None`, the repository's setting would apply in place of the entry's.
         request.unpack = Some(entry.unpack);
         let resolve = async |request: &PreheatRequest| {
             let mut job = PreheatJob::new(request, &self.preheats)?;

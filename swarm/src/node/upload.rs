@@ -2,6 +2,7 @@
 //!
 //! A *turn* is this node's offer to a peer to upload one batch of pieces now. A *slot* is a place
 //! among the concurrent uploads. A peer's *packet count* is the number of packets received from it.
+//! A `PeerRefusal` of `None` tells the peer that this node is not to blame for the refusal.
 
 use std::time::{Duration, Instant};
 
@@ -71,11 +72,12 @@ impl UploadTurn {
 }
 
 impl Node {
-    /// Queues a peer for a turn. `holds` is the number of pieces that it has. A
-    /// [`NodeMessage::Turn`] with the returned ticket follows.
+    /// Queues a peer for a turn. `holds` is the number of pieces that it has, and fewer give it a
+    /// higher priority. A [`NodeMessage::Turn`] with the returned ticket follows.
     ///
     /// # Errors
-    /// This node neither pulls nor stores the task, or its queue is full.
+    /// This node neither pulls nor stores the task, its queue is full, or the peer is already in
+    /// that queue.
     pub fn handle_turn_request(
         &mut self,
         from: NodeId,
@@ -92,9 +94,10 @@ impl Node {
             },
         };
         let Some((ticket, steps)) = self.uploads.request(task, from, holds) else {
-            // The queue is full, which is nobody's fault.
+            // The queue is full or already has the peer, which is no reason to blame this node.
             return Err(None);
         };
+        // An idle node resumes its frequent checks for silent peers.
         self.mark_active(now);
         let turn = UploadTurn {
             to: from,
@@ -177,6 +180,7 @@ impl Node {
         let pieces = batch::trim(&turn.geometry, pieces, |piece| {
             is_held(piece) && !self.uploads.is_repeat(ticket, pieces.first, piece)
         });
+        // The batch's further pieces count as suggested, so later turns prefer other pieces.
         if let Some(active) = active {
             active.unshared.record_batch(pieces);
         }
@@ -235,6 +239,7 @@ impl Node {
             let phase = turn.phase;
             let is_over = match phase {
                 TurnPhase::Queued => false,
+                // A peer has `times::GONE` to choose a piece, even if it is not silent.
                 TurnPhase::Offered => age >= times::GONE || turn.is_silent(view, now),
                 // The peer may only be slow, so its upload continues. Its slot goes to another
                 // peer.

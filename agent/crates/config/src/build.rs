@@ -195,7 +195,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         rules,
         hijack,
         registries,
-        // `Config::with_node_state` loads these.
+        // `Config::with_node_state` loads these CAs of the container runtime.
         imported_cas: ImportedCas::default(),
         repositories,
         hold,
@@ -205,6 +205,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         tag_ttl: tag_ttl?,
         manifest_ttl: manifest_ttl?,
         piece_size: piece_size?,
+        // These thresholds, such as the length of a part, have no configuration key.
         sizes: Sizes::DEFAULT,
         verify: verify?,
         drain: drain?,
@@ -212,7 +213,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         log_file,
         traces,
         warnings,
-        // The caller fills this in.
+        // The caller fills in the file's name and its parsed tree.
         document: super::ConfigDocument::default(),
     })
 }
@@ -300,7 +301,7 @@ fn read_labels(reader: &mut TreeReader<'_>) -> Labels {
     labels
 }
 
-/// Loads the certificate and key that a mapping names. It must name both or neither.
+/// Loads the TLS certificate and key that a mapping names. It must name both or neither.
 fn read_identity(
     reader: &mut TreeReader<'_>,
     map: &YamlNode,

@@ -68,7 +68,8 @@ pub(crate) struct ClientRequest {
     /// Whether the client gets heartbeats, which are interim responses (`listener::heartbeat`),
     /// while it waits for an S3 store's response.
     pub(crate) has_heartbeats: bool,
-    /// Whether the client reads in order to fill the cache; see [`Intent::keeps_copy`].
+    /// Whether the client reads in order to fill the cache, and so would rather wait for a slow
+    /// disk than have the blob streamed without being stored.
     pub(crate) keeps_copy: bool,
     pub(crate) notes: Arc<RequestNotes>,
     /// The setting that keeps the item out of the swarm, if any.
@@ -172,6 +173,7 @@ impl ClientRequest {
     }
 
     /// Returns whether the client accepts only a response that its upstream has just confirmed.
+    /// It asks for that with `no-cache`, `no-store` or `max-age=0`.
     pub(crate) fn is_no_cache(&self) -> bool {
         self.cache_control.needs_revalidation
     }
@@ -193,6 +195,7 @@ impl ClientRequest {
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::VerifiesContent),
             resumes_closed: self.quirks.has(Quirk::ResumesWithClosedRange),
+            // Such a client gets the upstream's bytes, unless a digest verifies the cluster's.
             is_fresh: self.cache_control.no_cache && !ignores_no_cache,
             keeps_copy: self.keeps_copy,
         }
@@ -222,6 +225,7 @@ impl ClientRequest {
     /// Returns whether the client's credentials were removed, because they are meant for another
     /// server.
     pub(crate) fn is_anonymized(&self) -> bool {
+        // `Anonymous` is like `Withheld`, but lets the agent get an anonymous token.
         matches!(
             self.upstream_request.auth.credentials,
             Credentials::Withheld | Credentials::Anonymous
@@ -237,6 +241,7 @@ impl ClientRequest {
     /// Returns whether a pull-through cache (`via`) is asked in place of the registry. The result
     /// is meaningful only for a request to a registry.
     pub(crate) fn is_at_pull_through_cache(&self) -> bool {
+        // A request to a registry is anonymized only on its way to a pull-through cache.
         self.is_anonymized() || self.is_mirrored() && self.named != self.contacted
     }
 
@@ -268,6 +273,7 @@ impl ClientRequest {
                 };
                 (name, true)
             }
+            // `is_image` is also set for requests to the agent's token service.
             Item::Realm(_) => (String::new(), true),
             _ => (redact(format_args!("{host}{}", self.url().path())), false),
         };
@@ -289,7 +295,7 @@ pub(crate) struct FileHints {
     /// `filter`: query parameters, separated by `&`, that do not identify the file.
     pub(crate) filter: Vec<String>,
     /// Whether the filter is that of the operator's rule (`identify::rules`), and not only the
-    /// client's.
+    /// client's. If no rule has a filter for the URL, the empty filter counts as the rule's.
     pub(crate) is_by_rule: bool,
     /// `identifier`: distinguishes files that have the same URL.
     pub(crate) identifier: String,

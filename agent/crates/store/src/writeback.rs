@@ -12,6 +12,9 @@
 //!   and nobody uses the blob. The job then drops it if it is *redundant*, because enough other
 //!   nodes keep it. Otherwise the job writes it, at a pace that leaves most of the disk's time to
 //!   other programs.
+//!
+//! A blob's *area* says where its bytes are: `Partial` until it is complete, verified and synced,
+//! then `Blobs`, or `External` for a file of the runtime or of a held folder.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -182,6 +185,7 @@ impl WritebackJob {
     async fn is_in_runtime(&self) -> bool {
         let context = Arc::clone(&self.context);
         let task = self.files.task;
+        // The runtime names its files by digest, and a task without one has no `content()`.
         if context.directory.runtime().is_none() || task.content().is_none() {
             return false;
         }
@@ -536,6 +540,7 @@ impl Store {
         if !self.drop_unused(&files.task, &blob) {
             return false;
         }
+        // This counts the blobs that were given up because the disk was too slow.
         self.context.not_kept.fetch_add(1, Ordering::Relaxed);
         files.clear_buffer();
         true

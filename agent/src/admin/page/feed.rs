@@ -137,9 +137,10 @@ impl PageFeed {
         (all, members)
     }
 
-    /// Returns the gossip address of each former member, by its node ID, because finished pulls
-    /// still name such members.
+    /// Returns the gossip addresses of the members that have left most recently, by node ID,
+    /// because finished pulls still name such members.
     fn departed(&self) -> BTreeMap<String, SocketAddr> {
+        // `reports` asks the members for their health, and also remembers those that have left.
         let members = self
             .admin
             .reports
@@ -162,6 +163,7 @@ impl PageFeed {
             "passed": traffic.bypassed,
             "members": traffic.from_peers,
             "cross_zone": traffic.from_other_zones,
+            // This node has downloaded these bytes from peers only to serve other nodes.
             "spare": traffic.for_other_nodes,
             "given": traffic.to_peers,
             "by": peers.into_iter().collect::<BTreeMap<_, _>>(),
@@ -169,13 +171,15 @@ impl PageFeed {
     }
 }
 
-/// Returns the data of the event `recent`: a summary of each image or file, with its text.
+/// Returns the data of the event `recent`: a summary of the finished pulls of each image or file,
+/// with its text.
 fn recent_rows(ended: &[EndedPull]) -> Vec<serde_json::Value> {
     let row = |summary: &PullSummary| {
         let mut row = json!(summary);
         row["says"] = summary.outcome().into();
         row
     };
-    let summaries = PullSummary::group(&[], ended);
+    let running = [];
+    let summaries = PullSummary::group(&running, ended);
     summaries.iter().take(PULLS_MAX).map(row).collect()
 }

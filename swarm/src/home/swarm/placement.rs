@@ -34,6 +34,7 @@ impl Swarm {
         }
         // Neighbours share a zone, so the member starts again without any.
         self.introductions.remove(node);
+        // The key is the member's place in the random order from which neighbours are drawn.
         let sort_key = rng.random();
         self.introductions.insert(node, zone, sort_key);
     }

@@ -41,6 +41,8 @@ impl Refresh {
     /// if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
         let read = RangeRead::new(request, request.range.clone());
+        // A *long tail* is a long, open-ended range. The whole blob is pulled for it, so that the
+        // digest covers it. `is_fresh` says that the client has sent `no-cache`.
         let is_checked_by_digest =
             read.has_digest && (request.is_whole() || read.is_long_tail(pulls.sizes()));
         if !request.intent.is_fresh || is_checked_by_digest {
@@ -84,6 +86,7 @@ impl Refresh {
     }
 }
 
+/// Returns whether the blob has matched its digest. A task without a digest has no `content()`.
 fn is_verified(blob: &Blob) -> bool {
     blob.task().content().is_some() && blob.status() == BlobStatus::Complete
 }
@@ -197,8 +200,9 @@ impl RefreshedRange {
         Ok((self.fetch(rest.start..end).await?, end))
     }
 
-    /// Requests `range` from the upstream. This takes `&mut self` because `self.response` is not
-    /// `Sync`, so a future that holds `&self` would not be `Send`.
+    /// Requests `range` from the upstream, without queuing behind the runs of pulls. This takes
+    /// `&mut self` because `self.response` is not `Sync`, so a future that holds `&self` would not
+    /// be `Send`.
     async fn fetch(&mut self, range: Range<u64>) -> Result<RangeBody, UpstreamError> {
         let BlobRequest {
             upstream_request,

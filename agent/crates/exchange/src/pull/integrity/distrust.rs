@@ -25,6 +25,8 @@ pub(in crate::pull) fn discard_poisoned(pulls: &Pulls, blob: &Blob) {
         .context
         .metrics
         .record_fallback(FallbackReason::Poisoned);
+    // The *statements* are what members have signed about each piece. They are kept until the
+    // right copy can be compared with them.
     pulls.integrity.avoid_peers(task, || blob.statements());
     pulls.context.store.discard(&task);
 }
@@ -32,14 +34,15 @@ pub(in crate::pull) fn discard_poisoned(pulls: &Pulls, blob: &Blob) {
 /// Lets the pulls of a blob use peers again, now that it has been verified. The members that signed
 /// for its wrong copy are reported to its home in the background.
 pub(in crate::pull) fn record_verified(pulls: &Arc<Pulls>, blob: &Arc<Blob>) {
+    // There are statements only if an earlier copy of the blob was wrong.
     if let Some(statements) = pulls.integrity.trust_peers(blob.task()) {
         let report = report_culprits(pulls.clone(), blob.clone(), statements);
         pulls.running.spawn(report.in_current_span());
     }
 }
 
-/// Compares the `statements`, which are what members have signed about each piece of the wrong
-/// copy, with the `verified` copy. Reports the members that have signed something wrong.
+/// Compares the `statements` about the wrong copy with the `verified` copy. Reports the members
+/// that have signed something wrong.
 async fn report_culprits(pulls: Arc<Pulls>, verified: Arc<Blob>, statements: Vec<Statement>) {
     let _open_files = verified.keep_open().await;
     let mut culprits = BTreeMap::new();

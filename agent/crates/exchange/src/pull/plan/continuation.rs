@@ -48,7 +48,8 @@ pub(in crate::pull) struct Interruption {
     pub(in crate::pull) has_successor: bool,
     /// Whether the cache streams the blob without storing it, because its disk was too slow.
     pub(in crate::pull) is_stream_only: bool,
-    /// Whether the request allows a takeover after a failure.
+    /// Whether the request allows a takeover after a failure. Only a request to an S3 store does,
+    /// once its response has begun.
     pub(in crate::pull) allows_takeover: bool,
     /// The steps that have been tried since the interruption.
     pub(in crate::pull) tried: Vec<Continuation>,

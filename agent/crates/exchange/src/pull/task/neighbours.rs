@@ -33,7 +33,8 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Starts sending to a neighbour, beginning with the frame `first`.
+    /// Starts sending to a neighbour, beginning with the frame `first`. That is this node's offer
+    /// of its pieces, or `None` if this node has opened the session and so has sent it already.
     pub(super) fn begin(
         &mut self,
         peer: NodeId,
@@ -123,8 +124,8 @@ impl PendingTurns {
         self.streams.insert(peer, (turn_stream, now));
     }
 
-    /// Closes turn streams that have been idle for a while. The peer would close them too, but only
-    /// later.
+    /// Closes turn streams that have been idle for a second (`times::BACKOFF`). The peer would
+    /// close them too, but only later.
     pub(super) fn drop_idle_streams(&mut self) {
         self.streams
             .retain(|_, (_, since)| clock::since(*since) < times::BACKOFF);
@@ -140,7 +141,8 @@ impl PendingTurns {
     }
 }
 
-/// Sends the frames of a session's queue until it is closed, and then `Finished`.
+/// Sends the frames of a session's queue until it is closed, and then `Finished`. That frame says
+/// that this node needs no more updates, but still serves the pieces that it has offered.
 async fn send_frames(mut sender: FrameSender, mut frames: mpsc::Receiver<SessionFrame>) {
     while let Some(frame) = frames.recv().await {
         if sender.send(&frame).await.is_err() {

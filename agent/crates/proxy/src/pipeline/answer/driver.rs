@@ -46,7 +46,7 @@ enum StaleResult {
 pub(super) struct Driver<'a> {
     pub(super) adapters: &'a Arc<Adapters>,
     pub(super) stale: StaleResponder<'a>,
-    /// The request to the server that the client has asked for.
+    /// The request to the server that the client has asked for. Its route is `RouteId::Own`.
     pub(super) own: &'a Arc<ClientRequest>,
     /// The same request to a pull-through cache.
     pub(super) via: Option<Arc<ClientRequest>>,
@@ -79,6 +79,7 @@ impl Driver<'_> {
                     Action::Probe(suspicion) => upstreams.suspect(&suspicion),
                     Action::LookUpStale(candidates) => stale_work = Some(self.look_up(candidates)),
                     Action::ServeStale(candidates) => stale_work = Some(self.serve(candidates)),
+                    // The machine decides again at once, with the status that `Probe` has changed.
                     Action::Resume => {
                         actions.extend(failover.handle(Event::Resumed, upstreams, clock::now()));
                     }
@@ -113,6 +114,7 @@ impl Driver<'_> {
                         StaleResult::LookedUp(kind) => Event::LookedUp(kind),
                         StaleResult::Served(None) => Event::StaleUnavailable,
                         StaleResult::Served(Some((request, outcome))) => {
+                            // Recorded rate limits let the client's next requests skip retries.
                             for (route, limit) in failover.limits(clock::now()) {
                                 upstreams.record_limit(route, limit);
                             }
@@ -130,6 +132,7 @@ impl Driver<'_> {
             info: self.adapters.for_request(request).route_info()?,
             policy: request.outage_policy,
             has_node_identity: request.node_identity.is_some(),
+            // The root is a registry's `/v2/`.
             is_root: request.resource() == Some(&Resource::Root),
             is_mirrored: request.is_mirrored(),
             is_anonymized: request.is_anonymized(),
@@ -166,6 +169,7 @@ impl Driver<'_> {
     fn fail(&self, error: FinalError, own_failure: Option<Failure>) -> Resolution {
         let failure = match (error, own_failure) {
             (FinalError::LastFailure, Some(failure)) => failure,
+            // No attempt has ended, but the probes show that waiting is of no use.
             (FinalError::Abandoned(error), _) => error.into(),
             // The server that the client has asked for has no result. It was either not asked, or
             // its attempt is still under way.
