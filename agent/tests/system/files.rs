@@ -671,3 +671,33 @@ async fn the_progress_of_a_file_in_parts_counts_their_stored_bytes() {
     let task: Value = ask(stage.agent(0), progress.path()).await;
     assert_eq!(task["held"], 4 * MIB, "{task}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_short_rest_that_nobody_has_gets_the_status_of_the_upstream() {
+    let stage = Stage::start(StagePlan {
+        layers: vec![80_000],
+        overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
+        ..StagePlan::default()
+    })
+    .await;
+    let layer = &stage.image.layers()[0];
+    let bytes = layer.read(0..80_000);
+    let digest = layer.digest().to_string();
+    let path = format!("/v2/a/blobs/{digest}");
+    let registry = stage
+        .origin(move |seen| {
+            ScriptedReply::Say(match seen.range() {
+                Some(range) if range.end < 80_000 => {
+                    right(seen, &bytes, &[("docker-content-digest", &digest)])
+                }
+                _ => reply(429, &[], b""),
+            })
+        })
+        .await;
+    let way = stage.way(0, registry.address);
+    let start = wire::get(&way, &path, &[("range", "bytes=0-39999")]).await;
+    assert_eq!(start.whole().await.len(), 40_000);
+    // The cache has the first piece of the rest, but the client may not have it before the check.
+    let rest = wire::get(&way, &path, &[("range", "bytes=40000-79999")]).await;
+    assert_eq!(rest.status, StatusCode::TOO_MANY_REQUESTS);
+}

@@ -178,10 +178,11 @@ impl PullReader {
         let offset = self.reader.offset();
         let offset_in_piece = || offset - handle.blob.geometry().offset(piece);
         let may_stream = self.reader.may_stream_unverified();
-        let early_failure_at = self.early_failure_at.take();
-        if self.may_every_read_fail_early {
-            self.early_failure_at = early_failure_at.filter(|at| Instant::now() < *at);
-        }
+        let early_failure_at = if self.may_every_read_fail_early {
+            self.early_failure_at.filter(|at| Instant::now() < *at)
+        } else {
+            self.early_failure_at.take()
+        };
         let fails_at_rate_limit = self.fails_at_rate_limit;
         let early_failure = async {
             if let Some(at) = early_failure_at {

@@ -30,7 +30,7 @@ use super::range_reader::{Consumer, RangeReader};
 use super::request::{BlobRequest, BlobStream, Intent};
 use super::running::{self, Demand, PULLS_MAX};
 use super::task_read::TaskRead;
-use super::withhold::{withhold_end, withholds_all};
+use super::withhold::withhold_end;
 use super::{audit, excerpt};
 
 /// The ranges of one request that are planned at a time. Planning a range of a large file may ask
@@ -187,7 +187,7 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
         let byte_range = range.read.range.clone();
         let length = byte_range.end - byte_range.start;
         let withheld_bytes = range.blob.sizes().withheld_bytes;
-        if matches!(check, Check::BeforeEnd(_)) && withholds_all(length, withheld_bytes) {
+        if matches!(check, Check::BeforeEnd(_)) && length <= withheld_bytes {
             Arc::make_mut(&mut range.blob.request).is_withheld_entirely = true;
         }
         let blob = range.blob.clone();
@@ -307,10 +307,11 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
     if rereads {
         // Only a read of all bytes compares the cluster's copy with the digest.
         let mut whole = blob.request_for(Form::Whole, 0..length);
-        // The client's headers, such as `no-cache`, do not apply to the agent's own read. Once
-        // the client's response has begun, this read waits for a failing upstream.
+        // The client's headers, such as `no-cache`, do not apply to the agent's own read. This read
+        // waits for a failing upstream. If it gave up, the client's request would be forwarded,
+        // and the client could complete its file unchecked.
         whole.intent = Intent::default();
-        whole.is_committed |= !whole.is_withheld_entirely;
+        whole.is_committed = true;
         let whole = RequestedBlob::new(pulls.clone(), whole);
         let mut bytes = open_checked(PlannedRange::new(whole, 0..length, None).await).await?;
         while bytes.try_next().await?.is_some() {}

@@ -64,11 +64,6 @@ pub(super) fn withhold_end<E: Send + 'static>(
     stream::try_unfold(state, next).boxed()
 }
 
-/// Returns whether [`withhold_end`] holds back all of `length` bytes.
-pub(super) fn withholds_all(length: u64, end_bytes: u64) -> bool {
-    length <= end_bytes + TRICKLED_BYTES
-}
-
 struct Withholding<E> {
     chunks: Fuse<Chunks<E>>,
     /// The number of bytes that may still pass without waiting for the check. It is `None` if the
