@@ -96,10 +96,11 @@ fn is_later_answer(trial: &Trial<'_>, letdown: &Letdown) -> bool {
             .filter(|it| is_own(it) || it.host == Site::Tokens);
         // After a failure, the agent may probe without the login, or ask for a byte of a witness.
         let is_clients = |it: &&Visit| it.user == trial.talk.user && !it.is_first_byte;
-        // A probe of the token service may also follow a request that had no login yet.
+        // A probe of the token service may also follow a failed request that had no login yet.
+        let has_failed = |it: &&Visit| it.letdown.as_ref().is_some_and(Letdown::is_trouble);
         let lasts = [
             visits.clone().next_back(),
-            visits.clone().rfind(is_own),
+            visits.clone().rfind(is_own).filter(has_failed),
             visits.rfind(is_clients),
         ];
         let is_hung = |it: &Visit| it.is_admitted.is_none() && *letdown == Letdown::Silence;
