@@ -317,6 +317,9 @@ impl Transfer<'_> {
     ) -> Result<(), AttemptError> {
         let server_name = || route.server_name(self.url);
         let stall_timeout = route.stall_timeout(self.options);
+        let total = content_range(response.headers()).map(|(_, total)| total);
+        let is_resumed = response.status() == StatusCode::PARTIAL_CONTENT;
+        let resumed_length = total.filter(|_| is_resumed);
         let mut window_bytes = 0;
         let mut window_time = Duration::ZERO;
         loop {
@@ -324,7 +327,7 @@ impl Transfer<'_> {
             let frame = timeout(stall_timeout, response.body_mut().frame()).await;
             let frame = match frame {
                 Err(_) => return Err(AttemptError::stalled(&server_name(), stall_timeout)),
-                Ok(None) if sink.length().is_none_or(|length| sink.position() >= length) => {
+                Ok(None) if resumed_length.is_none_or(|length| sink.position() == length) => {
                     return Ok(());
                 }
                 // A resumed response without `Content-Length` can end early without an error.
