@@ -68,8 +68,9 @@ fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String
             let name = name.to_string_lossy();
             // No setting is a secret, because secrets and keys come from files. But an unknown
             // variable such as `DARTER_SECRET` may be one, and pass-through mode runs despite it.
-            let is_safe =
-                darter_config::is_known_variable(&name) || SAFE_VARIABLES.contains(&&*name);
+            let is_setting = darter_config::is_known_variable(&name)
+ && !darter_config::looks_like_secret(&value.to_string_lossy());
+ let is_safe = is_setting || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
                 redact(value.display())
             } else {
@@ -103,6 +104,7 @@ mod tests {
             ("PATHS", "s3cret"),
             ("darter_verify", "s3cret"),
             ("DARTER_SECRET", "s3cret"),
+            ("DARTER_HIJACK_KEY", "-----BEGIN PRIVATE KEY----- s3cret"),
             ("DARTER_VERIFY", "before_stream"),
             (
                 "DARTER_REGISTRY_MIRROR_REMOTE",

@@ -66,6 +66,7 @@ use darter_tracker::PieceSizeRule;
 
 pub use darter_common::host::{HostPattern, HostPort};
 pub use env::is_known_variable;
+pub use scalar::looks_like_secret;
 pub use files::{read_authorities, read_identity};
 pub use inputs::{CONFIG_FILE, variables};
 pub use names::HostNames;

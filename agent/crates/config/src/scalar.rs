@@ -147,9 +147,24 @@ pub(super) fn name(text: &str) -> ParseResult<String> {
 pub(super) fn file(text: &str) -> ParseResult<PathBuf> {
     if text.is_empty() {
         Err("the path is empty".to_owned())
+    } else if looks_like_secret(text) {
+        // A later message about the missing file would quote the path.
+        Err("this is the content of a file: give the file's path instead".to_owned())
     } else {
         Ok(PathBuf::from(text))
     }
+}
+
+/// Returns whether a value looks like a PEM key or like the output of `darter secret`. Operators
+/// sometimes give those in place of a file's path.
+#[must_use]
+pub fn looks_like_secret(text: &str) -> bool {
+    use base64::Engine as _;
+
+    let text = text.trim();
+    // The padding tells a secret from a long path that happens to be valid base64.
+    let is_secret = text.ends_with('=') && base64::prelude::BASE64_STANDARD.decode(text).is_ok();
+    is_secret || text.contains('\n') || text.contains("-----BEGIN")
 }
 
 /// An absolute path.

@@ -248,6 +248,11 @@ fn bad_values_are_found() {
             "two spellings",
         ),
         (
+            "secret_file: c2VjcmV0IHNlY3JldCBzZWNyZXQgc2VjcmV0IHNlY3I=",
+            "1:14: secret_file",
+            "give the file's path instead",
+        ),
+        (
             "piece_size: 1KiB",
             "1:13: piece_size",
             "between 4KiB and 16MiB",
