@@ -175,7 +175,7 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
     let mut hub = None;
     let mut authorization = None;
     let (kind, url) = if args.what.starts_with("http://") || args.what.starts_with("https://") {
-        if has_user_info(&args.what) {
+        if has_credentials_in_url(&args.what) {
             secrets.push("the credentials in the URL");
         }
         (PreheatKind::File, args.what.clone())
@@ -453,13 +453,12 @@ fn ensure_secrets_stay_local(admin: SocketAddr, secrets: &[&str]) -> anyhow::Res
     )
 }
 
-/// Returns whether a URL has a user name or a password before its host.
-fn has_user_info(url: &str) -> bool {
-    let mut parts = url.split(['/', '?', '#']);
+/// Returns whether a URL has user info or a signature.
+fn has_credentials_in_url(url: &str) -> bool {
+    let (address, query) = url.split_once('?').unwrap_or((url, ""));
     // The scheme and the empty text between its two slashes come first.
-    parts
-        .nth(2)
-        .is_some_and(|authority| authority.contains('@'))
+    let authority = address.split('/').nth(2).unwrap_or_default();
+    authority.contains('@') || darter_proxy::has_signature(query)
 }
 
 /// Hides the secrets in a command's argument. An image's name has no secrets, but without a tag or
@@ -508,10 +507,11 @@ mod tests {
         for (url, expected) in [
             ("https://user:password@files.example/f", true),
             ("http://token@files.example", true),
+            ("https://b.example/f?X-Amz-Credential=a&X-Amz-Signature=b", true),
             ("https://files.example/f@1", false),
             ("https://files.example?by=a@b", false),
         ] {
-            assert_eq!(has_user_info(url), expected, "{url}");
+            assert_eq!(has_credentials_in_url(url), expected, "{url}");
         }
     }
 

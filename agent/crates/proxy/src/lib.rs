@@ -61,6 +61,7 @@ mod signed;
 #[cfg(test)]
 mod tests;
 
+pub use signed::has_signature;
 pub use body::ResponseBody;
 pub use hub::saved::HubDocuments;
 pub use identify::node_credentials::{PasswordSealer, SEALED_PASSWORD};
