@@ -188,7 +188,7 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
         let (geometry, held) = pulls.peek_excerpt(&task)?;
         return Some(view(&(task, geometry, held), pulls));
     };
-    let parts = pulls.peek_parts(task);
+    let parts = pulls.peek_parts(task, bytes);
     Some(TaskView {
         task: task.to_string(),
         name: pulls.name(&task),

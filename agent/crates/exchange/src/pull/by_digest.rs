@@ -116,12 +116,12 @@ impl Pulls {
         removals
     }
 
-    /// Returns the layout and the stored pieces of each part of a task that the cache has.
+    /// Returns the layout and the stored pieces of each cached part of a task with this `length`.
     #[must_use]
-    pub fn peek_parts(&self, task: TaskId) -> Vec<(Geometry, Bitmap)> {
-        let parts = self.stored_parts(task).into_iter();
+    pub fn peek_parts(&self, task: TaskId, length: u64) -> Vec<(Geometry, Bitmap)> {
+        let parts = parts_of(task, length, self.sizes()).take(SEARCHED_PARTS_MAX as usize);
         parts
-            .filter_map(|part| self.context.store.peek(&part))
+            .filter_map(|(part, _)| self.context.store.peek(&part))
             .collect()
     }
 
