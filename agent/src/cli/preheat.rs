@@ -507,7 +507,7 @@ mod tests {
         for (url, expected) in [
             ("https://user:password@files.example/f", true),
             ("http://token@files.example", true),
-            ("https://b.example/f?X-Amz-Credential=a&X-Amz-Signature=b", true),
+            ("https://b.example/f?X-Amz-Date=a&X-Amz-Signature=b", true),
             ("https://files.example/f@1", false),
             ("https://files.example?by=a@b", false),
         ] {
