@@ -68,10 +68,12 @@ fn redacted(variables: impl Iterator<Item = (OsString, OsString)>) -> Vec<String
             let name = name.to_string_lossy();
             // No setting is a secret, because secrets and keys come from files. But an unknown
             // variable such as `DARTER_SECRET` may be one, and pass-through mode runs despite it.
+            // An operator may also have given a secret in place of its file's path.
             let is_setting = darter_config::is_known_variable(&name)
- && !darter_config::looks_like_secret(&value.to_string_lossy());
- let is_safe = is_setting || SAFE_VARIABLES.contains(&&*name);
+                && !darter_config::looks_like_secret(&value.to_string_lossy());
+            let is_safe = is_setting || SAFE_VARIABLES.contains(&&*name);
             let value = if is_safe {
+                // The value may be a URL. `redact` hides only its user info, query and tokens.
                 redact(value.display())
             } else {
                 REDACTED.to_owned()

@@ -66,7 +66,8 @@ impl SwimIdentity {
         }
     }
 
-    /// An anonymous identity for announcing to `gossip` when the member there is unknown.
+    /// Returns a placeholder for the unknown member at `gossip`, to which this member sends its
+    /// request to join.
     pub(super) fn anonymous(gossip: SocketAddr) -> Self {
         // The id is all zeros. No member has it, since an id is the hash of a public key.
         let ip = gossip.ip().to_canonical();

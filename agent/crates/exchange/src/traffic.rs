@@ -19,7 +19,7 @@ pub struct PeerTraffic(Mutex<BTreeMap<SocketAddr, u64>>);
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrafficTotals {
-    /// Blob bytes from registries.
+    /// Blob bytes from registries and other upstreams.
     pub registry_bytes: u64,
     /// Bytes that were forwarded to clients without the cache and the peers.
     pub passed_bytes: u64,

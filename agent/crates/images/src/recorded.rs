@@ -33,6 +33,7 @@ pub(crate) fn manifests(
                     Subject::Manifest(digest) => digest.to_string(),
                     _ => return None,
                 };
+                // A fact keeps its `last_value` after a withdrawal.
                 let Some(FactValue::Manifest(resolved)) = fact.last_value else {
                     return None;
                 };
@@ -70,6 +71,7 @@ pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
     let record = |subject, value| {
         fact_store.record_locally(&scope, subject, value, image.named_at.into());
     };
+    // The fact `Name` has the repository as image names spell it.
     record(Subject::Name, FactValue::Text(scope.repository.clone()));
     for item in &image.contents {
         let digest = item.digest;
@@ -94,7 +96,8 @@ pub(crate) async fn copy_to(fact_store: &FactStore, member: Member, image: &Imag
         Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),
         Subject::Name => true,
         subject => {
-            // Of the grants for single images, only those for this image are sent.
+            // Of the remaining facts, only the kinds that members replicate anyway are sent. Of the
+            // grants for single images, only those for this image are sent.
             let pulled = subject.pulled_image();
             subject.is_replicated() && pulled.is_none_or(|image| digests.contains(&image))
         }

@@ -49,7 +49,8 @@ pub(crate) struct RealmTarget {
     /// The path before the registry's `/v2/`.
     pub(crate) prefix: String,
     /// The registry's path that the client's `/v2` is mapped to, followed by any
-    /// [`UpstreamRequest::name_suffix`]. It is empty if the client uses the registry's own URLs.
+    /// [`UpstreamRequest::name_suffix`], which tells apart two registries behind one pull-through
+    /// cache. The field is empty if the client uses the registry's own URLs.
     pub(crate) base_path: String,
     /// The repository that the client had asked for. It is empty for a request for `/v2/`.
     pub(crate) name: String,

@@ -4,6 +4,9 @@
 //! CDN. A request's *destination* is the URL to which its redirects must lead (see
 //! `UpstreamRequest::destination`). A *cached target* is the URL to which the upstream has recently
 //! redirected the same request, usually a signed URL of its storage (see `redirect_cache`).
+//!
+//! A request's `Purpose` decides the timeouts of its connection. `Blob` has those for the agent's
+//! own requests for content, and `Pass` has those for most forwarded reads.
 
 use std::ops::Range;
 
@@ -293,6 +296,7 @@ impl Upstream {
             .and_then(|url| self.target(&url))
             .map_err(|_| UpstreamError::Broken("it redirected to an invalid or non-HTTP URL"))?;
         let loses_tls = hop.target.server.is_https() && !target.server.is_https();
+        // `insecure` means that the host is configured for plain HTTP.
         if !has_digest && loses_tls && !target.insecure {
             return Err(UpstreamError::Unprotected);
         }
@@ -301,6 +305,7 @@ impl Upstream {
         }
         *headers = headers::for_cross_origin(headers);
         headers.extend(hop.storage_headers);
+        // A registry's private CA usually also signs the certificate of its storage.
         target.ca = self.private_ca(&hop.target);
         let is_manifest = |target: &UpstreamTarget| {
             RegistryPath::parse(target.uri.path()).is_some_and(|path| path.is_manifest())

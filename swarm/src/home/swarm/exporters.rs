@@ -138,5 +138,7 @@ fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &ZoneRequest<'_>) -> bool {
         .zones
         .members(zone)
         .filter_map(|node| swarm.members.get(&node));
+    // `reads_in_part` means that the member's last `PullPiece` asked for only some pieces, or said
+    // that the upstream may allow it just one more request.
     members.any(|member| member.is_pulling(call.now) && !member.reads_in_part)
 }

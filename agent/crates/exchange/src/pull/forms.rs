@@ -74,6 +74,7 @@ impl PlannedRange {
 
     /// Plans the `rest` after a failure of the current form. Returns whether another form is left.
     pub(super) async fn change_form(&mut self, failure: Failure, rest: &Range<u64>) -> bool {
+        // `NoRange` means that the upstream ignores ranges, and sends only the whole blob.
         if failure == Failure::NoRange {
             self.blob
                 .pulls
@@ -130,6 +131,8 @@ impl PlannedRange {
     /// Records that a reader for the current form is about to be opened.
     pub(super) fn record_opening(&self) {
         let RequestedBlob { pulls, request } = &self.blob;
+        // Operators find and remove tasks by digest. The IDs of parts and excerpts do not show the
+        // digest, so `by_digest` lists the blobs that are read in those forms.
         if self.form != Form::Whole {
             by_digest::record_split(pulls, request.task, request.length, self.form);
         }
@@ -217,6 +220,7 @@ impl RequestedBlob {
             && pulls.reads.was_stream_only(*task)
             && (store.is_stream_only(task)
                 || store.peek(task).is_none_or(|(_, held)| held.is_empty()));
+        // A range that is the rest of the file may come from a client that resumes a download.
         if read.resumption(self.sizes()).is_some() {
             known.has_start = self.is_cached(Form::Whole, &(0..read.range.start));
             known.may_have_served_start = self.knows_holder_of_start();
@@ -325,6 +329,8 @@ impl RequestedBlob {
                 SearchProgress::Holder(_) => {}
                 // A member is verifying its runtime's copy, and will then have all pieces.
                 SearchProgress::Verifying => held = Bitmap::full(geometry.pieces()),
+                // `Settled` means that all members have answered, except those that failed to
+                // answer an earlier search.
                 SearchProgress::Settled | SearchProgress::Over => break,
             }
             if held.is_full() {

@@ -49,13 +49,15 @@ impl HubRequest<'_> {
     /// credentials need the same grant as in an outage with `when_registry_down: seen`.
     pub(crate) async fn saved_api_response(&self) -> Option<Reply> {
         let resource = &self.hub_facts.as_ref()?.resource;
+        // `Revision` is the description, and `Tree` is the listing of a folder.
         let is_api_call = matches!(resource.item, HubItem::Revision | HubItem::Tree(_));
         if !is_api_call || !file_url::is_commit(&resource.revision) {
             return None;
         }
         let found = self.find_stale(WhenRegistryDown::Seen).await?;
-        // A description that the agent has composed from the listing (see `description`) has only
-        // some of the fields, so the hub's own is preferred.
+        // `Absent` is a 404, and `Json` is a response that the agent has composed. A description
+        // that is composed from the listing (see `description`) has only some of the fields, so the
+        // hub's own is preferred.
         let is_usable = match found.content {
             StaleContent::Absent(_) => false,
             StaleContent::Json(_) => resource.item != HubItem::Revision,
