@@ -59,9 +59,9 @@ use crate::preheat::PreheatContext;
 /// the agent that replaces it starts. Entries are downloaded through `preheats`, as a preheat is.
 ///
 /// `follows_file` is set if the list comes from a mounted ConfigMap. The agent then deletes no
-/// entry's files before it has read that file again. The reason is that this agent may be taking
-/// over again from a failed successor. It then starts with an old list, although the successor may
-/// already have fetched the entries of a newer one.
+/// entry's files before it has read the ConfigMap again. The reason is that this agent may be
+/// taking over again from a failed successor. It then starts with an old list, although the
+/// successor may already have fetched the entries of a newer one.
 pub fn run(
     config: &Config,
     follows_file: bool,
@@ -82,6 +82,7 @@ pub fn run(
     );
     let scrub_interval = config.cache.scrub;
     let context = Arc::new(HoldContext::new(preheats, status, disk, jobs));
+    // `wanted` has the newest list, and `entries` returns the entries of the applied one.
     let mut wanted = context.status.wanted.subscribe();
     let mut running = start(&context, &context.status.entries());
     async move {

@@ -189,6 +189,7 @@ impl AdminState {
     /// Asks all members for their reports, and lists all nodes. Those that need attention come
     /// first.
     pub(super) async fn nodes(&self) -> Vec<NodeView> {
+        // This node's report includes the problems that `darter node configure` has last found.
         self.refresh_runtime_problems().await;
         let own_view = |gossip| {
             let down = self.metrics.outages.down_upstreams();
@@ -200,6 +201,7 @@ impl AdminState {
         };
         // An agent that has just started does not know the members yet.
         self.readiness.wait().await;
+        // `upstreams_down` asks each member which upstreams of any kind are down for it.
         // `fetch_member_names` gets the names that are shown for members that send no report.
         let (replies, mut down, cross_zone, ..) = tokio::join!(
             reports.collect(),

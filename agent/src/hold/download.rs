@@ -71,6 +71,7 @@ struct FileWriter {
 }
 
 impl Destination for Download<'_> {
+    /// Adds a stored file to the next revision if it is complete, and returns whether it is.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
         let name = self.name.to_owned();
         let file = file.clone();
@@ -188,6 +189,8 @@ impl<'a> Download<'a> {
     /// file.
     fn describe(&self, listed: &RevisionFile, body: &FileBody) -> Result<HeldFile, HoldError> {
         listed.verify(body.length, None)?;
+        // `has_version` says that the upstream identifies the version of the file, so that a change
+        // shows without a download. `Swarm(None)` is a file of unknown length.
         let (task, has_version) = match body.served_from {
             ServedFrom::Swarm(task) => (task, task.is_some()),
             // `Uncached` means that the proxy knew the file's version, and only the pull through

@@ -59,6 +59,7 @@ impl From<PullError> for NotServed {
         match error {
             // Falling back to the upstream would send the client the wrong bytes unchecked.
             PullError::Poisoned => Refusal::DigestMismatch(error.into()).into(),
+            // The client may already have wrong bytes, and must start again from the first byte.
             PullError::Damaged => Refusal::UnsafeResume.into(),
             error => Self::Miss(MissReason::Uncached, error_chain(&error)),
         }
@@ -111,6 +112,8 @@ async fn from_swarm(
     let Grant { length, headers } = content.grant.as_ref().map_err(|reason| *reason)?;
     let request_headers = &content.upstream_request.headers;
     let mut requested = range::requested(request_headers);
+    // The swarm can serve neither ranges of a file of unknown length nor content without a task.
+    // Both are `Unsuited`.
     let Some(length) = *length else {
         return match (requested, content.task) {
             (RangeRequest::Whole, Some(name)) => {
@@ -161,9 +164,9 @@ async fn from_swarm(
         let authorizer = services.authorizer.clone();
         let upstream_request = content.upstream_request.clone();
         let blobs = services.blobs.clone();
-        // If `aborts` accepts the error that ends this response, the position that the response has
-        // reached is recorded under the guard's `name`. `check_resumption` then keeps clients from
-        // resuming the download with another version of the file.
+        // The guard's `name` is common to all versions of the file. If `aborts` accepts the error
+        // that ends this response, `found_wrong` records the response's position under that name.
+        // `check_resumption` then keeps clients from resuming the download with another version.
         let report = move |error: &BoxError, sent_bytes| {
             // The file may have changed, which the client's retry must find out.
             authorizer.files.forget(&upstream_request);
@@ -245,6 +248,7 @@ pub(crate) fn from_memory(
         [range] => ranged_response(body::full(selected), headers, Some(range), length),
         _ => multipart::response(body::full(selected), headers, ranges, length),
     };
+    // `Other` counts neither as served by the swarm nor as a miss.
     Ok(Reply::new(response, ServedFrom::Other))
 }
 
@@ -271,6 +275,7 @@ async fn open_file_of_unknown_length(
     // Such a file is shared in slices (*segments*), which can only be read in order from the file's
     // start. So the response offers no ranges.
     response.headers_mut().remove(ACCEPT_RANGES);
+    // Each segment is a task, so the reply names no single one.
     Ok(Reply::new(response, ServedFrom::Swarm(None)))
 }
 

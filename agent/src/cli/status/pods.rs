@@ -26,7 +26,7 @@ pub(super) struct PodProblems {
 }
 
 impl PodProblems {
-    /// Reads the problems of one node, or else of all, unless they are recent.
+    /// Reads the problems of one node, or else of all. Does nothing if the last read is recent.
     pub(super) async fn refresh(&mut self, node: Option<&str>) {
         if self
             .read_at

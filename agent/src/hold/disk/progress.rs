@@ -2,8 +2,9 @@
 //! only the others, also after a restart. A *revision* is one version of the files of an entry of
 //! `hold`, the configuration's list of the content that a node must always have.
 //!
-//! The first line of the file `progress` identifies the revision. Each further line is a `HeldFile`
-//! in JSON. The file is not synced, because a lost line only causes a further request.
+//! The directory of each entry, which `name` selects, has a file `progress`. Its first line
+//! identifies the revision. Each further line is a `HeldFile` in JSON. The file is not synced,
+//! because a lost line only causes a further request.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

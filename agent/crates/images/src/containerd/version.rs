@@ -19,6 +19,7 @@ struct VersionResponse {
 /// # Errors
 /// Fails if nothing listens at `socket`, or if the call fails.
 pub async fn containerd_version(socket: &Path) -> io::Result<String> {
+    // A channel needs a containerd namespace, but the version is the same in all of them.
     let channel = Channel::connect(socket, "default").await?;
     let method = "containerd.services.version.v1.Version/Version";
     let response: VersionResponse = channel.call(method, ()).await?;

@@ -110,7 +110,7 @@ impl CheckedOutConn {
 
 impl TcpSendHalf {
     /// Sends `parts`, then ends the direction if `last` is set. Bytes that remain in `parts` have
-    /// not been accepted yet. With `poll_keep_alives`, which requires that no other task is
+    /// not been accepted yet. With `poll_keep_alives`, which requires that no other tokio task is
     /// reading, also processes the peer's keep-alives.
     pub(crate) async fn write(
         &mut self,
@@ -139,7 +139,7 @@ impl TcpSendHalf {
     }
 
     /// Waits until the peer has received all data, has asked this side to stop sending, or has sent
-    /// data that is still unread. No other task may be reading.
+    /// data that is still unread. No other tokio task may be reading.
     pub(crate) async fn delivered(&mut self) -> Result<(), NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_acknowledged(cx))).await
     }

@@ -27,8 +27,11 @@ impl Pulls {
                     let open = |read| RangeReader::open(self.clone(), read, Consumer::Predecessor);
                     remainder::open(&self, read, delivered, is_verified, open).await
                 }
-                Request::Notify(task, count, notice) => {
-                    if wrong_bytes::notify(&self, &task, count, notice).await {
+                // The retired agent has no connections to the members, so this agent delivers its
+                // notice about wrong bytes. `notify` returns whether any recipient has recorded the
+                // damage, has discarded a copy, or refuses to let a client resume.
+                Request::Notify(task, member_count, notice) => {
+                    if wrong_bytes::notify(&self, &task, member_count, notice).await {
                         // The protocol has no boolean reply, so this error stands for `true`.
                         Err(PullError::Damaged)
                     } else {
