@@ -91,6 +91,7 @@ impl Pull {
                     "peers use a different piece layout, continuing without them"
                 );
                 self.alone = true;
+                // Without any home, the downloader fetches everything from the upstream.
                 self.downloader.handle_homes(Vec::new(), now);
             }
             Reply::Registered(response) => {
@@ -103,6 +104,8 @@ impl Pull {
                 self.downloader.handle_reported(home, lease, response, now);
             }
             Reply::Failed(error) => self.downloader.handle_home_failed(home, &error, now),
+            // `Done` has no content. The other two answer calls that are not a pull's: one home's
+            // comparison of its state with another's, and a question about an image's tag.
             Reply::Done | Reply::Compared(_) | Reply::Tag(_) => {}
         }
     }
@@ -196,7 +199,8 @@ impl Pull {
             known >= SESSIONS_PER_PEER || self.sessions.values().sum::<usize>() >= NEIGHBOURS_MAX;
         if self.alone || !self.is_compatible(offer.geometry) || full {
             if known == 0 {
-                self.downloader.handle_neighbour_gone(peer, false, now);
+                let serving = false;
+                self.downloader.handle_neighbour_gone(peer, serving, now);
             }
             return false;
         }
@@ -221,7 +225,9 @@ impl Pull {
     /// continues.
     pub(crate) fn handle_declined(&mut self, peer: NodeId, now: Instant) {
         if !self.sessions.contains_key(&peer) {
-            self.downloader.handle_neighbour_gone(peer, true, now);
+            // The pieces that the peer has offered before may still be requested.
+            let serving = true;
+            self.downloader.handle_neighbour_gone(peer, serving, now);
         }
     }
 
@@ -240,7 +246,8 @@ impl Pull {
     /// Handles the loss of the connection to `peer`, which ends all its sessions.
     pub(crate) fn handle_disconnected(&mut self, peer: NodeId, now: Instant) {
         if self.sessions.remove(&peer).is_some() {
-            self.downloader.handle_neighbour_gone(peer, false, now);
+            let serving = false;
+            self.downloader.handle_neighbour_gone(peer, serving, now);
         }
     }
 }

@@ -34,6 +34,7 @@ pub(super) struct Datagrams {
     opener: Opener,
     queue: VecDeque<(SocketAddr, Vec<u8>)>,
     tcp_queue: VecDeque<TcpTransmit>,
+    /// Chooses between UDP and TCP, so that gossip works where UDP is dropped.
     pub(super) fallback: Fallback,
 }
 
@@ -49,12 +50,14 @@ impl Datagrams {
         })
     }
 
-    /// Opens a received datagram.
+    /// Opens a received datagram. That may need the sealer, for a challenge by which a new sender
+    /// shows that its datagrams are no replays, or for the answer to such a challenge.
     pub(super) fn open(&mut self, datagram: &[u8], now: Instant, rng: &mut StdRng) -> OpenOutcome {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 
-    /// Seals a plaintext and queues it. Unlike a `request`, it is never repeated.
+    /// Seals a plaintext and queues it. Unlike a `request`, it is never repeated. It goes over both
+    /// UDP and TCP if the receiver has not been heard from, and UDP seems to be dropped.
     pub(super) fn send(&mut self, to: SocketAddr, plaintext: &[u8]) {
         for transport in self.fallback.transports(to).into_iter().flatten() {
             self.send_by(transport, to, plaintext);

@@ -94,6 +94,7 @@ pub struct OutageForecast {
 #[derive(Clone, Debug)]
 pub(crate) struct LocatedImage {
     pub(crate) name: ImageName,
+    /// The digest of its index, or of its only manifest.
     pub(crate) root: Digest,
     /// The manifests below an index, with their platforms.
     pub(crate) platforms: BTreeMap<Digest, String>,
@@ -166,7 +167,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// Returns the filter for the facts that decide about these images.
+    /// Returns the filter for the facts that decide about these images. It is a Bloom filter over
+    /// *words*: the names of repositories, tags and digests.
     pub(crate) fn filter(&self, images: &[LocatedImage]) -> FactFilter {
         let mut words = Vec::new();
         for image in images {
@@ -363,6 +365,7 @@ impl OutagePull<'_> {
         ] {
             let request = self.access_request(manifest, names);
             match may_serve(self.facts, &request, Some(&content), WallTime::now()) {
+                // `when_registry_down` is `allow`, or the registry has served anonymous clients.
                 Ok(Grounds::Policy | Grounds::Public) => return Ok(GrantedClients::Anybody),
                 Ok(Grounds::Credentials) => return Ok(granted),
                 Err(NotServed::NoGrant) => {}
@@ -382,6 +385,7 @@ impl OutagePull<'_> {
         let alone = |in_repository| Credentials {
             names: vec![CredentialName {
                 in_repository,
+                // A rejected password would be looked up under this name.
                 at_server: None,
             }],
         };

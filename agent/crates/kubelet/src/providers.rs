@@ -82,6 +82,8 @@ impl CredentialProviders {
                 None => Renewal::Unavailable,
             }
         };
+        // Each provider then reuses its response briefly, even beyond its cache duration. Otherwise
+        // a registry that goes on refusing could make it run for every request.
         for provider in self.matching(repository) {
             provider.note_refusal(repository);
         }
@@ -101,7 +103,8 @@ impl CredentialProviders {
         providers.filter(move |provider| provider.matches(repository))
     }
 
-    /// Returns the password that the kubelet would try first.
+    /// Returns the password that the kubelet would try first. A provider whose cached response has
+    /// the password `refused` is run again, unless that response is recent.
     async fn first_password(
         &self,
         repository: &str,

@@ -79,7 +79,9 @@ pub(crate) struct HubRequest<'a> {
     hub: &'a Arc<Endpoint>,
     client_request: &'a ClientRequest,
     /// Records the hub's responses as facts for an outage. It is `None` unless the request is one
-    /// of the reads with which a client loads a model.
+    /// of the reads with which a client loads a model. Even then, `may_save` is false if
+    /// `when_registry_down` is `deny`, or if the query has an unknown parameter, which may be a
+    /// credential.
     hub_facts: Option<HubFacts>,
 }
 
@@ -179,6 +181,8 @@ impl Adapter for HubRequest<'_> {
     ) -> BoxFuture<'_, Option<StaleResponse<'_>>> {
         Box::pin(async move {
             let client_request = self.client_request;
+            // A client that may resume a download from a branch could join the bytes of an older
+            // commit to those that it has, so it gets no stale response.
             if client_request.is_no_cache()
                 || paths::is_file(self.hub, client_request.url())
                     && file_url::may_mix_commits(client_request)
@@ -256,6 +260,7 @@ impl Adapter for HubRequest<'_> {
                 let stale = self.find_stale(WhenRegistryDown::Seen).await;
                 stale.is_some_and(|stale| !matches!(stale.content, StaleContent::Absent(_)))
             };
+            // `learn` updates the facts, and returns whether the hub has refused this client.
             if hub_facts.learn(status, &headers, was_served).await {
                 self.grants.revoke(
                     &hub_facts.resource.repository,
@@ -354,6 +359,7 @@ impl<'a> HubRequest<'a> {
         }
         let bytes = match body {
             Some(FileBody::Empty) => Bytes::new(),
+            // A *document* is a short response whose body was saved in the cache for an outage.
             Some(FileBody::Document(saved)) => {
                 documents::read(self.services, &self.hub_facts.as_ref()?.repository, &saved).await?
             }
@@ -573,7 +579,8 @@ impl<'a> HubRequest<'a> {
         let length = Some(file.length);
         // If the bytes turn out wrong, the agent aborts the download. A client that then resumes at
         // a branch's URL could get the rest from the branch's next commit, so `guard` refuses that
-        // request.
+        // request. `file.is_at_commit` is about `file.url`, in which the commit that the hub has
+        // named replaces the client's branch.
         let is_requested_by_branch =
             file.is_at_commit && !file_url::is_at_commit(client_request.url());
         Content {
@@ -596,6 +603,7 @@ impl<'a> HubRequest<'a> {
             }),
             guard: is_requested_by_branch.then(|| VersionGuard {
                 name: name::for_any_version(&client_request.upstream_request),
+                // These are the errors for wrong bytes.
                 aborts: |error| matches!(error, PullError::Poisoned | PullError::Damaged),
             }),
         }

@@ -68,6 +68,7 @@ fn identify(
     let request = Request::get(url).header(USER_AGENT, user_agent).body(());
     let (head, ()) = request.ok()?.into_parts();
     let inbound = Inbound {
+        // This stands for a client on this machine, which may reach any host.
         is_trusted_client: true,
         ..Inbound::default()
     };

@@ -31,8 +31,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time allowed for an agent to notice the CAs that `tls` has imported from the runtime, and to
-/// load them with a hot restart.
+/// The time allowed for an agent to notice the CAs that this command has imported from the runtime
+/// (module `tls`), and to load them with a hot restart.
 const CA_IMPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const CA_IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -9,10 +9,10 @@
 //! | a [`Lockout`] | a password that the operator has stored | its recent refusals |
 //! | a [`TokenRefresh`] | a client's token that has expired | the result of its first refresh |
 //!
-//! Each part has its own bound across all accounts. A *session* is the state of the agent's sign-in
-//! at one repository. A *lockout* keeps the agent from sending a password that the registry has
-//! just refused. Clients can create any number of sessions, and must not be able to evict a lockout
-//! that way.
+//! A *session* is the state of the agent's sign-in at one repository. A *lockout* keeps the agent
+//! from sending a password that the registry has just refused. Each part has its own bound across
+//! all accounts, because clients can create any number of sessions, and must not be able to evict a
+//! lockout that way.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -107,7 +107,8 @@ impl Accounts {
     }
 
     /// Counts a request as part of the session's running image pull until the guard is dropped. If
-    /// no image pull is running, a new one begins, and the session's token is forgotten.
+    /// no image pull is running, a new one begins, and the session's token is forgotten. A token
+    /// outlives the revocation of its password, so it is used for only one image pull.
     pub(crate) fn join_image_pull(&self, key: &SignInSessionKey) -> ImagePullGuard {
         self.with_session(key, |session| session.join_image_pull(Instant::now()))
     }
@@ -150,6 +151,7 @@ impl Accounts {
         let lockout = accounts
             .get(&key)
             .and_then(|account| account.lockout.as_ref());
+        // `ROOT` is the repository name for `/v2/`. A refusal there holds for all repositories.
         lockout.is_some_and(|lockout| lockout.applies_to(ROOT))
     }
 

@@ -33,7 +33,9 @@ const OWNERS: [Owner; 4] = [
 fn prefix(owner: Owner) -> &'static [u8] {
     match owner {
         Owner::Client => b"Delegated;",
+        // The token service gets this client's other credentials too, such as a gateway's API key.
         Owner::ClientWithHeaders => b"AllDelegated;",
+        // The password is the one that the operator has configured for the runtime.
         Owner::Node => b"NodeDelegated;",
         Owner::CredentialProvider => b"ProviderDelegated;",
     }

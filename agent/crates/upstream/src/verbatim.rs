@@ -17,8 +17,8 @@ impl Upstream {
     /// Repeats a client's request for `bytes` of its file. No redirect is followed, because the
     /// signature holds for one URL. `length` is the length of the whole file.
     ///
-    /// With `Verbatim::WithRange`, the client's `Range` header is sent as it is, so the caller must
-    /// have checked that `bytes` is that range.
+    /// `verbatim` says whether the client's `Range` header must stay unchanged too. With
+    /// `Verbatim::WithRange` it must, so the caller must have checked that `bytes` is that range.
     pub(crate) async fn send_verbatim(
         &self,
         request: &UpstreamRequest,

@@ -257,7 +257,7 @@ pub struct MissLog {
     /// The requests for which a registry has demanded credentials.
     pub challenges: ChallengeLog,
     counts: Family<MissLabel, Counter>,
-    /// The registries that have rejected a client of their mirror.
+    /// The registries at which a client has failed to sign in, with the agent as their mirror.
     pub mirror_challenges: MirrorChallenges,
 }
 
@@ -307,10 +307,10 @@ impl MissLog {
 
     /// Records whether `host` is down for other members too. If it is not, the misses from
     /// [`Self::record_stale_refused`] for that host count as a problem of this node.
-    pub fn record_outage_extent(&self, host: &str, is_confirmed: bool) {
+    pub fn record_outage_extent(&self, host: &str, is_down_for_others: bool) {
         for record in lock(&self.records).iter_mut() {
             if record.item.host == host && record.circumstance == Circumstance::Withheld {
-                record.is_excused = is_confirmed;
+                record.is_excused = is_down_for_others;
             }
         }
     }
@@ -396,9 +396,8 @@ impl MissLog {
     }
 
     /// Records a successful request for an image of `host`, and marks the host's failures as
-    /// resolved. `is_shared_layer` means that the swarm has served a layer, which also resolves the
-    /// host's bypasses.
-    pub fn record_success(&self, host: &str, is_shared_layer: bool) {
+    /// resolved. A layer that the swarm has served also resolves the host's bypasses.
+    pub fn record_success(&self, host: &str, is_layer_from_swarm: bool) {
         let mut records = lock(&self.records);
         // If the agent has refused a request that names no image or file, the record's host may be
         // a placeholder, for which no request can succeed. So any success resolves that record.
@@ -408,7 +407,7 @@ impl MissLog {
             record.item.host == host || is_nameless_refusal
         };
         for record in records.iter_mut().filter(|record| is_affected(record)) {
-            record.is_resolved |= is_shared_layer || !record.reason.is_bypass();
+            record.is_resolved |= is_layer_from_swarm || !record.reason.is_bypass();
         }
     }
 

@@ -66,11 +66,11 @@ pub(crate) enum IdentityProof {
         /// When the agent requested its token, if it has one.
         signed_in_at: Option<Instant>,
     },
-    /// It has a token that it has not fetched through the agent.
+    /// It has a token that its client has not fetched through the agent.
     ForeignToken { has_expired: bool },
-    /// It has a token that it fetched through the agent.
+    /// It has a token that its client has fetched through the agent.
     IssuedToken {
-        /// Whether it was requested for this repository, and has not expired.
+        /// Whether the token was requested for this repository, and has not expired.
         is_valid_for_repository: bool,
         /// Whether the registry has accepted it before.
         was_accepted: bool,
@@ -147,6 +147,8 @@ impl Principal {
                 IdentityProof::Delegated { signed_in_at: None },
             )
         } else if let Some(undelegated) = request.undelegated() {
+            // The agent signs in for this client. `undelegated` is the request as the client would
+            // send it itself, with the password in `Authorization`.
             (
                 OutageIdentity::at_realm(&undelegated),
                 IdentityProof::Delegated { signed_in_at: None },

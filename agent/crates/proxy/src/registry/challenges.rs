@@ -1,5 +1,6 @@
 //! Remembers each registry's challenges (its `WWW-Authenticate` headers), and whether the agent can
-//! reach the token services that they name. In an outage, `sign_in` replays those challenges.
+//! reach the token services that they name. In an outage, `registry::sign_in` replays those
+//! challenges.
 //!
 //! Nothing here is taken from another member, because a client sends its password to the realm,
 //! which is the URL of the token service that a challenge names.

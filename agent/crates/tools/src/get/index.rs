@@ -342,7 +342,8 @@ fn links(url: &Url, relative_dir: &Path, html: &str) -> BTreeSet<IndexLink> {
         .collect()
 }
 
-/// Resolves one link of the index at `base`. Returns `None` unless it leads below that index.
+/// Resolves one link of the index at `base`. Returns `None` unless it leads below that index, and
+/// each segment of its path below the index is a valid file name.
 fn link(base: &Url, relative_dir: &Path, target: &str) -> Option<IndexLink> {
     let mut url = base.join(target).ok()?;
     url.set_fragment(None);
