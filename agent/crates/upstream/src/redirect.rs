@@ -437,7 +437,9 @@ pub(super) fn set_range(headers: &mut HeaderMap, ranges: &[Range<u64>]) {
     }
 }
 
-/// Returns whether a digest protects the bytes. Only other content has a required version.
+/// Returns whether the request counts as one whose bytes a digest protects. Only other content has
+/// a required version. The access check of a file counts too, since it has yet to learn the
+/// version.
 fn is_named_by_digest(request: &UpstreamRequest) -> bool {
     request.version.is_none()
 }
