@@ -89,6 +89,7 @@ fn subject(body: &EventBody) -> (u8, Option<TaskId>) {
         | EventBody::Progress { task, .. }
         | EventBody::Remove { task } => (0, Some(*task)),
         EventBody::Length { task, .. } => (1, Some(*task)),
+        // This asks holders to announce a task again. Only earlier releases send it.
         EventBody::Recover { task } => (2, *task),
     }
 }

@@ -1,5 +1,5 @@
-//! Logging to stderr or a file, one line per event. [`journal`] adds priorities for the journal,
-//! and `plain` escapes untrusted text.
+//! Logging to stderr or a file, one line per event. [`journal`] adds priorities for systemd's
+//! journal, and `plain` escapes untrusted text.
 
 pub mod journal;
 mod plain;

@@ -63,7 +63,8 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
 
     loop {
         if let Some(node) = &args.pod.pod_node {
-            // Only a command that runs in a pod can ask the API server.
+            // Only a command that runs in a pod can ask Kubernetes about the agents' pods. `None`
+            // asks about those of all nodes.
             pods.refresh((!args.cluster).then_some(node)).await;
         }
         let mut view = if args.cluster {
@@ -71,6 +72,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
         } else {
             node::view(args, &pods).await?
         };
+        // The empty list of names selects all held entries. The call fails if there are none.
         if let Ok(entries) = hold::entries(&args.agent, &[], None).await {
             let _ = writeln!(view.text, "\n{}", hold::text(&entries));
             if !args.cluster {
@@ -152,6 +154,7 @@ pub async fn peers(args: &ListArgs) -> anyhow::Result<ExitCode> {
 
 fn peers_text(members: Vec<MemberView>, traffic: &TrafficTotals) -> String {
     let row = |member: MemberView| {
+        // This is `None` for a silent entry, of which only the gossip address is known.
         let known = member.known.as_ref();
         // Gossip has only a number for each zone, and 0 for none. The number is shown if the name
         // is unknown.

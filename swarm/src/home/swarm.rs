@@ -2,8 +2,7 @@
 //! leases, `imports` brings pieces into zones, `blame` handles complaints, and `bridge`
 //! coordinates with other homes.
 //!
-//! A *lease* lets one member, the *fetcher*, get a *run* of consecutive pieces from the upstream. A
-//! *reader* is a response that streams to a client. A *complaint* says that a peer has failed.
+//! A *complaint* says that a peer has failed.
 
 mod blame;
 mod bridge;
@@ -225,7 +224,8 @@ impl Swarm {
             return Err(TrackerError::Overloaded);
         }
         // The first member comes from another home, so others may hold pieces that this home does
-        // not know of. `Some(now)` defers no lease, and only turns `is_first_alone` off.
+        // not know of. `Some(now)` defers no lease. It only lifts the rule that the first fetcher
+        // gets the first piece before any other run starts (`is_first_alone`).
         if request.moved && !self.members.values().any(|member| member.registered) {
             self.deferred_until.get_or_insert(now);
         }
@@ -331,6 +331,7 @@ impl Swarm {
         }
         // This is `None` if all members of the task share a zone.
         let zoned = self.zone_request(from, request, &distrusted, now);
+        // The notice names a member of another zone, with an empty range of pieces.
         if let Some(zoned) = &zoned
             && let Some(notice) = self.announce_other_zones(zoned)
         {
@@ -345,6 +346,7 @@ impl Swarm {
         let urgent_served = request
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
+        // `Added` holds an `Option`, which is `None` in the messages of earlier releases.
         let Added(registry) = request.registry;
         let paused = self.pauses.remaining(registry, now);
         let may_fetch = request.can_fetch && paused.is_none();

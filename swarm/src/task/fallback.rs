@@ -67,7 +67,9 @@ impl Downloader {
     }
 
     /// Decides which fallback a waiting reader needs. Every reader first waits for as long as it
-    /// takes to notice a silent member, `times::SILENCE`.
+    /// takes to notice a silent member, `times::SILENCE`. None needs a fallback just after this
+    /// process has been frozen or starved of CPU, when responses may still be unread
+    /// (`may_judge_silence`).
     fn reader_need(&self, waiting: &WaitingReader, now: Instant) -> ReaderNeed {
         let piece = waiting.piece;
         let may_wait_longer = now.saturating_duration_since(waiting.since) < times::SILENCE;
@@ -142,6 +144,7 @@ impl Downloader {
     /// Starts the fallbacks that readers need.
     pub(super) fn drive_fallback(&mut self, now: Instant) {
         if self.link.is_homeless() {
+            // The node is isolated, or the blob has failed its digest check in an earlier pull.
             return self.fetch_all(now);
         }
         self.report_stalled(now);
@@ -278,6 +281,7 @@ impl Downloader {
     /// wait, so that a frozen home does not make every member fetch everything. This state is
     /// brief, since a node that reaches no other home becomes its own.
     fn fetch_unleased(&mut self, piece: PieceIndex, now: Instant) {
+        // An upstream that ignores ranges (`whole_only`) cannot serve a single piece.
         if !self.upstream.may_request(now) || self.upstream.whole_only() {
             return;
         }

@@ -58,10 +58,13 @@ impl FactFilter {
         match subject {
             // The prediction is for a new node, which would not have another node's token.
             Subject::Access(grantee) => !matches!(grantee, Grantee::Token(_)),
+            // A `NarrowTag` is a tag for clients that accept no index. A `FileAccess` is a grant
+            // for less than the repository. For one image, its word is the manifest's digest.
             Subject::Tag(word) | Subject::NarrowTag(word) | Subject::FileAccess(_, word) => {
                 self.has(word)
             }
             Subject::Manifest(digest) => self.has(&digest.to_string()),
+            // This is the repository as image names spell it.
             Subject::Name => true,
             // This is a `Subject::manifest_get`, which records whether the manifest is blocked.
             Subject::Realm(text) => text

@@ -132,6 +132,7 @@ mod tests {
         for item in [layer, chart] {
             move_to_cache(&content, item).await;
         }
+        // This is the kind of task in which the cache has an unshared blob.
         let task = TaskId::claimed(unshared.digest.as_bytes().try_into().unwrap(), [1; 16]);
         move_to_task(&content, unshared, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();

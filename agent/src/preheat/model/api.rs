@@ -1,10 +1,10 @@
 //! Calls the model hub's API once for the whole cluster.
 //!
-//! The listing and the descriptions of a commit never change, and the proxy saves them as
-//! *documents*: small responses whose body is in the cache and whose headers are a fact, so that
-//! all nodes can read them. When many nodes need one at the same time, a *note* shows that one of
-//! them is fetching it. A note is a short text that a home stores for the cluster, here under an ID
-//! derived from the document's URL. A lost note only causes a further call to the hub.
+//! The API's responses about a commit, which list its files or describe it, never change. The proxy
+//! saves them as *documents*: small responses whose body is in the cache and whose headers are a
+//! fact, so that all nodes can read them. When many nodes need one at the same time, a *note* shows
+//! that one of them is fetching it. A note is a short text that a home stores for the cluster, here
+//! under an ID derived from the document's URL. A lost note only causes a further call to the hub.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -118,7 +118,7 @@ impl HubApi for SharedApi<'_> {
         let is_at_commit = url.path().split('/').any(is_commit);
         // `names` gives the task under which a document is saved, which depends on its repository.
         // It is looked up for each URL, because the later pages of a renamed repository's listing
-        // are saved under its new name.
+        // are saved under its new name. It is `None` if the cluster does not save the documents.
         let names = self.client.hub_documents(url.clone());
         let Some(names) = names.filter(|_| is_at_commit) else {
             return self.client.call_hub(url).await;

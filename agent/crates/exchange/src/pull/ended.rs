@@ -37,6 +37,7 @@ pub(super) fn report(
     let is_alone = gossip
         .as_ref()
         .is_none_or(|gossip| gossip.current_roster().members.is_empty());
+    // `reason` says why the upstream was used instead of peers.
     if is_alone && summary.from_source > 0 && summary.reason.is_none() {
         summary.reason = Some("no other member is known".to_owned());
     }

@@ -15,7 +15,8 @@ pub(crate) struct GrantCache<K: Hash + Eq, V>(LruCache<K, CachedGrant<V>>);
 /// One response, which may also be a refusal, and the time for which it is valid.
 pub(crate) struct CachedGrant<V> {
     pub(crate) value: V,
-    /// The time as of which the response states the upstream's decision.
+    /// The time at which the upstream is taken to have decided. It shows whether a refusal is newer
+    /// than this response.
     pub(crate) decided_at: Instant,
     pub(crate) expires_at: Instant,
 }

@@ -71,6 +71,7 @@ pub(super) struct MirroredRequest {
     /// The URL to contact, which differs from `named_url` if a pull-through cache is asked in the
     /// registry's place.
     pub(super) url: Uri,
+    /// Maps the URLs in the contacted registry's responses back to paths of the agent.
     pub(super) links: LinkMap,
 }
 
@@ -197,6 +198,7 @@ impl Mirror {
         // `ns`, as version 29 does. A pull-through cache for Docker Hub takes precedence.
         let replaces_docker_hub =
             is_docker && self.is_explicit && !self.via.iter().any(|via| named.matches(&via.behind));
+        // `DOCKER_HUB` has all names of Docker Hub, and `docker.io` is the first.
         let is_meant = |remote: &&Server| {
             remote.address() == named.address()
                 || named.host() == DOCKER_HUB[0]

@@ -30,8 +30,8 @@ pub(super) enum Request {
     /// Asks for the bytes of a read that have not been delivered.
     Read(TaskRead, Delivered),
     /// The arguments of `wrong_bytes::notify`: a task, the number of members to tell, and a notice
-    /// about the task's wrong bytes. If that function returns `true`, the reply is
-    /// [`PullError::Damaged`].
+    /// about the task's wrong bytes. The reply [`PullError::Damaged`] means that some member has
+    /// recorded the damage, refuses a client's resumption, or has discarded its copy.
     Notify(TaskId, usize, DamageNotice),
 }
 
@@ -61,7 +61,7 @@ async fn next_chunk(connection: &mut UnixStream) -> Result<Option<Bytes>, PullEr
     }
 }
 
-/// Receives one request and responds with the bytes from `open`, unless the sender leaves.
+/// Receives one request and responds with the bytes from `open`, unless the requester leaves.
 pub(super) async fn serve<F>(mut connection: UnixStream, open: impl FnOnce(Request) -> F)
 where
     F: Future<Output = Result<BlobStream, PullError>>,
@@ -83,10 +83,10 @@ where
     };
     let result: Result<(), PullError> = tokio::select! {
         result = send_all => result,
-        // The sender writes nothing after its request, so this completes when it closes the socket.
+        // The requester writes nothing more, so this completes when it closes the socket.
         _ = incoming.read_u8() => return,
     };
-    // The sender may have left.
+    // The requester may have left.
     let _ = send_json(&mut outgoing, &result).await;
 }
 
