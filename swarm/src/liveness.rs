@@ -10,7 +10,8 @@ use darter_tracker::NodeId;
 
 use crate::times;
 
-/// The members that recently failed to answer a call. Bounded by the cluster size.
+/// The members that recently failed to answer a call. This node *skips* them when it chooses a
+/// task's homes. Bounded by the cluster size.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SilentMembers {
     members: BTreeMap<NodeId, SilentMember>,
@@ -28,7 +29,8 @@ struct SilentMember {
 impl SilentMembers {
     /// Records that `member` did not answer a call. `packet_count` is its packet count at the time
     /// of the call, if no packet has arrived since. One more packet then shows that it was slow
-    /// rather than dead. Otherwise it is skipped for `times::STALE`, or until it answers a call.
+    /// rather than dead. In any case, the skipping ends after `times::STALE`, or when the member
+    /// answers a call.
     pub fn record_silence(&mut self, member: NodeId, packet_count: Option<u64>, now: Instant) {
         self.members.retain(|_, silent| now < silent.until);
         self.members.insert(

@@ -2,9 +2,9 @@
 //! pulls through this agent, and shows the text of [`describe`] when it passes. The check `runtime`
 //! lists the problems with the runtime's configuration, and appears only if there are any.
 //!
-//! The agent cannot reach the runtime or read its files. `darter node configure` and the Helm
-//! chart's init container test the runtime, and save the problems that remain in a file in the
-//! cache directory. The agent drops a problem once it has seen the requests that disprove it.
+//! The agent does not test the runtime's configuration itself. `darter node configure` and the Helm
+//! chart's init container do, and save the problems that remain in a file in the cache directory.
+//! The agent drops a problem once it has seen the requests that disprove it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

@@ -148,6 +148,7 @@ impl Downloader {
                 self.forget_offers(evictable);
                 self.neighbours.remove(&evictable);
             }
+            // `times::SILENCE` is the minimum. The timeout grows with the gaps between packets.
             let silence = self.timeouts.timeout(peer, times::SILENCE);
             self.neighbours
                 .insert(peer, Neighbour::new(self.geometry.pieces(), silence));
@@ -162,6 +163,8 @@ impl Downloader {
         for piece in pieces {
             if neighbour.offer(piece) {
                 self.pieces.add_offer(piece);
+                // This node's uploads favour the pieces that no neighbour has, and this is no
+                // longer one of them.
                 self.upstream.mark_shared(piece);
             }
         }

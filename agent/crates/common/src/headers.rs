@@ -11,8 +11,8 @@ pub const FILE_REQUEST: HeaderName = HeaderName::from_static("darter-file");
 /// The URL at which a client that has sent [`FILE_REQUEST`] can poll the progress of its download.
 pub const FILE_PROGRESS: HeaderName = HeaderName::from_static("darter-progress");
 
-/// The URL of an agent's model hub. An agent sends it in response to an `OPTIONS *` that has this
-/// header, with any value.
+/// The URL of the upstream behind an agent's endpoint `/hf`. An agent sends it in response to an
+/// `OPTIONS *` that has this header, with any value.
 pub const HUB_URL: HeaderName = HeaderName::from_static("darter-hub");
 
 /// Marks a stale response. The value says why it was served: the upstream is `down`, or is

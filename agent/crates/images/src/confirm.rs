@@ -6,6 +6,9 @@
 //! manifests the agent requests. The proxy sends the requests and records the responses, as for a
 //! client without credentials, or with the node's own password if one of the kubelet's credential
 //! providers matches the image.
+//!
+//! A name is *unseen* if the agent has not seen its pull. `Inventory::unseen` has those names, each
+//! with the time of its last request, and saves them across restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,12 +24,12 @@ use crate::inventory::Inventory;
 use crate::recorded;
 use crate::unseen::targets;
 
-/// The shortest pause before each request.
-const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// The shortest delay before each request.
+const DELAY_MIN: Duration = Duration::from_millis(250);
 
-/// The pause grows with the cluster, so that all members together send at most 50 requests a
+/// The delay grows with the cluster, so that all members together send at most 50 requests a
 /// second.
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(20);
+const DELAY_PER_MEMBER: Duration = Duration::from_millis(20);
 
 /// A *round* is one pass over containerd's images. The interval between rounds starts here, and
 /// doubles up to [`INTERVAL_MAX`].
@@ -88,6 +91,7 @@ impl Confirmer {
         if content.stored_at(index).await.is_none() {
             return Vec::new();
         }
+        // The filter accepts every entry, without checking that it belongs to the repository.
         let contents = content
             .complete_contents(index, |_| true)
             .await
@@ -154,7 +158,7 @@ impl Confirmer {
             // without a request.
             if result != HeadResult::Private {
                 let members = self.members.others().len() as u32 + 1;
-                sleep(PAUSE_MIN.max(PAUSE_PER_MEMBER * members)).await;
+                sleep(DELAY_MIN.max(DELAY_PER_MEMBER * members)).await;
                 result = registries.head(&name).await;
                 tracing::debug!(image = %name, ?result, "asked for an image of containerd");
             }
@@ -168,6 +172,7 @@ impl Confirmer {
 
     /// Returns whether the name is unconfirmed, and was not requested within [`RETRY_AFTER`].
     fn is_due(&self, name: &ImageName, confirmed: &BTreeSet<ImageName>) -> bool {
+        // A name that was never requested has the time zero, which is 1970.
         let asked_at = self.inventory.unseen.asked_at(name);
         !confirmed.contains(name) && asked_at.distance(WallTime::now()) > RETRY_AFTER
     }

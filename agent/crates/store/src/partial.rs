@@ -342,8 +342,8 @@ impl BlobFiles {
         }
     }
 
-    /// Writes a piece to the buffer, if that has room. The caller must not run two writes to one
-    /// blob at the same time.
+    /// Writes a piece to the buffer, and returns whether that had room. `share` says how full the
+    /// buffer may be afterwards. The caller must not run two writes to one blob at the same time.
     pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, share: BufferShare) -> bool {
         let piece = verified.piece();
         let buffer = self.buffer.get();

@@ -13,7 +13,8 @@ use crate::admin::why::WhyQuery;
 /// update waits for each pod to become ready before the next node pulls.
 const GAP_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// A pull with the name of its node.
+/// A pull with the name of its node. A pull here covers all layers of an image, or all files of a
+/// model.
 pub(super) type NodePull<'a> = (&'a str, &'a PullSummary);
 
 /// Returns the pulls of the latest rollout, and then the others, each newest first.

@@ -56,7 +56,7 @@ pub(super) enum GossipCommand {
     /// Announces this node's progress with a task, in quarters.
     Announce(TaskId, Geometry, u8),
     Withdraw(TaskId),
-    /// Sets this node's zone number.
+    /// Sets this node's zone number, which is a hash of the zone's name.
     Zone(u16),
     Leave,
 }
@@ -286,6 +286,7 @@ impl GossipLoop {
     fn update_seeds(&mut self) {
         self.choose_address();
         let seeds = self.seeds.take();
+        // `found` leaves out the addresses that are only remembered from an earlier start.
         self.metrics
             .seeds
             .set(i64::try_from(self.seeds.found()).unwrap_or(i64::MAX));
@@ -466,11 +467,13 @@ impl GossipLoop {
             }
             MembershipEvent::Event(signed) => {
                 holdings.send_modify(|holdings| _ = holdings.apply(&signed.event));
-                // Other members' announcements count against the cluster's shared budget.
+                // Other members' announcements count against the budget of `announcer`, which
+                // applies to the whole cluster.
                 self.announcer.handle_event(now());
                 return false;
             }
             MembershipEvent::Joined => {
+                // The time spent alone is returned only if a warning was logged about it.
                 match self.alone_warning.record_joined(now()) {
                     Some(alone) => {
                         tracing::info!(

@@ -165,8 +165,8 @@ impl Run {
         }
     }
 
-    /// Waits for the response headers, and periodically tells the node's loop that the request is
-    /// still waiting.
+    /// Waits for the response headers. Once that has taken `times::SILENCE`, periodically tells the
+    /// node's loop that the request is still waiting.
     pub(super) async fn await_headers<T>(&self, response: impl Future<Output = T>) -> T {
         let events = &self.handle.events;
         let still_waiting = || PullEvent::RunAwaitsHeaders(self.id);
@@ -194,7 +194,7 @@ impl Run {
         Ok((arrival, chunks))
     }
 
-    /// Waits for the `next` bytes of a body within the rate limit, and reports progress.
+    /// Waits for the `next` bytes of a body within the bandwidth limit, and reports progress.
     pub(super) async fn receive(
         &self,
         next: impl Future<Output = Result<Option<Bytes>, UpstreamError>>,

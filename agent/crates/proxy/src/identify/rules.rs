@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn only_a_rule_about_an_image_keeps_a_mirrored_pull_out_of_the_swarm() {
         let blob = format!("blobs/{ANY_BLOB}");
-        for (rules, is_shared) in [
+        for (rules, uses_swarm) in [
             (vec![], true),
             (vec![rule("[.]deb$", false, false)], true),
             (vec![rule("", true, false)], true),
@@ -223,7 +223,7 @@ mod tests {
                 };
                 let rules = Rules::new(&rules);
                 let decision = rules.decide_mirrored([&url("r"), &url("cache")]);
-                assert_eq!(decision.blobs, is_shared, "{rules:?} {rest}");
+                assert_eq!(decision.blobs, uses_swarm, "{rules:?} {rest}");
             }
         }
     }

@@ -51,10 +51,11 @@ const LIMIT_TTL: Duration = Duration::from_secs(60);
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// The same for an upstream whose outage is left out of the log and the metrics
-/// (`Suspicion::is_shown`), such as the registry behind a pull-through cache.
+/// (`Suspicion::is_shown` is false), such as the registry behind a pull-through cache.
 const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
 
-/// The same for a single tag at the registry behind a pull-through cache.
+/// The same for a single tag at the registry behind a pull-through cache
+/// (`ProbeRole::FallbackTag`).
 const TAG_INTEREST_TTL: Duration = Duration::from_secs(30);
 
 /// The same for an upstream that was down before a hot restart. The new configuration may not use
@@ -73,9 +74,10 @@ const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The shortest time between two rounds of [`UpstreamMonitor::find_outage_extent`] for one host.
 const EXTENT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// An upstream, a repository, a client, and a tag or branch. In place of the tag, `None` stands for
-/// all immutable content of the repository. An empty tag with the repository `Repository::root`
-/// stands for all requests of the client. See [`limit_keys`].
+/// An upstream, a repository, a client, and a tag or branch (`RouteInfo::mutable_ref`). In place of
+/// the tag, `None` stands for all immutable content of the repository. An empty tag with
+/// `Repository::root`, which is the registry as a whole, stands for all requests of the client. See
+/// [`limit_keys`].
 type LimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
 
 /// The status of an upstream that has been suspect, and the task that probes it.
@@ -309,6 +311,7 @@ impl UpstreamView for UpstreamMonitor {
         }
     }
 
+    /// Returns the limit that a previous request of the same client has met on this route.
     fn earlier_limit(&self, route: &RouteInfo) -> Option<ClientLimit> {
         let [request, _, everywhere] = limit_keys(route);
         self.limits

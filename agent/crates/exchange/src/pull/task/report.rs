@@ -50,6 +50,8 @@ impl PullIo {
     pub(super) fn snapshot(&self, node: &Node, error: Option<&PullError>) -> PullSnapshot {
         let blob = &self.pull_handle().blob;
         let piece_log = &self.pull_handle().piece_log;
+        // These are the repository's name without and with its registry. A pull has neither until a
+        // client joins it.
         let names = self.status.repository_names.clone();
         let [short, full] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
@@ -134,7 +136,8 @@ impl PullIo {
                 sessions.close().await;
                 calls.wait().await;
             };
-            // Peers that miss these messages find out with their next request.
+            // `times::BACKOFF` serves only as a short timeout here. Peers that miss these messages
+            // find out with their next request.
             let _ = tokio::time::timeout(times::BACKOFF, closing).await;
             jobs.shutdown().await;
             drop(entry);

@@ -54,7 +54,8 @@ pub(super) fn is_valid(authorization: Option<&str>, lifetime: Duration, started:
     age < lifetime
 }
 
-/// Returns the `WWW-Authenticate` challenge.
+/// Returns the `WWW-Authenticate` challenge. Without a `token_lifetime`, the registry uses no
+/// tokens.
 pub(super) fn challenge<B>(shared: &RegistryState, request: &Request<B>) -> String {
     if shared.options.token_lifetime.is_none() || request.uri().path() == PATH {
         return "Basic realm=\"demo registry\"".to_owned();
