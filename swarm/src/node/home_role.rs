@@ -35,8 +35,8 @@ pub(super) struct DelayedCall {
 }
 
 impl HomeRole {
-    pub(super) fn new(id: NodeId, tuning: Tuning, seed: u64) -> Self {
-        let mut home = Home::new(id, seed);
+    pub(super) fn new(id: NodeId, tuning: Tuning, random_seed: u64) -> Self {
+        let mut home = Home::new(id, random_seed);
         home.set_tuning(tuning);
         Self {
             home,
@@ -46,7 +46,8 @@ impl HomeRole {
         }
     }
 
-    /// Returns the task and its piece layout if the sender of `call` is looking for pieces.
+    /// Returns the task and its piece layout if the sender of `call` is looking for pieces, and the
+    /// layout is known.
     pub(super) fn wanted_by(&self, call: &Call) -> Option<(TaskId, Geometry)> {
         match call {
             Call::Register(request) if !request.have.as_ref().is_some_and(Bitmap::is_full) => {

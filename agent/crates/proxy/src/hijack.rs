@@ -111,6 +111,7 @@ impl TlsInterceptor {
                 authority.leaf(host.host(), SystemTime::now())?
             }
         };
+        // If the client sends a server name (SNI), that name must be the tunnel's host.
         let accepted = identity.accept(io, Some(host.host())).await;
         // If a certificate of the chain is outside its validity period, every failed handshake is
         // attributed to that, whichever alert the client has sent.

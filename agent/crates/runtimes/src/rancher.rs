@@ -138,6 +138,7 @@ pub(super) fn plan(
             }
             let changed = with_agent(setup, &path, &text, host, plan)?;
             let file = DesiredFile::merged(&path, changed, PUBLIC_MODE);
+            // This fails if the file may not be written, for example because it is a link.
             setup.record.check(&setup.root, &file)?;
             text = file.text;
             listed_in_yaml.push(host);
@@ -157,6 +158,7 @@ pub(super) fn plan(
         ),
         format!("run {}", kind.restart(&setup.root)),
     );
+    // The problem is reported only for those of these registries whose test pull then fails.
     plan.likely_causes
         .push(LikelyCause::for_registries(&not_in_effect, problem));
     plan.files
@@ -198,6 +200,8 @@ fn with_agent(
     } else {
         registry_entry.clone()
     };
+    // This is the host that containerd would ask without the agent: the registry, or a mirror of
+    // the operator's.
     let upstream = upstream::find(setup, path, &generated_hosts(&settings, &effective), host)?;
     // `rewrite` changes the repository names in the requests to all endpoints, including the agent.
     // Those names suit the operator's mirror, but not the registry itself.

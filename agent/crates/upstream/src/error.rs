@@ -136,6 +136,8 @@ impl UpstreamError {
             | Self::Stalled
             | Self::Interrupted(_) => ErrorClass::Down,
             Self::NoRange => ErrorClass::WholeOnly,
+            // `Unsuited` means that the agent cannot use the upstream, but that the client may be
+            // able to.
             Self::Dial(error) if error.is_refused() => ErrorClass::Unsuited,
             Self::Target(_) | Self::OtherLength | Self::Changed | Self::Unprotected => {
                 ErrorClass::Unsuited

@@ -205,7 +205,7 @@ impl PullClients {
             .position(|known| known.client.is_same(client))
     }
 
-    /// Returns whether the pull has had no client.
+    /// Returns whether the pull has no client, and has lost none to a refusal.
     pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty() && !self.has_refusal
     }
@@ -362,7 +362,8 @@ impl PullClients {
 }
 
 /// Returns whether the request is for a whole file that the upstream may replace. Content that is
-/// named by its digest has no `version`, and a `FileVersion::Fixed` never changes.
+/// named by its digest has no `version`, and a `FileVersion::Fixed` never changes. The other
+/// versions are an `ETag` and a `Last-Modified`.
 fn is_replaceable(request: &UpstreamRequest) -> bool {
     let may_change = matches!(
         request.version,
@@ -470,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn repository_name_falls_back_to_the_path() {
+    fn a_pull_is_named_by_its_repository_or_file_without_secrets() {
         let mut pull_client = pull_client("r");
         for path in [
             "/v2/library/app/manifests/1",

@@ -2,7 +2,9 @@
 //!
 //! The reader decides nothing: [`continuation`] names each place to try, and the reader opens the
 //! rest there. The *supplier* is whoever delivers the bytes at the moment: this agent's cache, the
-//! agent's successor after a hot restart, or the upstream.
+//! agent's successor after a hot restart, or the upstream. The upstream sends either the rest of
+//! one task or, in a *takeover*, the rest of the whole response. Takeovers are for signed requests,
+//! such as those to S3.
 //!
 //! A large file is shared in *parts*, which are slices with tasks of their own. A range's *form*
 //! says which tasks it is read from: the whole blob, its parts, or its *excerpt*, a second task
@@ -320,6 +322,9 @@ impl RangeReader {
                 }
                 Continuation::ReportWrongBytes => {
                     if let Consumer::Client(range) = &self.consumer {
+                        // `resume_offset_max` is the furthest that the client can have got before
+                        // the digest was checked. The cluster refuses to resume the download up to
+                        // there.
                         let evidence = Evidence::sent_before(range.resume_offset_max);
                         let task = range.blob.request.task;
                         wrong_bytes::found_wrong(&self.pulls, task, evidence).await;
@@ -334,6 +339,7 @@ impl RangeReader {
                     }
                     rest
                 }
+                // Without a failure, as at the deadline, the current stream is still usable.
                 Continuation::GiveUp => return error.map_or(Ok(Recovery::Ready), Err),
             };
             if let Some(bytes) = opened {
@@ -348,8 +354,10 @@ impl RangeReader {
         let progress = if self.delivered_bytes > 0 {
             Progress::Delivering
         } else if self.opened_at.elapsed() >= FIRST_BYTES_TIMEOUT {
+            // The proxy has stopped waiting for the first bytes, and has sent the headers.
             Progress::HeadersOnly
         } else if self.read.is_committed() {
+            // This read continues a response that has begun, as for a later part of a file.
             Progress::Committed
         } else {
             Progress::NotBegun
@@ -469,6 +477,8 @@ impl RangeReader {
         }
     }
 
+    /// Returns whether this reader itself turns to the successor or the upstream for the rest of a
+    /// task. The reader of a file in parts does not, and neither does one for the predecessor.
     fn may_change_supplier(&self) -> bool {
         self.scope().may_change_supplier()
     }

@@ -104,6 +104,8 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
             .collect(),
         name: image.name,
         is_in_inventory: true,
+        // On the route to a trusted registry, an image in the inventory counts as complete without
+        // an entry here.
         complete: BTreeSet::new(),
         may_be_elsewhere: false,
         is_found_by_digest: true,

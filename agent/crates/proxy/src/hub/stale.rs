@@ -50,8 +50,8 @@ pub(super) enum StaleContent {
     /// A 404 with these headers.
     Absent(HeaderMap),
     /// A file's description, and where its bytes are. The second field may be `None` if the request
-    /// needs no bytes, if the file is large and has a digest, from which its task follows, or if no
-    /// fact says where the bytes are.
+    /// needs no bytes, if the file has a digest and is large enough for the swarm, so that its task
+    /// follows from the digest, or if no fact says where the bytes are.
     File(Box<HubFile>, Option<FileBody>),
     /// A saved response of the hub's API.
     Saved(SavedResponse),
@@ -83,12 +83,15 @@ impl StaleSearch<'_> {
     pub(super) async fn run(&self) -> Option<StaleHubResponse> {
         let hub_facts = self.hub_facts;
         let resource = &hub_facts.resource;
+        // A request whose response may not be saved gets no stale response either. Its query may
+        // have an unknown parameter, for example.
         if !hub_facts.may_save() || self.policy == WhenRegistryDown::Deny {
             return None;
         }
         if resource.item == HubItem::Refs {
             return self.refs().await;
         }
+        // This fact has the commit that the requested branch, tag or commit last resolved to.
         let revision = hub_facts.fetch(hub_facts.revision()).await;
         let commit = match revision.value() {
             Some(FactValue::Text(commit)) => commit,
@@ -362,6 +365,8 @@ impl StaleSearch<'_> {
     /// Without such a list, returns a list that has only `main`.
     async fn refs(&self) -> Option<StaleHubResponse> {
         let hub_facts = self.hub_facts;
+        // The subject of the list is the same for any revision. A request for the list counts as
+        // one for `main`, so the second subject is that branch's commit.
         let subjects = [hub_facts.subject(MAIN), hub_facts.revision()];
         let allows = self
             .access_check(hub_facts.resource.required_grant(), subjects.to_vec())

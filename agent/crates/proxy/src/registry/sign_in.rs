@@ -132,6 +132,8 @@ fn agent_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<Stri
     let path = keys.path(&RealmTarget {
         registry: client_request.contacted.clone(),
         prefix: request.path.prefix.clone(),
+        // `links` maps the registry's URLs to the agent's, and is `None` if the client uses the
+        // registry's own. The suffix tells apart two registries behind one pull-through cache.
         base_path: client_request
             .links
             .as_ref()
@@ -146,7 +148,7 @@ fn agent_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<Stri
 
 /// Returns whether clients fetch their tokens through the agent. They do if the agent can reach the
 /// token service, or could if that service were not down. The agent finds out with a request for an
-/// anonymous token at `url`.
+/// anonymous token at `url`. Returns `None` if that URL is unusable.
 async fn fetches_through_agent(request: &RegistryRequest<'_>, url: Uri) -> Option<bool> {
     let client_request = request.client_request;
     let challenges = &request.state.challenges;
@@ -178,12 +180,14 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
             let subject = Subject::Realm(realm.to_string());
             let facts = &request.outage_grants().facts;
             facts.record(&root, subject, FactValue::Yes, WallTime::now());
+            // If the registry's challenges name this token service, the response can be the
+            // baseline for later probes of that service.
             if challenges.token_service(&client_request.contacted).as_ref() == Some(&probe_target) {
                 monitor.record_probe(&probe_target, &response);
             }
-            // To recognise an outage, the agent needs a *baseline*: the response of the registry's
-            // root while the registry works (see `outage::probe`). The probe for it is sent now.
-            // Later, that probe would occupy the connection that the client's pull needs.
+            // To recognise an outage, the agent needs a baseline of the registry's root too (see
+            // `outage::probe`). The probe for it is sent now. Later, that probe would occupy the
+            // connection that the client's pull needs.
             if let Some(route_info) = request.route_info() {
                 let limit = started_at.elapsed() + ROOT_PROBE_MARGIN;
                 let _ = timeout(limit, monitor.refresh_baseline(&route_info.upstream)).await;
@@ -336,7 +340,8 @@ async fn challenges_for_repository(
 ) -> Option<Vec<HeaderValue>> {
     let client_request = request.client_request;
     let outage_grants = request.outage_grants();
-    // Only under `seen` do credentials decide whether a client is served.
+    // Only the policy `seen`, which serves credentials that the registry has accepted before, lets
+    // credentials decide whether a client is served.
     if policy != WhenRegistryDown::Seen || !is_before_sign_in(client_request, request.path) {
         return None;
     }
