@@ -2,6 +2,11 @@
 //! the in-memory tracker and the agent's tracker, which calls homes over real sockets, pass it.
 //!
 //! The suite is `async` and runs on the caller's executor.
+//!
+//! Two names come from Dragonfly v1. With `service_down`, a member leaves one task. With a
+//! `ClientErrorRequest`, it reports a peer that has failed to deliver pieces.
+//!
+//! `Added` wraps an optional field that a message's first version lacks. Its default is unset.
 
 use crate::{
     Added, Bitmap, ClientErrorRequest, Digest, ErrorKind, Geometry, Lease, LeaseState, NodeId,

@@ -37,6 +37,7 @@ struct FileWithoutHold {
 /// A file in which nothing but `hold` has changed.
 pub(super) struct ChangedFile {
     pub(super) config: Config,
+    /// The hash of the file's whole text. It is unrelated to the chart's checksum.
     pub(super) hash: blake3::Hash,
 }
 

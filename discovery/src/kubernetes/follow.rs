@@ -323,7 +323,8 @@ impl<K: SeedObject> Follower<K> {
         }
     }
 
-    /// Logs a failure and drops the client if it may be the cause.
+    /// Logs a failure. If the HTTP client's connection or credentials may be the cause, the client
+    /// is dropped, so that the next request creates a new one.
     fn failed(&mut self, failure: &RequestError) {
         if self.failures.record_failure(failure) {
             tracing::warn!(source = self.source.0, %failure, "cannot fetch seeds, retrying");

@@ -231,8 +231,10 @@ impl PulledRepository {
 
     /// Returns the tasks from which the proxy would serve a manifest or blob in an outage.
     fn tasks(&self, item: ImageContent) -> Vec<TaskId> {
+        let is_blob = item.manifest.is_none();
         match self.facts.get(&Subject::possession(item.digest)) {
-            Some(proof) if !self.is_trusted && item.manifest.is_none() => {
+            // A proof of possession lets the repository use the blob in other repositories' tasks.
+            Some(proof) if !self.is_trusted && is_blob => {
                 possession::readable_tasks(&self.scope, item.digest, proof)
             }
             _ => Vec::from_iter(self.own_task(item.digest)),

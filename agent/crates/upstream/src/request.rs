@@ -23,7 +23,7 @@ pub struct UpstreamRequest {
     pub url: Uri,
     /// The client's own headers, which may hold its credentials.
     pub headers: HeaderMap,
-    /// The credentials that the agent adds, and who answers challenges.
+    /// The credentials that the agent adds, and whether the agent or the client answers challenges.
     pub auth: Auth,
     /// The version that a response must have. With `None`, any will do, as for content named by
     /// digest, which never changes.

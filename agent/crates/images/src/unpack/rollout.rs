@@ -129,6 +129,7 @@ impl Rollouts {
         }
         let content = &self.inventory.content;
         let log = |error: &PlanError| log_skipped(&name, &error.to_string());
+        // The field `manifest` is the type of a manifest, and `None` for a blob.
         let manifest = image_manifest(manifest.manifest?, &content.read(manifest).await?);
         let manifest = manifest.inspect_err(log).ok()?;
         let (digest, length) = UnpackPlan::config_of(&manifest).inspect_err(log).ok()?;
@@ -189,7 +190,7 @@ impl Rollouts {
         self.repositories.policy(plan.name.repository()).unpack
     }
 
-    /// Tells all members about an image.
+    /// Tells all members about an image, so that they can unpack it ahead of their own pulls.
     pub(crate) async fn broadcast(&self, plan: &UnpackPlan) {
         let tell = |member| self.members.tell(member, ImageRequest::Ahead(plan.clone()));
         self.members.query_all(BROADCAST_TIMEOUT, tell).await;

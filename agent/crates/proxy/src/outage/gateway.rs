@@ -3,6 +3,9 @@
 //! A load balancer or an ingress whose back end is gone may respond with a 404, a 403 or an HTML
 //! page. Taken as authoritative, such a response would make the cluster forget grants and tags in
 //! the very outage that needs them. These functions turn it into a failure of the class `Down`.
+//!
+//! `gateway_status` sends a probe, and returns a status only if a gateway responds to it in place
+//! of the upstream.
 
 use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
@@ -34,9 +37,9 @@ pub(crate) async fn unmask(
             let headers = reply.response.headers();
             // `Reply::location` is set only for a redirect that the agent itself has chosen.
             let is_received_redirect = is_redirect(status) && reply.location.is_none();
-            let is_suspect =
+            let may_be_from_gateway =
                 (is_web_page(headers) || is_received_redirect) && !is_from_upstream(headers);
-            if is_suspect
+            if may_be_from_gateway
                 && monitor
                     .prober
                     .gateway_status(&route.upstream)
@@ -51,7 +54,8 @@ pub(crate) async fn unmask(
             }
             Ok(Description::Reply(reply))
         }
-        // The authorization check has got an HTML page instead of the blob or its token.
+        // `Unsuited` means that the authorization check has got no usable response. One cause is a
+        // gateway's HTML page in place of the blob or its token.
         Ok(Description::Content(content))
             if matches!(content.grant, Err(MissReason::Unsuited))
                 && route.needed().any(|upstream| monitor.has_gateway(upstream)) =>

@@ -69,5 +69,6 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
             },
         );
     }
+    // `Other` marks a body that the swarm could never serve, so it does not count as a miss.
     Ok(Reply::new(response, ServedFrom::Other))
 }
