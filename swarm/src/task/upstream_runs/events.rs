@@ -151,12 +151,18 @@ impl Downloader {
 
     /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
     /// That is so if the pull is waiting out that limit, this node has no other request there, and
-    /// no peer takes part in the pull.
+    /// no peer is likely to deliver the pieces that readers have `awaited`.
     #[must_use]
-    pub fn is_rate_limited_alone(&self, now: Instant) -> bool {
+    pub fn is_rate_limited_alone(&self, awaited: &[PieceIndex], now: Instant) -> bool {
+        // A neighbour in a whole download will get every piece sooner or later. Among readers of
+        // ranges, a neighbour may want none of this node's pieces, so only its offers count.
+        let is_missing_everywhere =
+            |piece: &PieceIndex| !self.have().contains(*piece) && !self.is_offered(*piece);
+        let has_no_help = self.neighbours.is_empty()
+            || self.is_partial_read() && awaited.iter().all(is_missing_everywhere);
         self.upstream.policy.waits_for_rate_limit(now)
             && !self.is_upstream_in_use()
-            && self.neighbours.is_empty()
+            && has_no_help
             && self.link.has_named_holders()
     }
 

@@ -20,11 +20,13 @@ impl PullIo {
     /// deliver, and whether they only wait for the upstream's rate limit to end.
     pub(super) fn publish_unavailable_pieces(&self, node: &Node) {
         if let Some(pull) = node.pull(&self.id().task) {
-            let awaited = self.readers.positions.values().copied();
+            let awaited = Vec::from_iter(self.readers.positions.values().copied());
             *lock(&self.pull_handle().unavailable_pieces) = awaited
+                .iter()
+                .copied()
                 .filter(|piece| pull.downloader.is_unobtainable(*piece))
                 .collect();
-            if pull.downloader.is_rate_limited_alone(clock::now()) {
+            if pull.downloader.is_rate_limited_alone(&awaited, clock::now()) {
                 self.pull_handle().rate_limited.notify_waiters();
             }
         }
