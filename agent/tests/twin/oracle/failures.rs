@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use darter_config::WhenRegistryDown;
+use darter_swarm::retry::FIRST_BYTES_TIMEOUT;
 
 use super::history::SETTLING;
 use super::{Breach, Finding, Trial};
+use crate::hiccup::Fault;
 use crate::layout::{Site, SiteKind};
 use crate::letdown::Letdown;
 use crate::script::{Program, Way};
@@ -158,12 +160,22 @@ fn is_faithful(trial: &Trial<'_>, letdown: &Letdown, direct: &Letdown) -> bool {
     match (direct, letdown) {
         // A command has no status, and neither has a response that had begun.
         _ if is_command => true,
-        (Letdown::Status { .. }, Letdown::Cut) => trial.counts.shared_bytes > 0,
+        (Letdown::Status { .. }, Letdown::Cut) => has_begun(trial),
         (Letdown::Status { .. }, _) => {
             letdown.status() == direct.status() && (letdown.is_pause() || !direct.is_pause())
         }
         _ => true,
     }
+}
+
+/// Returns whether the swarm's response had begun: with its first bytes, or with its headers alone
+/// because the source kept the agent waiting.
+fn has_begun(trial: &Trial<'_>) -> bool {
+    let is_late = |visit: &Visit| {
+        let fault = visit.hiccup.map(|hiccup| hiccup.fault);
+        matches!(fault, Some(Fault::Slow(delay)) if delay >= FIRST_BYTES_TIMEOUT)
+    };
+    trial.counts.shared_bytes > 0 || trial.visits.iter().any(is_late)
 }
 
 /// Returns whether the agent may fail whatever the twin does.
