@@ -1,9 +1,13 @@
 //! The messages that peers exchange on streams. Each stream starts with an [`Open`], which
 //! determines the rest.
 //!
-//! A request can name only a digest and pieces, a tag's hash, or an image. It never carries a URL,
-//! path or address (S2 and S11 in docs/dev/requirements.md). Messages are encoded with postcard,
-//! and new variants are only ever appended. docs/dev/wire.md describes the framing.
+//! A request for content can name only a digest and pieces, a tag's hash, or an image. It never
+//! carries a URL, path or address (S2 and S11 in docs/dev/requirements.md). A request to probe an
+//! upstream, which follows [`Open::Images`], does carry a URL.
+//!
+//! Messages are encoded with postcard, and new variants are only ever appended. An `Added` field is
+//! an optional last field that earlier releases lack. It takes no bytes if it is `None`.
+//! docs/dev/wire.md describes the framing.
 //!
 //! In a *session*, two neighbours tell each other which pieces they have. A *turn* is a sender's
 //! offer to upload pieces now. The `hold` list is the configured list of images and models that a
@@ -413,7 +417,8 @@ pub enum PieceReply {
         /// The shortcuts, if the request has asked for them.
         shortcuts: Added<Shortcuts>,
     },
-    /// The turn has expired or was not the requester's. Retry, or try another peer.
+    /// The turn has expired or was not the requester's, or the sender cannot read the piece at the
+    /// moment. Retry, or try another peer.
     Busy,
     /// The sender does not have the piece.
     NotHeld,

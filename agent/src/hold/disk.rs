@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! NAME                                 a link to the entry's current revision
-//! .darter/volumes/NAME.NAMESPACE       a link to NAME, which the chart's volume mounts
+//! .darter/volumes/NAME.NAMESPACE       a link to NAME, which the Helm chart's volume mounts
 //! .darter/files/KEY                    each file once; all other names are hard links to it
 //! .darter/files/KEY.blake3             its hash, once it is complete and durable
 //! .darter/entries/NAME/record          what the entry has fetched

@@ -37,7 +37,8 @@ pub(super) struct HoldRecord {
     pub(super) cached: Vec<(TaskId, u64)>,
     /// The files of its folder, or those of a model that stays in the cache.
     pub(super) files: Vec<HeldFile>,
-    /// The hub's listing and descriptions of a folder's commit. They have no path.
+    /// The model hub's listing and descriptions of a folder's commit, which clients need in an
+    /// outage. Their `path` is empty, because pods do not see them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) documents: Vec<HeldFile>,
 }

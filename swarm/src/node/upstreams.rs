@@ -80,6 +80,8 @@ impl Node {
             let key = controller(&self.controllers, active);
             let concurrency = self.controllers.get(&key);
             let runs_max = concurrency.map_or(1, |controller| controller.runs(now));
+            // The advice is the run length that suits the upstream, and whether its rate limit
+            // allows only one run.
             let advice = concurrency
                 .map(|controller| controller.advice(now))
                 .unwrap_or_default();

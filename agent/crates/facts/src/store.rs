@@ -321,6 +321,7 @@ impl FactStore {
     /// that this node has. Never returns.
     pub async fn trim<F: Future<Output = BTreeSet<Digest>>>(&self, held: impl Fn() -> F) {
         loop {
+            // `filled` is notified when the table exceeds its size limit.
             let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.filled.notified()).await;
             let held = held().await;
             let mut table = lock(&self.exchange.table);

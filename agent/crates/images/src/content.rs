@@ -24,7 +24,8 @@ use crate::manifest::{self, ImageManifest};
 const PLATFORM_BYTES_MAX: usize = 64;
 
 /// How long a client waits for a blob that only a node's runtime has. That node must *import* the
-/// blob, which means hashing it once, before it can share it. containerd itself waits 30 s.
+/// blob, which means hashing it once, before it can share it. containerd gives up after 30 s
+/// without a response's headers.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause between two requests for such a blob.
@@ -79,6 +80,8 @@ impl ContentStore {
                 return None;
             }
         }
+        // `manifest` is a manifest's type, and `None` for a blob. Only a complete platform has
+        // added blobs.
         contents
             .iter()
             .any(|item| item.manifest.is_none())

@@ -2,6 +2,9 @@
 //! (`docs/dev/wire.md`).
 //!
 //! A member whose release lacks these requests closes the stream, which counts as no response.
+//!
+//! An *order* asks a member to keep an image. It comes from an operator's command, or from a
+//! *rule*, which is the `keep` setting of a repository.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -84,7 +87,7 @@ pub(crate) enum ImageRequest {
     /// secrets (see `darter_facts::store::keys`). The reply is `true`.
     LoginKeys(Vec<UsedCredentialsKey>),
     /// Requests the receiver's complete tasks. The reply is a `Some(Vec<Fingerprint>)` for each
-    /// group of them, then `None`.
+    /// group of them, then `None`. A fingerprint is a short hash of a task's ID.
     ListTasks,
     /// Has the receiver read the manifests in these tasks. The reply is a
     /// `Some((TaskId, ManifestEntries))` for each that it has, then `None`.
@@ -204,6 +207,7 @@ pub(crate) async fn request_unpack(
     let mut has_answered = false;
     loop {
         match timeout(REPLY_TIMEOUT, stream.receive::<UnpackState>()).await {
+            // `cleaned` makes the member's text in the state safe to store and to print.
             Ok(Ok(Some(state))) if state.has_ended() => return state.cleaned(),
             Ok(Ok(Some(state))) => report(state),
             Ok(Ok(None)) if !has_answered => {

@@ -210,6 +210,7 @@ fn record_mirror_sign_in(
     outcome: &Outcome,
     metrics: &Metrics,
 ) {
+    // A host that the configuration lacks gets no record, because a client may have made it up.
     if requested.is_unconfigured_host
         || !client_request
             .quirks
@@ -226,7 +227,8 @@ fn record_mirror_sign_in(
     match &client_request.item {
         Item::Realm(_) if is_refused => challenges.record_refusal(&requested.host),
         Item::Realm(_) if outcome.is_err() => challenges.close(&requested.host),
-        // The client has turned to the registry through the agent's proxy, so it bypasses nothing.
+        // Without `links`, the client uses the registry's own URLs. It has thus turned to the
+        // registry through the agent's proxy, so it bypasses nothing.
         Item::Registry(_) if client_request.links.is_none() => challenges.close(&requested.host),
         _ if !client_request.is_mirrored() => {}
         _ if !is_refused => challenges.close(&requested.host),
@@ -400,7 +402,8 @@ fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Op
 /// Logs and counts a failed request for `host`, and writes its response.
 pub(crate) fn failed(host: &str, failure: Failure, metrics: &Metrics) -> Response<ResponseBody> {
     // These responses repeat the upstream's status, or are the ones that it would send. All others
-    // are marked as the agent's own with `Proxy-Status`.
+    // are marked as the agent's own with `Proxy-Status`. `UpstreamError::Failed` is a server error
+    // that the upstream has sent.
     let speaks_for_upstream = match &failure {
         Failure::Upstream(error) => {
             matches!(
@@ -437,7 +440,7 @@ pub(crate) fn failed(host: &str, failure: Failure, metrics: &Metrics) -> Respons
     response
 }
 
-/// Describes an upstream's error to a client, which sees no further detail.
+/// Describes an upstream's error in a few words that a client may see, without its causes.
 fn summary(host: &str, error: &UpstreamError) -> String {
     let what = match (error, error.error_class()) {
         (UpstreamError::CredentialsFile { .. }, _) => {
@@ -454,7 +457,7 @@ fn summary(host: &str, error: &UpstreamError) -> String {
     format!("{host} {what}")
 }
 
-/// Builds the response for an upstream that has sent none, or is rate limiting the agent.
+/// Builds the response for an upstream that has sent no usable one, or is rate limiting the agent.
 fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<ResponseBody> {
     if let UpstreamError::Busy {
         response: Some(response),

@@ -147,6 +147,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
     local_hosts.extend(config.endpoints.s3_hosts.iter().cloned());
     let redirects = config.rules.iter().filter_map(|rule| rule.redirect.clone());
     local_hosts.extend(redirects.map(HostPattern::from));
+    // `darter_upstream::dial` never connects to the agent's own listeners.
     let main_listeners = [
         config.proxy.listen,
         config.admin.listen,
@@ -208,6 +209,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
     });
     let mirror = &config.registry_mirror;
     let listeners = mirror.listeners.iter();
+    // `api_server` replaces `docker.io` with the host of its API, and leaves other servers alone.
     let listeners =
         listeners.map(|listener| Server::from_url(&listener.remote).and_then(api_server));
     Ok(ProxySettings {
@@ -215,6 +217,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         mirror: MirrorSettings {
             remote: mirror.remote.as_ref().map(ToString::to_string),
             is_explicit: config.is_set_explicitly("registry_mirror.remote"),
+            // `direct` keeps mirrored blobs out of the swarm.
             direct: mirror.direct,
             names: HostNames::new(&config.node.name, &config.node.host_names),
             via: registries(config)

@@ -263,8 +263,8 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
 }
 
 /// Plans the files, and marks those that differ from the disk. Returns the plan with the updated
-/// record of changes. Removes skipped registries from `setup`. Fails if a registry cannot be
-/// configured to use the agent.
+/// record of changes. Removes from `setup` the *skipped* registries, which the plan leaves to the
+/// operator with a note. Fails if any other registry cannot be configured to use the agent.
 fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeRecord)> {
     let mut plan = plan(setup)?.fail_on_refusal()?;
     setup.registries.retain(|host| !plan.skipped.contains(host));

@@ -338,6 +338,7 @@ impl Store {
     pub fn sweep_at(&self, now: Instant) {
         self.context.memory.sweep(now);
         self.context.buffers.release();
+        // Unused partial blobs give back the space that they have reserved for missing pieces.
         self.trim_unused();
         let _disk = lock(&self.context.disk_lock);
         let disk_status = self.check_disk();
@@ -375,8 +376,8 @@ impl Store {
     }
 
     /// Stops the background jobs and waits for them. Buffered pieces are written, but a blob is
-    /// synced and published only if its turn comes within a few seconds of this call. Blobs that
-    /// are in use stay usable, but their whole-blob hash no longer advances.
+    /// synced and published only if `writeback` gets to it within a few seconds of this call. Blobs
+    /// that are in use stay usable, but their whole-blob hash no longer advances.
     pub async fn close(&self) {
         self.context.closing_since.get_or_init(Instant::now);
         self.context.stopping.store(true, Ordering::Relaxed);
@@ -428,6 +429,8 @@ impl Store {
                     if !is_evictable {
                         return None;
                     }
+                    // A blob is *provisional* until an upstream or a member has confirmed its
+                    // length. It takes no space until then.
                     let is_worthless =
                         state.status() == BlobStatus::Poisoned || state.provisional_since.is_some();
                     let bytes = if is_in_cache && !is_worthless {
@@ -447,6 +450,8 @@ impl Store {
             });
             let mut listed = Vec::with_capacity(index.len());
             listed.extend(candidates);
+            // While this upper bound on the cache's size is within the limits, a new blob needs no
+            // scan of the index.
             self.size_bound
                 .store(evict::size_total(&listed), Ordering::Relaxed);
             let chosen = choose(listed);

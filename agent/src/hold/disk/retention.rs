@@ -166,6 +166,7 @@ impl FolderDisk {
         let directory = self.entry(&entry.name);
         unless_missing(fs::remove_file(directory.join("removed")))?;
         let retention = serde_json::to_vec(&Retention {
+            // `namespaces` are the Kubernetes namespaces whose claims may mount the folder.
             has_claims: !entry.namespaces.is_empty(),
             keep_old: entry.keep_old,
         })?;
@@ -191,6 +192,7 @@ impl FolderDisk {
         let needs_space = self.room().is_ok_and(|room| room == 0);
         let mut space = self.delete_due_revisions(needs_space)?;
         let files = list(&self.files())?.into_iter();
+        // A file with an extension is only the hash of another file.
         let files = files.filter(|path| path.extension().is_none());
         space.bytes = files
             .filter_map(|path| Some(path.metadata().ok()?.len()))

@@ -47,7 +47,7 @@ impl Uploader {
         }
         let use_turn = |reply| PeerRequest::UseTurn(peer, task, ticket, pieces, reply);
         // A refusal of `None` means that this node is busy. The peer is told the same if the node's
-        // loop has ended.
+        // loop has ended. Any other refusal means that this node lacks the first piece.
         let permit = match self.node.ask(use_turn).await.unwrap_or(Err(None)) {
             Ok(permit) => permit,
             Err(None) => return with_member_timeout(stream.send_last(&PieceReply::Busy)).await,
@@ -55,6 +55,7 @@ impl Uploader {
                 return with_member_timeout(stream.send_last(&PieceReply::NotHeld)).await;
             }
         };
+        // A shutdown waits for this upload while the token exists.
         let _active = self.active.token();
         let started = permit.started;
         let sent = tokio::select! {
@@ -122,6 +123,7 @@ impl Uploader {
             let reply = PieceReply::Piece {
                 proof,
                 length,
+                // `Added(None)` is encoded as no bytes, so an earlier release can read it.
                 shortcuts: Added(with_midstates.and(Some(shortcuts))),
             };
             if is_last {

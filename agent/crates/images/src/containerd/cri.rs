@@ -8,6 +8,10 @@ use prost::Message;
 
 use super::grpc::Channel;
 
+/// The containerd namespace, which a `Channel` sends as a header with every call. CRI defines no
+/// such header, so this is a placeholder.
+const NAMESPACE: &str = "default";
+
 /// The part of `runtime.v1.PullImageRequest` that is needed here.
 #[derive(Message)]
 struct PullImageRequest {
@@ -27,7 +31,7 @@ struct ImageSpec {
 /// Fails with [`io::ErrorKind::Unsupported`] if the runtime has no image service, and with another
 /// kind if it is not running or still starting.
 pub async fn check(socket: &Path) -> io::Result<()> {
-    let channel = Channel::connect(socket, "default").await?;
+    let channel = Channel::connect(socket, NAMESPACE).await?;
     channel
         .call("runtime.v1.ImageService/ImageFsInfo", ())
         .await
@@ -38,7 +42,7 @@ pub async fn check(socket: &Path) -> io::Result<()> {
 /// # Errors
 /// Fails if the runtime is not running, or if the pull fails.
 pub async fn pull(socket: &Path, image: String) -> io::Result<()> {
-    let channel = Channel::connect(socket, "default").await?;
+    let channel = Channel::connect(socket, NAMESPACE).await?;
     let request = PullImageRequest {
         image: Some(ImageSpec { image }),
     };

@@ -214,6 +214,7 @@ async fn stale_blob<'a>(
     digest: Digest,
 ) -> Option<StaleResponse<'a>> {
     let client_request = request.client_request;
+    // `bypass` names a setting that keeps the blob out of the swarm.
     if !client_request.is_get()
         || client_request.bypass.is_some()
         || client_request.has_any(&CONDITIONS)
@@ -224,6 +225,7 @@ async fn stale_blob<'a>(
     // No fact lists the empty blob, and no node has to store it.
     if digest == sha256([]) && client_request.is_plain() {
         permitted_fact(request, terms, None, digest).await?;
+        // The body is empty, so the reply to a HEAD also answers this GET.
         return Some(StaleResponse::ready(Ok(Reply::head(headers, 0))));
     }
     let fact = permitted_fact(request, terms, Some(Subject::Blob(digest)), digest).await?;
@@ -339,6 +341,7 @@ async fn stale_manifest<'a>(
                 };
             request.record_name(digest);
             request.record_repository();
+            // The tag may have moved, so the agent refuses to delete this digest for a while.
             request.record_served_stale(digest);
             Some(Ok(served.reply))
         },
@@ -366,6 +369,7 @@ async fn tag_behind_cache(request: &RegistryRequest<'_>, tag: &str) -> Option<Fa
     if !client_request.is_at_pull_through_cache() {
         return None;
     }
+    // `named` is the registry that the client has named. `requested` is the client's original URL.
     let scope = Scope {
         server: client_request.named.to_string(),
         repository: RegistryPath::parse(client_request.requested.path())?.repository(),
