@@ -144,6 +144,7 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
         );
     }
     match preheats.start(job.args.into()) {
+        // `Done` means that the same preheat has succeeded recently, so no new one has started.
         Ok(PreheatOutcome::Started(id) | PreheatOutcome::Done(id)) => {
             match preheats.status_of(&id) {
                 Some(status) => reply(StatusCode::OK, &job_reply(&status)),

@@ -65,6 +65,7 @@ impl AdminState {
     pub async fn run(self: Arc<Self>, listener: TcpListener, stopping: CancellationToken) {
         let begin = |stream, address| self.clone().connection(stream, address);
         let monitor_peers = async {
+            // `reports` asks the members for their health. An agent without gossip has none.
             if let Some(reports) = &self.reports {
                 tokio::join!(
                     reports.monitor_reachability(&self.tracker),
@@ -293,7 +294,7 @@ impl AdminState {
 
     /// For a query `digest=sha256:...`, returns the addresses of the blob's home and of the members
     /// that would replace it, in rank order. Returns `None` for an invalid query, and an empty list
-    /// without peers.
+    /// if the agent does not gossip.
     fn homes(&self, query: Option<&str>) -> Option<Vec<SocketAddr>> {
         let digest: Digest = query?.strip_prefix("digest=")?.parse().ok()?;
         Some(
@@ -313,8 +314,8 @@ impl AdminState {
             (StatusCode::SERVICE_UNAVAILABLE, "starting")
         };
         if !request.uri().query().is_some_and(is_verbose) {
-            // On a full node, the old pod of a rollout fails this probe on purpose, so that
-            // Kubernetes deletes it and the new pod gets its place.
+            // If the node has no room for a second pod, the old pod of a rollout fails this probe
+            // on purpose, so that Kubernetes deletes it and the new pod gets its place.
             if self.is_making_room.load(Ordering::Relaxed) {
                 let text = "making room for the new pod\n";
                 return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, text);
@@ -362,6 +363,7 @@ impl AdminState {
             "/api/v1/cluster" => json(&self.nodes().await),
             // The old and the new agent of a hot restart share this port. The startup probe of the
             // new agent's pod may therefore reach the old one, and must not succeed there.
+            // The token `leaving` is cancelled once this agent stops accepting clients.
             "/livez" if request.uri().query() == Some("started") && self.leaving.is_cancelled() => {
                 reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, "leaving\n")
             }

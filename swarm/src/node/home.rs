@@ -55,11 +55,12 @@ impl Node {
                 now,
             );
         }
+        // A PullPiece wants pieces, and so does the Register of a member that lacks some.
         if let Some((task, geometry)) = self.home.wanted_by(&call) {
             self.search(from, task, geometry, view, now);
-            // The member is already fetching, so its lease does not wait for the search. The search
-            // is still needed, because the member may have started without a lease, and so without
-            // a search.
+            // A member that registers with `runs` is already fetching them, so its lease does not
+            // wait for the search. The search is still needed, because the member may have started
+            // without a lease, and so without a search.
             if matches!(&call, Call::Register(request) if !request.runs.is_empty()) {
                 self.home.searches.record_fetch(task, now);
             }
@@ -97,7 +98,8 @@ impl Node {
     /// Handles gossip that a member has died or left.
     pub fn handle_member_down(&mut self, member: NodeId) {
         let HomeRole { home, searches, .. } = &mut self.home;
-        // The home is about to forget this member's pieces, so earlier searches are outdated.
+        // The home is about to forget this member's pieces. The member may return with them, so the
+        // earlier searches are outdated for each task of which it has some pieces, but not all.
         searches.record_partial_holders(|task| {
             home.swarm(task)
                 .is_some_and(|swarm| swarm.is_partial_at(member))
@@ -151,6 +153,8 @@ impl Node {
                     .swarm(&request.task)
                     .is_some_and(|swarm| swarm.is_partial_at(from)) =>
             {
+                // The member has ended its pull with only some pieces. Only a new search tells
+                // whether it has kept them.
                 searches.record_partial_holder(&request.task);
             }
             Call::PullPiece(request) if searches.is_awaited(&request.task, now) => {
@@ -160,7 +164,8 @@ impl Node {
             Call::ReportPiece(request) => {
                 reported_task = Some(request.task);
                 match request.lease {
-                    // The member gives back the rest of its lease.
+                    // The member gives back the rest of its lease, which suggests that the upstream
+                    // fails. Leases then wait longer for the search.
                     Some(_) if request.release => searches.record_failure(&request.task),
                     Some(_) => searches.record_fetch(request.task, now),
                     None => {}
@@ -170,8 +175,8 @@ impl Node {
         }
         let mut reply = home.answer(from, call, now);
         // The search will end soon, so a member that was told to wait should retry early, unless it
-        // waits for an upstream's pause. The delay grows with the swarm, which bounds the rate of
-        // calls.
+        // waits for an upstream's pause. `Added` only wraps an optional field of a message. The
+        // delay grows with the swarm, which bounds the rate of calls.
         if let Some(swarm) = awaited_search.and_then(|task| home.swarm(&task))
             && let Reply::Pulled(PullPieceResponse::Wait {
                 retry_after,

@@ -1,5 +1,9 @@
 //! One client's progress through one manifest, and the layers whose prefetch is due to start or
 //! stop. A *prefetch* is the pull of a layer that the client has not requested yet.
+//!
+//! A client with `RequestOrder::Manifest` requests layers in the manifest's order, and already has
+//! those that it skips. A client with `RequestOrder::Any` requests them in any order, and needs
+//! every layer after the lowest one that it requests.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -149,6 +153,7 @@ impl<C, T> ListedManifest<C, T> {
 
     /// Returns a prefetch that should end. A running one is returned only once.
     pub(super) fn next_to_stop(&mut self, now: Instant) -> Option<PrefetchId> {
+        // A client that leaves a slot free for this long already has the remaining layers.
         let free = self
             .slot_free_since
             .is_some_and(|since| now >= since + times::GONE);
@@ -156,6 +161,7 @@ impl<C, T> ListedManifest<C, T> {
             let skipped = layer
                 .skipped_at
                 .is_some_and(|since| now >= since + SKIP_GRACE);
+            // Once the client has requested the layer, its own request takes over the pull.
             if !(layer.requested || skipped || free) {
                 continue;
             }
@@ -238,6 +244,7 @@ impl<C, T> ListedManifest<C, T> {
         is_spreading: impl Fn(&TaskId) -> bool,
     ) -> Option<usize> {
         let from = self.prefetches_from()?;
+        // The next layer starts shortly before those in progress end, so that no link idles.
         let is_due = totals.within_limits() && totals.remaining_bytes < LOW_WATER_BYTES;
         let next = self.unstarted(from..self.layers.len()).next();
         self.startable_with_peers(from, totals)
@@ -253,6 +260,8 @@ impl<C, T> ListedManifest<C, T> {
         from: usize,
         totals: PrefetchTotals,
     ) -> impl Iterator<Item = usize> {
+        // `AHEAD_BYTES_MAX` limits the prefetched bytes that the client has not requested. Layers
+        // that other members pull may exceed it by the size of the requested layers.
         let requested = total_bytes(self.layers.iter().filter(|layer| layer.requested));
         let room = AHEAD_BYTES_MAX
             .saturating_add(requested)

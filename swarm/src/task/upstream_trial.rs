@@ -46,7 +46,8 @@ impl Downloader {
     /// whether the upstream has just won a trial of another pull.
     pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
         // `may_replace_slow` is false if the agent's own bandwidth limit may be what slows the
-        // peers. `is_awaited` says that a reader waits for a missing piece.
+        // peers. `is_awaited` says that a reader waits for a missing piece. `whole_only` says that
+        // the upstream ignores ranges, so that it cannot serve a short run.
         let may_start = matches!(self.trial, TrialState::Idle)
             && self.upstream.may_replace_slow
             && self.upstream.is_idle()
@@ -70,9 +71,9 @@ impl Downloader {
         // The peers send this many pieces in `times::SIGN_OF_LIFE`. A shorter trial would measure
         // the upstream's latency, and not its rate.
         let measurable_min = times::SIGN_OF_LIFE.div_duration_f64(piece_time).ceil() as u32;
-        // Peers above `RATE_USUAL_MIN` count as slow only because the node has measured a far
-        // higher rate before. The trial grows until it is long enough to measure, up to half of the
-        // offered pieces.
+        // Peers below `RATE_USUAL_MIN` are slow on any network. Faster ones count as slow only
+        // because the node has measured a far higher rate before. Their trial is lengthened until
+        // it can be measured, up to half of the offered pieces.
         let pieces = if rate >= RATE_USUAL_MIN {
             default_pieces.max(measurable_min.min(offered / 2))
         } else {
@@ -109,6 +110,7 @@ impl Downloader {
     /// Advances the trial's state. If a trial has ended since the last call, returns whether the
     /// upstream has won it.
     pub(crate) fn poll_trial(&mut self, now: Instant) -> Option<bool> {
+        // `sent_at` is set while a PullPiece awaits its reply.
         let is_idle = self.upstream.is_idle() && self.link.pull_calls.sent_at.is_none();
         self.trial = match self.trial {
             TrialState::Wanted(_) if self.wanted().is_empty() => TrialState::Idle,

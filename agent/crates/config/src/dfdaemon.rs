@@ -85,6 +85,7 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
         let message = format!("cannot be written as YAML: {error}");
         Problems::new(file, vec![Problem::new(ConfigLocation::Whole, "", message)])
     })?;
+    // The result is read like any configuration, but without environment variables.
     match super::read("", &yaml, std::iter::empty(), offline) {
         Ok((config, unchecked)) => {
             notes.push(Problem::new(ConfigLocation::Whole, "", NO_PEERS_NOTE));

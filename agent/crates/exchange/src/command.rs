@@ -138,8 +138,9 @@ impl Commander {
     pub async fn select_peers(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
         let mut selected = select_ranked(&self.roster.borrow().members, nodes, task);
         if let NodeSelector::Labels(selector) = nodes {
-            // Gossip carries no labels. So this asks each member about a nameless entry of the
-            // `hold` list, and the member replies whether the entry's selector matches its labels.
+            // Gossip carries no labels, so this borrows the query about an entry of the `hold`
+            // list. The default `entry` matches no entry, and each member then only replies whether
+            // the selector matches its labels.
             let query = HoldQuery {
                 entry: Default::default(),
                 nodes: selector.to_string(),

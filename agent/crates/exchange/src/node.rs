@@ -2,9 +2,9 @@
 //! uploads, and as the home of tasks. The loop feeds it events and executes its outputs.
 //!
 //! Other tokio tasks transfer pieces, use the disk and talk to upstreams, but they decide nothing.
-//! Their events arrive through three queues: from pulls, from peers' streams, and from the tracker.
-//! The loop itself watches each pull's blob and its readers, the responses that stream the blob to
-//! clients.
+//! Their events arrive through three queues: from pulls, from peers' streams, and from the
+//! `GossipTracker`, through which code outside the loop calls homes. The loop itself watches each
+//! pull's blob and its readers, the responses that stream the blob to clients.
 //!
 //! - `calls` sends the node's calls to homes through a [`Tracker`].
 //! - `wire` is the [`Tracker`] that an agent uses.
@@ -335,6 +335,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     NodeMessage::Reply(number, reply) => {
                         send_to_waiter(&mut self.calls.delayed, number, *reply)
                     }
+                    // The `ticket` identifies a turn and its upload. `suggested` is a piece that no
+                    // other member is known to have.
                     NodeMessage::Turn(ticket, suggested) => {
                         send_to_waiter(&mut self.uploads.offers, ticket, suggested)
                     }
@@ -365,6 +367,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     self.searches
                         .push(search.map(move |progress| (task, progress)).boxed());
                 }
+                // A member has told this node, as a home, that it holds all of the task.
                 NodeOutput::Completed(task, geometry) => {
                     // Only an agent with the role `seed` subscribes, in order to store the blobs
                     // whose home it is. So having no receiver is not an error.

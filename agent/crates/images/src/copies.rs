@@ -87,6 +87,7 @@ impl BlobCopies<'_> {
     /// Returns the tasks that hold some content for each repository that is known to have it.
     fn tasks_in_repositories(&self, content: ImageContent) -> Vec<(Scope, TaskId)> {
         let digest = content.digest;
+        // `manifest` is the manifest's type, and `None` for a blob.
         let listed = match content.manifest {
             Some(_) => Subject::Manifest(digest),
             None => Subject::Blob(digest),
@@ -112,6 +113,7 @@ impl BlobCopies<'_> {
                     continue;
                 }
                 let proof = facts.get(&proof).cloned().unwrap_or_default();
+                // Without a proof, the repository's own task is the only readable one.
                 for task in possession::readable_tasks(scope, digest, &proof) {
                     found.push((scope.clone(), task));
                 }
@@ -136,6 +138,7 @@ impl BlobCopies<'_> {
         };
         let root = ImageContent::from(root);
         let mut manifests = vec![root];
+        // Each repository of an untrusted registry has a task of its own for a SHA-256 digest.
         if let Some(task) = possession::own_task(repository, root.digest) {
             let entries = self.content.entries(task, root).await.into_iter().flatten();
             let entries = entries.map(|(entry, _)| entry);

@@ -50,8 +50,10 @@ impl Registries for Proxy {
         };
         match timeout(TIMEOUT, Box::pin(send(&self.pipeline, head))).await {
             Ok(Ok(_)) => HeadResult::Responded,
+            // The repository needs credentials that the agent lacks.
             Ok(Err(failure)) if failure.challenge().is_some() => HeadResult::Private,
             Ok(Err(failure)) => match failure.error_class() {
+                // `Unsuited` is a response that the agent cannot use. A retry would change nothing.
                 Some(ErrorClass::Refused | ErrorClass::Unsuited) => HeadResult::Responded,
                 Some(ErrorClass::Limited(pause) | ErrorClass::Overloaded(pause)) => {
                     HeadResult::Failed(pause)

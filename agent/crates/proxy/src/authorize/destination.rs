@@ -71,6 +71,8 @@ fn stable_form(url: &Uri) -> String {
     let names = pairs.clone().map(parameter_name);
     let is_stable = |pair: &&str| {
         let name = parameter_name(pair);
+        // `is_signature` knows the exact parameters of the signing schemes of S3, Google Cloud
+        // Storage, CloudFront and Azure.
         !pair.is_empty() && !looks_like_signature(name) && !is_signature(names.clone(), name)
     };
     let query = Vec::from_iter(pairs.filter(is_stable)).join("&");

@@ -26,6 +26,8 @@ impl PullIo {
                 .copied()
                 .filter(|piece| pull.downloader.is_unobtainable(*piece))
                 .collect();
+            // *Alone* means that no peer is likely to deliver, and that this node has no other
+            // request at the upstream. The client would then meet the limit without the agent too.
             if pull.downloader.is_rate_limited_alone(&awaited, clock::now()) {
                 self.pull_handle().rate_limited.notify_waiters();
             }
@@ -45,10 +47,13 @@ impl PullIo {
         let wanted = union(piece_count, current.values().map(|reader| &reader.wanted));
         // Here and below, `None` stands for the whole blob.
         if wanted.is_none() {
+            // The blob stays wanted for a while after its reader has left, because the client may
+            // return for the rest, perhaps in several ranges.
             self.readers.whole_until = Some(now + times::TIMEOUT);
         }
         let had_readers = !self.readers.positions.is_empty();
         if prefetching || self.readers.whole_until.is_some_and(|until| now < until) {
+            // `mark_wanted` tells the store which pieces will need space.
             self.pull_handle().blob.mark_wanted(None);
             downloader.set_wanted_pieces(None, now);
         } else if !current.is_empty() || (had_readers && downloader.is_partial_read()) {
@@ -67,6 +72,8 @@ impl PullIo {
                 downloader.handle_reader(*id, *piece, now);
             }
         }
+        // A pull in the *background* requests little from peers, which leaves the links to the
+        // blobs that clients are reading.
         downloader.handle_background(prefetching && self.readers.positions.is_empty(), now);
     }
 }
