@@ -17,10 +17,12 @@ pub fn store(config: &Config) -> store::StoreSettings {
         runtime_blobs: config.cache.runtime_blobs.clone(),
         max_size: config.cache.max_size,
         min_free: config.cache.min_free,
+        // This much may be stored despite `min_free`, so that the node can pass blobs on to peers.
         relay_bytes: store::RELAY_BYTES,
         // Without `cache.idle`, an unused blob stays until its space is needed.
         idle: config.cache.idle.unwrap_or(std::time::Duration::MAX),
         verify_before_stream: config.verify == VerifyMode::BeforeStream,
+        // This is for recently received pieces, and is separate from the write buffer.
         memory_bytes: store::MEMORY_BYTES,
         write_buffer: config.cache.write_buffer,
         buffered_bytes_min: config.sizes.buffered_bytes_min,

@@ -339,7 +339,8 @@ impl PreheatJob {
         Ok(digest)
     }
 
-    /// Does the work, and returns the tasks of the content with their lengths.
+    /// Does the work, and returns the tasks of the content with their lengths. A download that the
+    /// swarm cannot share, such as a very short one, has no task.
     pub(crate) async fn run(
         mut self,
         context: &PreheatContext,

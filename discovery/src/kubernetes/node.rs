@@ -134,6 +134,7 @@ where
             Ok(done) => return done,
             Err(failure) => failure,
         };
+        // `Refused` also covers statuses such as 429 and 500, which do not point to a wrong setup.
         let is_refusal =
             failure.needs_operator() || matches!(failure, RequestError::Refused { code: 404, .. });
         refusals += u32::from(is_refusal);

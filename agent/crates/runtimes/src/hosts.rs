@@ -5,6 +5,8 @@
 //! have a subdirectory per registry. A *host* is a server that a `hosts.toml` lists for its
 //! registry, either under `host` or as the top-level `server`.
 //!
+//! Paths are those that containerd sees. `FsRoot::locate` maps one to where this process finds it.
+//!
 //! With containerd's image store, docker reads such files in its own directory; see
 //! `docker::trust`.
 

@@ -91,6 +91,8 @@ impl Run {
     }
 
     async fn fetch_one(&self, pieces: PieceRange) -> Result<(), RunError> {
+        // This treats the request as one that a client waits for. It does not queue behind
+        // prefetches.
         let is_awaited = true;
         let body = self.await_headers(self.request(pieces, is_awaited)).await?;
         let next = |mut body: RangeBody| async {

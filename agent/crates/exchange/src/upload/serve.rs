@@ -147,6 +147,7 @@ impl Uploader {
                 let work = command::execute(command, &self.pulls);
                 members::respond_with_keepalive(&mut stream, CommandReply::Working, work).await
             }
+            // `members` are further members to which this node passes the search on.
             Open::Search { task, members } => {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
@@ -171,6 +172,7 @@ impl Uploader {
                 let reply = crate::pull::handle_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
             }
+            // The peer asks for a turn. `holds` is the number of pieces that it has.
             Open::Ask { task, holds } => {
                 self.serve_turns(peer, task, holds, stream, transport).await
             }
@@ -188,6 +190,7 @@ impl Uploader {
                 task,
                 pieces,
                 ticket,
+                // `Added` wraps an `Option`, which is `None` if the peer has left the field out.
                 midstates: Added(with_midstates),
             } => {
                 self.serve_pieces(

@@ -1,8 +1,9 @@
 //! Records grants and refusals as facts, and gathers what `darter_facts::access` needs to judge a
 //! client in an outage.
 //!
-//! Facts identify credentials only by slow, keyed hashes, their *names* (see `grantee_names`). Much
-//! of this file deals with the time that such a hash takes.
+//! Facts identify credentials only by slow, keyed hashes, their *names* (see `grantee_names`). They
+//! have one name under each of the cluster's secrets. Much of this file deals with the time that
+//! such a hash takes.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -189,17 +190,21 @@ impl OutageGrants {
                     ),
                 ),
             ),
+            // This is a cloud's short-lived password. The text tells the forecast that a new node,
+            // which gets another password, cannot use the grant.
             OutageIdentity::ShortLived(_) => FactValue::Text(SHORT_LIVED.to_owned()),
             _ => FactValue::Yes,
         };
         let facts = self.facts.clone();
         let scope = repository.scope();
         let record = move |names: Vec<GranteeName>| {
+            // A name is retired if its secret has been removed from this agent's configuration.
             for name in names.iter().filter(|name| !name.is_retired) {
                 let grantee = name.in_repository;
                 if class.as_deref() != Some(MANIFESTS) {
                     facts.record(&scope, Subject::Access(grantee), value.clone(), at);
                 }
+                // `FileAccess` is the subject for every class, including `MANIFESTS`.
                 if let Some(class) = class.clone() {
                     facts.record(
                         &scope,

@@ -8,8 +8,8 @@
 //!
 //! A route's `needed` upstreams are its server and, if the agent signs in, the token service. Its
 //! `probed` upstreams include a known token service in either case. Its `tag_fallbacks` are the
-//! fallback's *root* (`/v2/`) and the requested tag there. Its `mutable_ref` is the requested tag
-//! or branch.
+//! fallback's *root* (`/v2/`) and the requested tag there (`fallback_tag`), or nothing unless it
+//! has both. Its `mutable_ref` is the requested tag or branch.
 //!
 //! These are the rules on which `failover` builds. They do no IO and read no clock.
 
@@ -161,7 +161,9 @@ impl Route {
             // The attempts start afresh, but with a `ClientLimit` that records the final verdict.
             // With that record, a single further failure restores the verdict.
             let limit = self.attempts.limit(now);
-            self.attempts = Attempts::new(self.config.info.silence_timeout, true, Some(limit), now);
+            let timeout = self.config.info.silence_timeout;
+            let may_be_outdated = true;
+            self.attempts = Attempts::new(timeout, may_be_outdated, Some(limit), now);
         }
         self.attempts.extend_grace();
         needs_attempt

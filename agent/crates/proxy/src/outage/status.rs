@@ -49,6 +49,7 @@ impl UpstreamStatus {
             }
             Err(error) => {
                 self.health.on_failure(sent_at, now);
+                // A network failure is a failed dial, a 502 or a 504, but not silence.
                 self.may_have_met_limiter |= !error.is_network_failure();
                 self.error = Some(error);
             }

@@ -110,9 +110,9 @@ impl Observer {
     }
 
     /// Ends the test. A token service may refuse the runtime before the runtime has requested the
-    /// test image from the agent. The agent would record that as the refusal of a private image. A
-    /// request for the test image now makes the agent forget that refusal. `seen` is the result of
-    /// [`Self::registries`].
+    /// test image from the agent. The agent would record that as the refusal of a private image. So
+    /// this function requests the test image, which makes the agent forget that refusal. `seen` is
+    /// the result of [`Self::registries`].
     pub(super) async fn finish(self, setup: &RuntimeSetup<'_>, seen: &BTreeSet<String>) {
         let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
         let mut clients = self.mirrors;

@@ -29,8 +29,8 @@ impl PullIo {
         let first = own_offer.map(SessionFrame::Offer);
         let session = self.sessions.begin(peer, sender, first);
         self.spawn(|_, handle| async move {
-            let serving = peer_jobs::receive_frames(receiver, peer, &handle.events).await;
-            PullEvent::SessionEnded(peer, session, serving)
+            let peer_still_serves = peer_jobs::receive_frames(receiver, peer, &handle.events).await;
+            PullEvent::SessionEnded(peer, session, peer_still_serves)
         });
     }
 
@@ -44,13 +44,13 @@ impl PullIo {
         let task = self.id().task;
         let view = step.view.clone();
         match message {
-            NodeMessage::Offer(number, offer) => {
+            NodeMessage::Offer(request_id, offer) => {
                 self.spawn(|_, _| async move {
                     match view.transport_to(to) {
                         Some((transport, peer)) => {
-                            peer_jobs::connect(transport, peer, number, *offer).await
+                            peer_jobs::connect(transport, peer, request_id, *offer).await
                         }
-                        None => PullEvent::Unreachable(number),
+                        None => PullEvent::Unreachable(request_id),
                     }
                 });
             }
@@ -87,7 +87,7 @@ impl PullIo {
                 }
             }
             NodeMessage::Leave => self.turns.cancel_request(to),
-            NodeMessage::Cancel(piece) => self.turns.cancel_batch(to, piece),
+            NodeMessage::Cancel(first_piece) => self.turns.cancel_batch(to, first_piece),
             // Sessions end when the pull is closed.
             NodeMessage::SessionEnded { .. } => {}
             // The node's loop sends calls and turns. Responses go to the stream of their request.
