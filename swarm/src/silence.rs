@@ -49,8 +49,8 @@ impl SilenceEstimator {
         }
         let known = self.recent.get(&peer).copied().unwrap_or_default();
         let is_full = known.is_zero() && self.recent.len() >= PEERS_MAX;
-        // Short gaps are normal. A very long one means a stalled peer rather than congestion, and
-        // the requests to it have gone to other peers.
+        // A gap below `PULSE`, the interval of the checks for silence, is normal. One above `GONE`
+        // means a stalled peer rather than congestion, and all work with it has been abandoned.
         if gap < times::PULSE || gap > times::GONE || gap <= known || is_full {
             return rotated;
         }

@@ -145,6 +145,7 @@ impl Tracker for MemoryTracker {
             task: request.task,
             geometry: task.geometry,
             neighbours,
+            // Every member is told to announce the task by gossip.
             advertise: true,
             leases,
         })
@@ -208,6 +209,7 @@ impl Tracker for MemoryTracker {
         Ok(PullPieceResponse::Wait {
             retry_after: RETRY,
             neighbours,
+            // No registry is paused. `Added` wraps a field that older messages lack.
             paused: Added::default(),
         })
     }

@@ -65,6 +65,7 @@ pub(super) async fn start_when_free(
     let deadline = Instant::now() + STEP_TIMEOUT;
     let mut has_waited = false;
     loop {
+        // `adapt` reuses the inherited sockets, and binds those that the configuration adds.
         let attempt = async { start(setup, &inheritance.adapt(&setup.config)?).await };
         match attempt.await {
             Err(error) if Instant::now() < deadline => {
@@ -365,7 +366,7 @@ impl Backend {
         // The drain timeout is how long a stop waits for clients' transfers. The proxy's own is
         // made longer than the agent's, by the time that the rest of the stop may take. So the
         // agent stops the pulls, which ends their responses, before the proxy closes any
-        // connection.
+        // connection. `STOP_MAX` is the limit for the whole stop if the drain is `DRAIN_MIN`.
         settings.drain += STOP_MAX - DRAIN_MIN;
         settings.sealed_url_key = blake3::derive_key("darter ticket v1", &key);
         if config.secrets.is_empty() {
@@ -384,6 +385,7 @@ impl Backend {
             facts,
             self.metrics.clone(),
         )?;
+        // Members share their lookups of a tag through its home, which the tracker calls.
         let tag_homes = self.tracker.clone();
         Ok(proxy
             .with_tags(proxy_settings::tag_ttls(config), tag_homes)
@@ -507,9 +509,11 @@ impl Backend {
     fn start_holding(&self, setup: &Setup, admin: &AdminState) {
         let holding = Box::pin(hold::run(
             &setup.config,
+            // This says whether the list comes from a ConfigMap, and so may have a newer version.
             setup.pod.pod_config_map.is_some(),
             admin.hold.clone(),
             admin.preheats.context().clone(),
+            // Blocking work on the disk is spawned here, so that a stopping agent waits for it.
             self.tasks.peer_tasks.clone(),
         ));
         let stop = self.tasks.stop_clients.clone();
@@ -540,6 +544,7 @@ impl Backend {
             config.cache.dir.clone(),
             gossip.roster(),
         ));
+        // This imports a runtime blob into the cache as soon as a peer needs it.
         self.tasks
             .spawn(RuntimeBlobSharer::share_requested(pulls.clone()));
         if config.node.role == Role::Seed {

@@ -72,8 +72,10 @@ impl ModelFetch<'_> {
             progress,
             ..
         } = self;
+        // This fails before any download if the revision is larger than the cache can pin.
         self.client.add_to_total(revision.bytes(), progress)?;
         let resumption = Resumption::load(context, name, progress, previous, record).await?;
+        // This fetches only the files that no earlier attempt has left in the cache.
         record.files = resumption.complete(revision, &self).await?;
         let files = record
             .files
@@ -91,6 +93,7 @@ impl ModelFetch<'_> {
 }
 
 impl Destination for ModelFetch<'_> {
+    /// Returns whether `file`, which was complete earlier, is still in the cache.
     async fn reuse(&self, file: &HeldFile) -> Result<bool, HoldError> {
         let pulls = &self.context.preheats.pulls;
         let is_cached = |task| pulls.cached_tasks(task, file.length).is_some();

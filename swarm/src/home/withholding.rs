@@ -32,13 +32,14 @@ impl Swarm {
         };
         // A member that had registered before the fetch has wanted the piece since then. For a
         // later member, the wait counts from its first call that lists the piece as lacking, by
-        // which time its reader has already waited for `SILENCE`.
+        // which time its reader has already waited for `SILENCE`. `since` is that call's time.
         let timeout = self.withhold_timeout();
         let has_waited =
             self.was_registered(requester, fetched_at) || now + times::SILENCE >= since + timeout;
         if !has_waited || now < fetched_at + timeout {
             return;
         }
+        // These members are no longer named as holders, because of complaints about them.
         let banned = self.banned(now);
         // With no holder, the piece is leased anyway. With several, the fetcher has passed it on.
         if self.usable_holders(piece, &banned) != 1 {
@@ -49,6 +50,7 @@ impl Swarm {
             .find(|member| *member != requester && !banned.contains(member));
         let Some(fetcher) = fetcher else { return };
         tracing::debug!(keeper = %fetcher, piece = piece.0, "a fetcher is withholding a piece");
+        // A complaint about mere silence would not count while this home sees the fetcher alive.
         let is_mere_silence = false;
         self.blame(fetcher, requester, is_mere_silence, now);
         // The home files its own complaint under the fetcher's id, since no member can complain

@@ -41,7 +41,7 @@ pub enum Action {
     Blame {
         /// The home to call.
         home: NodeId,
-        /// The request.
+        /// The request. The *client* in its type's name is a member, as in Dragonfly v1.
         request: ClientErrorRequest,
     },
     /// Open a session, in which both sides tell each other their pieces. Then call

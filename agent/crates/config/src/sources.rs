@@ -52,7 +52,8 @@ pub(super) fn discovery(
     sources
 }
 
-/// Parses one item of the list. `port` is the default gossip port of other members.
+/// Parses one item of the list. `path` is its place in the configuration, for the reports of
+/// problems. `port` is the default gossip port of other members.
 fn read_source(
     reader: &mut TreeReader<'_>,
     node: &YamlNode,

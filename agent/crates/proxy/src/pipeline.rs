@@ -62,6 +62,7 @@ impl Pipeline {
             .secrets
             .iter()
             .map(|secret| secret.expose().as_slice());
+        // These keys sign the URLs of the agent's own token service, and seal clients' passwords.
         let realm = Arc::new(RealmKeys::on_node(secrets, facts.clone()));
         let authorizer = Authorizer::new(
             upstream.clone(),
@@ -155,7 +156,10 @@ impl Pipeline {
         let metrics = &self.services().metrics;
         let unidentified = unidentified_item(&head);
         let is_from_agent = inbound.is_preheat || inbound.is_confirmation;
+        // This is `None` unless the request can come from this host's own container runtime.
         let runtime = runtime_requests::host_runtime(&head, inbound);
+        // CRI-O's credentials for a mirror let every pod pull private images, so a health check
+        // warns of them.
         if runtime == Some(Runtime::Crio) {
             runtime_requests::record_mirror_credentials(&head, inbound, metrics);
         }
@@ -188,9 +192,10 @@ impl Pipeline {
         let own = Arc::new(own);
         let (client_request, mut outcome) =
             Box::pin(self.resolver.answer(&own, via_cache.map(Arc::new))).await;
-        // The requests of `crate::confirm` are the agent's own, so `darter status` leaves them out.
-        // It also leaves out a challenge to a preheat (a download ahead of any client), because the
-        // preheat then repeats its request with a token.
+        // A *confirmation* is the agent's own request for an image that containerd already has (see
+        // `crate::confirm`), so `darter status` leaves it out. It also leaves out a challenge to a
+        // preheat (a download ahead of any client), because the preheat then repeats its request
+        // with a token.
         let will_be_repeated = inbound.is_preheat
             && !inbound.agent_signs_in
             && outcome.as_ref().is_err_and(Failure::asks_for_token);
@@ -276,6 +281,7 @@ pub(crate) fn unidentified_item(head: &Parts) -> RequestedItem {
         host: host.unwrap_or(UNNAMED).to_owned(),
         name: String::new(),
         is_image: RegistryPath::parse(head.uri.path()).is_some(),
+        // The host has not been looked up in the configuration, so it is not known to be missing.
         is_unconfigured_host: false,
     }
 }

@@ -62,6 +62,7 @@ pub(crate) fn hash_prefix(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
             // member is blamed then: the piece is fetched again.
             } else if let Some(corrupt) = first_corrupt_piece(blob, files) {
                 publish::drop_corrupt_piece(blob, files, corrupt);
+                // The digest starts over with a new hasher, which has not advanced by any piece.
                 blob.with_state(|state| {
                     state.end_hash_step(generation, BlobHasher::new(blob.task().digest()), false)
                 });
@@ -118,6 +119,7 @@ fn hash_piece(
         // This hasher will compute midstates. Peers rely on those, so they must come from freshly
         // verified bytes.
         None if hasher.has_midstates() => read_and_verify_piece(files, piece)?,
+        // This skips the verification if the piece was verified recently (`is_checked`).
         None => read_piece(files, piece)?,
     };
     if let Some(states) = hasher.record(&[verified.bytes()]) {

@@ -86,6 +86,7 @@ impl Store {
                 state.area = CacheArea::External;
                 state.held_file_offset = Some(location.offset);
             });
+            // From now on, damage that a read finds in the cache's files does not affect the blob.
             cache_files.set_replaced();
             *open = Weak::new();
         }
@@ -96,7 +97,7 @@ impl Store {
     }
 
     /// Serves a task from `location`, whose bytes the caller has verified, and signs its pieces
-    /// with `sign`. Returns `false` if the store has the task, or is fetching it.
+    /// with `sign`. Returns `false` if the store has all of the task, or a partial copy in use.
     ///
     /// # Errors
     /// Fails if the file cannot be read, the cache's disk fails, or the agent is shutting down.

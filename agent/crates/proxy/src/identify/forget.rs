@@ -34,6 +34,7 @@ pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Reposito
         .flat_map(|host| ["https", "http"].map(|scheme| format!("{scheme}://{host}{path}")));
     let request_for = |url| UpstreamRequest::new(url, HeaderMap::new());
     let mirrored = mirrored.map(|mirrored| UpstreamRequest {
+        // This is the name by which a pull-through cache, if there is one, knows the registry.
         namespace: mirror.namespace(&mirrored.named),
         ..request_for(mirrored.url)
     });

@@ -19,6 +19,8 @@ pub(super) struct HostsLookup {
     /// The whole `config_path` as a single path, for the versions of containerd that do not split
     /// it at its colons; see `system::LIST_AS_PATH_SINCE`.
     pub(super) list_as_path: Option<PathBuf>,
+    /// The registry credentials in containerd's configuration. containerd sends them to no mirror,
+    /// so `hosts.toml` passes them to the agent in a sealed header.
     pub(super) credentials: NodeCredentials,
     /// The steps needed before containerd reads these directories, if any.
     pub(super) next_steps: Option<String>,

@@ -96,7 +96,8 @@ impl ContainerdSettings {
     }
 
     /// Takes the values from the output of `containerd config dump`. The files are still needed to
-    /// tell the operator what to edit.
+    /// tell the operator what to edit. `path` is the main configuration file, which is named for a
+    /// value that no file sets.
     pub(super) fn with_dump(mut self, path: &Path, text: String) -> Self {
         let merged = Document::parse(text.clone()).map(|document| ConfigFile {
             path: path.to_owned(),

@@ -36,6 +36,7 @@ const CHECKS_PER_TIMEOUT: u32 = 3;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Dials `peer`, and waits until it has accepted this agent. `listen` is this agent's own address.
+/// `read_count` counts the reads on all TCP connections with `peer`, as its signs of life.
 pub(super) async fn dial(
     listen: SocketAddr,
     peer: Peer,
@@ -48,6 +49,7 @@ pub(super) async fn dial(
         let stream = super::socket::connect(listen, peer.addr, &timing)
             .await
             .map_err(|error| match error.kind() {
+                // The peer's port is closed. `Refused` is only for a rejected identity.
                 io::ErrorKind::ConnectionRefused => TcpOpenError::Closed,
                 _ => TcpOpenError::Silent,
             })?;
@@ -68,7 +70,8 @@ pub(super) async fn dial(
         }
         let mut conn = Conn::new(stream.into(), read_count);
         // In TLS 1.3, this side's handshake completes before the peer has checked the certificate.
-        // The peer's first chunk shows whether it has accepted this agent.
+        // The peer's first chunk shows whether it has accepted this agent. It replies `Full` at its
+        // limit on connections.
         match poll_fn(|cx| conn.poll_chunk(cx)).await {
             Ok(_) => Ok(conn),
             Err(NetError::Full) => Err(TcpOpenError::Full),
@@ -202,6 +205,7 @@ pub(super) async fn supervise(
         Ok(Err(error)) => Err(error),
         // The peer has sent nothing during the whole wait, so it counts as silent.
         Err(_) if conn.silent_for() >= FINISH_TIMEOUT => Err(NetError::Silent),
+        // The peer is alive, but has not ended the stream in time.
         Err(_) => Err(NetError::Abandoned),
     }
 }
