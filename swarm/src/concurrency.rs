@@ -51,6 +51,7 @@ pub(crate) struct UpstreamAdvice {
 /// The controller of the number of runs at one upstream.
 #[derive(Debug)]
 pub(crate) struct Concurrency {
+    /// Measures whether more runs raise the total rate, and so knows how many are useful.
     probe: Probe,
     /// The latest estimate of the run length that amortises the time to first byte.
     run_bytes: u64,

@@ -209,6 +209,7 @@ impl RetryPolicy {
     /// After that, the client could no longer be given the upstream's own status.
     pub(crate) fn on_pause(&mut self, pause: Duration, now: Instant) {
         let status_at = self.started_at + FIRST_BYTES_TIMEOUT;
+        // `times::BACKOFF` serves only as a margin here.
         if now < status_at && now + pause + times::BACKOFF >= status_at {
             self.failure_count = self.failure_count.max(FAILURES_MAX);
         }
@@ -250,6 +251,7 @@ impl RetryPolicy {
     /// Returns whether the pull is waiting out a rate limit, and is old enough to know of any other
     /// members that began to pull the blob at the same time.
     pub(crate) fn waits_for_rate_limit(&self, now: Instant) -> bool {
+        // `times::SIGN_OF_LIFE` serves only as that minimum age here.
         self.is_rate_limited
             && self.retry_at.is_some_and(|at| now < at)
             && now >= self.started_at + times::SIGN_OF_LIFE
@@ -424,6 +426,7 @@ mod tests {
             };
             policy.poll_give_up(&pull, start + after).is_some()
         };
+        // `times::GONE` is shorter than `HOME_TIMEOUT`.
         assert!(!ends(true, times::GONE));
         assert!(ends(false, times::GONE));
         assert!(ends(true, FIRST_BYTES_TIMEOUT - times::PULSE));

@@ -125,7 +125,8 @@ impl DnsClient {
 
     /// Runs one round of queries for a name. A failed SRV query fails the round if no later query
     /// finds addresses. It does so at once if the name is SRV-only, or if its last records stay in
-    /// use (see `SRV_FAILURES_MAX`).
+    /// use (see `SRV_FAILURES_MAX`). A name is *SRV-only* if it begins with `_`, and its query then
+    /// has no `host_name`.
     pub(super) async fn resolve(&mut self, query: &DnsQuery) -> Result<LookupRound, LookupError> {
         let mut skipped = None;
         let round = self.first_records(query, &mut skipped).await?;

@@ -159,7 +159,8 @@ impl Identifier {
     }
 
     /// Parses a request. The second result is the same request to a pull-through cache (`via`),
-    /// which is tried first unless it has `is_last_resort`.
+    /// which is tried first unless it has `is_last_resort`. `hints` has what `darter get` has said
+    /// about a file beyond its URL.
     pub(crate) fn identify(
         &self,
         mut head: Parts,
@@ -185,9 +186,11 @@ impl Identifier {
         let quirks = Quirks::from_headers(&head.headers);
         let realm_origin = inbound.realm_origin(&head, quirks, url.as_ref());
         let has_gateway = inbound::has_gateway(head.version, &head.headers);
+        // Heartbeats are interim responses that a client gets while it waits for an S3 store.
         let has_heartbeats = needs_heartbeats(head.version, &head.headers);
         let client_scheme = inbound.client_scheme(&head.headers);
-        // This may remove a gateway's headers, so everything that reads them comes first.
+        // This removes the headers of a service mesh. It may also remove those of a gateway (a
+        // reverse proxy in front of the agent), so everything that reads them comes first.
         mesh::strip(&mut head, inbound);
         let request = RawRequest {
             head,
@@ -214,6 +217,7 @@ impl Identifier {
             None => (self.identify_by_path(request, inbound)?, None),
         };
         for request in iter::once(&mut client_request).chain(&mut via) {
+            // A preheat that fills the cache waits for a slow disk, so that its copy is stored.
             request.keeps_copy = inbound.keeps_copy;
             request.outage_policy = self
                 .outage_policies
@@ -388,6 +392,7 @@ impl Identifier {
             .as_ref()
             .is_some_and(|tunnel| tunnel.address() == address);
         client_request.is_trusted = self.is_configured(&client_request.contacted);
+        // A *trusted client* is known to be on this machine, and may reach any server.
         if !inbound.is_trusted_client && !is_tunnelled && !client_request.is_trusted {
             let host = address.to_string();
             return Err(Refusal::Forbidden { host });
@@ -564,6 +569,7 @@ impl Identifier {
         inbound: &Inbound,
     ) -> Result<(), Refusal> {
         self.check_may_reach(client_request, inbound)?;
+        // A rule's `filter` lists the query parameters that do not identify a file.
         client_request.hints.apply_rule(decision.filter);
         let url = client_request.url();
         let path = RegistryPath::parse(client_request.url().path());
@@ -597,6 +603,8 @@ impl Identifier {
         if let Item::Registry(path) = &client_request.item {
             client_request.is_trusted = self.is_trusted_registry(&client_request.contacted, path);
         }
+        // `Direct` means that the operator has excluded the swarm, and `Unruled` that no rule
+        // matches.
         let reason = if decision.direct {
             MissReason::Direct
         } else {

@@ -39,6 +39,7 @@ impl RuntimeTls {
     pub(super) fn add_directories(&mut self, root: &FsRoot, folders: &[PathBuf]) {
         let mut seen = BTreeSet::new();
         for (host, folder) in directories(root, folders) {
+            // `hosts::certificates` describes the directory's files as a `hosts.toml` would.
             if seen.insert(host.clone())
                 && let Ok(document) = hosts::certificates(root, &root.resolved(&folder))
             {
@@ -112,6 +113,8 @@ impl RuntimeTls {
     ) -> Vec<ListedCa> {
         let agent = local_address(config.proxy.listen).to_string();
         let listed = |(server, file): &(Server, PathBuf)| {
+            // `resolved` follows symlinks as the host would, and `locate` gives the path at which
+            // this process finds the host's file.
             let mut cas =
                 darter_config::read_authorities(&root.locate(&root.resolved(file))).ok()?;
             cas.retain(|ca| {
@@ -191,7 +194,8 @@ pub(super) fn save(
     let written = if cas.is_empty() {
         fs::remove_file(path)
     } else {
-        atomic_file::write(path, &text, atomic_file::PUBLIC_MODE, true)
+        let overwrite = true;
+        atomic_file::write(path, &text, atomic_file::PUBLIC_MODE, overwrite)
     };
     written.with_context(failed)?;
     Ok(Some(earlier))

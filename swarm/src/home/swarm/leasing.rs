@@ -244,6 +244,7 @@ impl Swarm {
             stuck: stuck.filter(|node| *node != from).collect(),
             asked_length: run_length::requested(&request.lacking).min(asked_max as u32),
             is_deferring: self.deferred_until.is_some_and(|until| now < until),
+            // A `Mark` is a flag that the member has encoded in its list of lacking pieces.
             is_partial_read: Mark::Only.is_on(&request.lacking),
             is_last_request: Mark::Last.is_on(&request.lacking),
             cluster_size,

@@ -22,6 +22,8 @@ impl Downloader {
     /// is at least half as large as the other pieces that the pull wants.
     pub(super) fn hedge_slow_runs(&mut self, now: Instant) {
         let is_due = |run: &Run| {
+            // `Exact` means that the response ends with the run's last piece. A `scattered` run
+            // consists of many short ranges.
             run.extent == ResponseExtent::Exact
                 && run.scattered.is_none()
                 && run.response == ResponseState::Streaming

@@ -33,6 +33,8 @@ pub struct AloneStatus {
 }
 
 impl AloneStatus {
+    /// Creates the status from the results of discovery, which calls the bootstrap addresses
+    /// `seeds`, and a source that yields none of them `silent`.
     pub(super) fn new(since: Instant, seeds: &Seeds, advertised: SocketAddr) -> Self {
         Self {
             since,

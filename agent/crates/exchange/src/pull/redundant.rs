@@ -32,6 +32,7 @@ impl Pulls {
             return false;
         };
         let mut advertisers = gossip.holders(task);
+        // Gossip reports how many quarters of a task's pieces each member has.
         advertisers.retain(|(_, quarters)| *quarters == QUARTERS_ALL);
         advertisers.len() >= ADVERTISERS
             && !gossip.has_announced(self.context.node.id(), task)

@@ -34,8 +34,8 @@ pub(super) async fn describe(
     file: &UpstreamRequest,
     by_get: bool,
 ) -> AccessResult {
-    // This table has `true` for an account that its server has accepted, and `false` for the key of
-    // a request whose last check was refused.
+    // This table has `true` for an *account* (a server and credentials) that its server has
+    // accepted, and `false` for the key of a request whose last check was refused.
     let accepted = &services.authorizer.files.accepted;
     let server = file.url.host().unwrap_or_default().as_bytes();
     let account = blake3::keyed_hash(file.credential_hash().as_bytes(), server);
@@ -51,6 +51,8 @@ pub(super) async fn describe(
     match &access_result {
         AccessResult::Granted { headers, .. } | AccessResult::UnknownLength { headers } => {
             accepted.insert(account, true);
+            // A response with `Cache-Control: public` makes the client share its task across
+            // credentials.
             let needs_get = by_get || name::is_shared_as_public(file, headers);
             // The check may only have been a HEAD, and its response has shown that a GET is needed.
             if needs_get && !by_get && !may_be_refused {
@@ -77,6 +79,7 @@ pub(super) async fn describe(
 /// Returns whether the client may read `file`, which the swarm began to open at `started_at`.
 pub(super) async fn is_granted(services: &Services, file: &Content, started_at: Instant) -> bool {
     let request = &file.upstream_request;
+    // This table says when an upstream last sent bytes for a URL and credentials.
     let fetched_at = &services.upstream.fetched_at;
     let checks_in_flight = &services.authorizer.file_reads;
     let check = async {
@@ -120,6 +123,7 @@ pub(super) async fn is_granted(services: &Services, file: &Content, started_at: 
 async fn read_note(services: &Services, request: &UpstreamRequest) -> Option<Instant> {
     let blobs = services.blobs.clone();
     let asked_at = Instant::now();
+    // With `None`, the note is only read. A missing note is empty, and so does not decode.
     let (text, age) = blobs.note(name::for_any_version(request), None).await;
     let age = age.checked_add(postcard::from_bytes(&text).ok()?)?;
     asked_at.checked_sub(age).filter(|_| age < GRANT_TTL)

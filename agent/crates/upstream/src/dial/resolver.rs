@@ -64,7 +64,7 @@ impl Resolver {
         }
     }
 
-    /// Returns the addresses of a canonical host.
+    /// Returns the addresses of a *canonical* host: lower case, without brackets or a final dot.
     pub(super) async fn resolve(&self, host: &str, port: u16) -> Result<Resolved, DialError> {
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(Resolved {
