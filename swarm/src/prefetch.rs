@@ -301,6 +301,8 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 continue;
             };
             let totals = image.totals(&remaining);
+            // No event reports that `remaining` or `is_spreading` has changed, so they are polled
+            // at intervals of `times::PULSE`.
             if image.may_start_later(totals) {
                 self.recheck_at = Some(now + times::PULSE);
             }

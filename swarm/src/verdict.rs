@@ -325,7 +325,8 @@ impl Attempts {
         self.is_rate_limited
     }
 
-    /// Returns the verdict for a request that needs all of these `upstreams`.
+    /// Returns the verdict for a request that needs all of these `upstreams`, such as a registry
+    /// and its token service.
     #[must_use]
     pub fn verdict(&self, upstreams: &[UpstreamHealth], now: Instant) -> Verdict {
         let has_failed = self.streak.failures > 0;

@@ -7,5 +7,6 @@ use super::seal;
 /// member costs about 340 bytes, and the time to handle a datagram grows with the member count.
 pub const MEMBERS_MAX: usize = 16_384;
 
-/// The largest message that fits in a sealed datagram, after the byte that selects the protocol.
+/// The largest message that fits in a sealed datagram. The first byte of the plaintext says whether
+/// the message belongs to SWIM or to the module `compare`.
 pub(super) const MESSAGE_BYTES_MAX: usize = seal::PLAINTEXT_BYTES_MAX - 1;

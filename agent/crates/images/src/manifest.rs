@@ -60,6 +60,7 @@ impl From<Descriptor> for ImageContent {
         Self {
             digest: blob.digest,
             length: blob.size,
+            // Only a manifest has a `ManifestType`.
             manifest: None,
         }
     }

@@ -2,8 +2,8 @@
 //! `darter pod containerd` configures CRI-O too.
 //!
 //! The agent starts even if the runtime cannot be configured, and the runtime then pulls from the
-//! registry. Any remaining steps appear in the container's log, in its termination message and in
-//! the agent's status.
+//! registry. Any steps that remain for the operator appear in the container's log, in its
+//! termination message and in the agent's status.
 
 use std::fs;
 use std::path::PathBuf;

@@ -170,6 +170,8 @@ impl Upstream {
                 return Some((PasswordSource::File(file), repository.to_owned()));
             }
         }
+        // Both `Withheld` and `Anonymous` mean that the client's credentials have been removed.
+        // Only `Anonymous` lets the agent get an anonymous token in their place.
         match &auth.credentials {
             Credentials::Forwarded | Credentials::Refreshable(_) | Credentials::Withheld => None,
             Credentials::Anonymous => {
@@ -505,6 +507,8 @@ impl SignedInRead<'_> {
             return Ok(password.cloned());
         };
         let mut headers = HeaderMap::new();
+        // With this owner, the token service also gets the client's credentials other than the
+        // password, such as a gateway's API key.
         if let PasswordSource::Delegation(delegation) = self.password
             && delegation.owner == Owner::ClientWithHeaders
         {
@@ -545,6 +549,7 @@ impl SignedInRead<'_> {
         root.target.uri = resolve(&self.target.uri, &format!("{prefix}/v2/")).ok()?;
         root.method = &Method::GET;
         root.session.repository = ROOT.to_owned();
+        // The purpose selects the connection's timeouts, and the root has those of a manifest.
         root.purpose = Purpose::Manifest;
         root.headers.remove(RANGE);
         Some(root)

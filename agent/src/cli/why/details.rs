@@ -1,4 +1,8 @@
 //! What follows the answer of `darter why`: a row for each pull, then causes and next steps.
+//!
+//! A report's `pulls` are those of the latest *rollout*: pulls of the same content, on any nodes,
+//! with no long gap between them. A pull's `reason` says why it has used the upstream although
+//! peers may have had the bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -24,6 +24,7 @@ pub(super) fn task_of(task: &TaskId) -> TaskId {
 
 pub(super) fn is_excerpt(task: &TaskId) -> bool {
     // `TaskId::file` puts a prefix of its own before the hash, so `PREFIX` is not at the start.
+    // `content` is the task's expected digest, and an excerpt has none.
     let mut windows = task.digest().as_bytes().windows(PREFIX.len());
     task.content().is_none() && windows.any(|window| window == PREFIX)
 }

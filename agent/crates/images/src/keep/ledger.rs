@@ -2,6 +2,9 @@
 //!
 //! An order comes from a command, or from a *rule*, which is a repository's `keep` setting. A
 //! *release* is an order for zero copies.
+//!
+//! An order's age is that of its image's `named_at`. For a command, that is the time of the
+//! command. For a rule, it is when containerd assigned the name or the registry last confirmed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -30,6 +30,7 @@ pub(crate) struct BlobGrants(LruTable<(Repository, OutageIdentity), BlobAccess, 
 #[derive(Default)]
 struct BlobAccess {
     /// When the identity was last served a byte of a blob. That proves its access for `GRANT_TTL`.
+    /// A token outlives a revocation, so a read with one counts from when the token was requested.
     read_at: Option<Instant>,
     /// Its deferred manifests, newest first, each with the time of its request.
     manifests: Vec<(Digest, Instant)>,
@@ -55,8 +56,8 @@ impl BlobGrants {
             IdentityProof::Delegated { signed_in_at } => signed_in_at.is_some(),
             proof => matches!(proof, IdentityProof::IssuedToken { .. }),
         };
-        // An identity without image grants is anonymous, or is a token with an expiry. Neither has
-        // to prove its access to blobs.
+        // An identity that gets no lasting grants is anonymous, or is a token that the agent cannot
+        // trace to any credentials. Neither has to prove its access to blobs.
         if has_token || !client.identity.has_image_grants() {
             return false;
         }

@@ -172,6 +172,7 @@ impl HubRequest<'_> {
     pub(super) async fn forward_undescribed(&self, head_response: UpstreamResponse) -> Outcome {
         let client_request = self.client_request;
         let forwarder = &self.services.forwarder;
+        // A refusal is attached to the failure, so that `learn` can record it for outages.
         let refusal = self.refusal(&head_response);
         // A 401 or a 429 is not repeated as a GET, because the hub counts the attempts with a bad
         // token, and each request counts against its rate limit.

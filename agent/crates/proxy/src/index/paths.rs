@@ -63,8 +63,9 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     if !is_read {
         return Err(Refusal::ReadOnly);
     }
-    // The digest is taken out before the links' prefix is built. A link in the response leads to
-    // another file of the server, which does not have this digest.
+    // `links` maps the URLs in the response's headers to paths of the agent. The digest is taken
+    // out before their prefix is built, because such a URL leads to another file of the server,
+    // which does not have this digest.
     request.hints.digest = package.digest.take();
     request.links.prefix = package.folder();
     // Every path of the package's server can be mapped to a path below that prefix.

@@ -40,6 +40,8 @@ pub(super) async fn serve<F>(
 ) where
     F: Future<Output = Response<ResponseBody>>,
 {
+    // Some S3 clients close a connection that is idle while they wait for a response. A *heartbeat*
+    // prevents that: it is an interim response, or a few bytes of the body.
     let heartbeat = Heartbeat::default();
     let (io, ambiguous_framing) = inspect_heads(heartbeat.wrap(io));
     let requested = Notify::new();
@@ -64,7 +66,7 @@ pub(super) async fn serve<F>(
             };
             if !supports_chunks && !response.headers().contains_key(CONTENT_LENGTH) {
                 // Such a body ends when its connection closes, so only a TCP reset can signal a
-                // failure.
+                // failure. `abort` makes the close send one.
                 response = response.map(|body| {
                     let body = body.inspect_err(move |_| activity.abort());
                     body.boxed_unsync()

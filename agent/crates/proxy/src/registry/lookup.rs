@@ -77,6 +77,7 @@ async fn find_in_order(
     let Some(query) = tag_query(request) else {
         return manifest::from_registry(request, &client_request.method, None).await;
     };
+    // A request for a tag has no `item`.
     let digest = request.item().map(|item| item.digest);
     let granted_at = |digest| {
         if needs_get {
@@ -285,7 +286,8 @@ async fn get_by_digest(
 ) -> Option<Found> {
     let mut fetched = None;
     let fetch = async {
-        match manifest::fetch(request, &Method::GET, upstream_request.clone(), true).await {
+        let may_cache = true;
+        match manifest::fetch(request, &Method::GET, upstream_request.clone(), may_cache).await {
             Ok(served) if served.resolved_tag.is_some_and(|got| got.digest == digest) => {
                 fetched = Some(served);
                 JoinOutcome::Shared(())

@@ -21,17 +21,19 @@ pub(super) struct RequestJson {
     #[serde(with = "serialized::headers")]
     headers: HeaderMap,
     version: Option<FileVersion>,
-    /// Release 0.4.0 ignores this field.
+    /// The URL to which the file's redirects must lead. Release 0.4.0 ignores this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     destination: Option<String>,
     part: Option<FilePart>,
     /// `None` if the agent may use neither the `credentials_file` nor an anonymous token in place
     /// of withheld credentials. A delegation applies regardless.
     may_log_in: Option<MayLogIn>,
+    /// The headers that must reach the upstream unchanged, because a signature covers them.
     verbatim: Option<Verbatim>,
     /// The delegation for a token refresh in its `stored_form`, or no header.
     #[serde(rename = "renewal", with = "serialized::headers")]
     token_refresh: HeaderMap,
+    /// The registry behind a pull-through cache, as the `ns` parameter names it.
     namespace: Option<Namespace>,
     #[serde(rename = "has_link")]
     redirects_to_storage: bool,
