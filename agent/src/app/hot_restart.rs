@@ -66,6 +66,7 @@ enum Message {
     Inheritance {
         listeners: Vec<ListenerInfo>,
         key: [u8; 32],
+        /// The ports for gossip and peers. Their sockets are not inherited, but bound again.
         member_ports: Vec<u16>,
         cache_dir: PathBuf,
     },

@@ -55,6 +55,7 @@ pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
 /// Lists the agents' pods, and returns whether the pod `own_name` on `node` should make room now.
 async fn check_pods(own_name: &str, node: &str) -> Result<bool, ApiError> {
     // The list of all pods is large, so only a node that holds up a rollout asks for it.
+    // An unscheduled pod's `node` is the one that it is meant for.
     if unscheduled_pods().await?.iter().all(|pod| pod.node != node) {
         return Ok(false);
     }
@@ -135,6 +136,7 @@ mod tests {
             (test_pod("b", "old", PodState::Ready), true),
             (test_pod("b", "new", PodState::Ready), true),
             (pending("b"), true),
+            // This pod was created long ago and its kubelet has yet to report, so its node is lost.
             (test_pod("b", "new", PodState::Assigned), true),
             (leaving(PodState::NodeLost), true),
             (leaving(PodState::NotReady), false),

@@ -92,7 +92,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 pub struct Config {
     /// The node's name, cluster, address and role.
     pub node: NodeConfig,
-    /// The file with the secrets; `None` for a proxy-only agent.
+    /// The file with the secrets; `None` for an agent that joins no cluster.
     pub secret_file: Option<PathBuf>,
     /// The cluster's secrets, starting with the one used for sending. Empty exactly if there is no
     /// secret file.
@@ -244,9 +244,11 @@ impl Config {
         path: &Path,
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<OfflineReport, Problems> {
-        let (config, unchecked) = read(&path.display().to_string(), &read_text(path)?, env, true)?;
+        let is_offline = true;
+        let file = path.display().to_string();
+        let (config, unchecked) = read(&file, &read_text(path)?, env, is_offline)?;
         Ok(OfflineReport {
-            shown: config.render(true),
+            shown: config.render(is_offline),
             warnings: config.warnings,
             unchecked,
         })

@@ -32,6 +32,7 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
         // piece) can be to blame any more.
         blob.with_state(|state| state.guarantees.forget_guarantors());
     }
+    // `memory` caches recently received pieces, and is only for incomplete blobs.
     blob.context.memory.remove_blob(blob.id);
     // The bytes of an external blob are outside the cache, so it has no data file to publish.
     if blob.is_external() {

@@ -52,6 +52,7 @@ pub struct ProviderArgs {
 }
 
 /// One run of the command. The paths that its methods take are paths on the node, without `--root`.
+/// `locate_below` finds them below `--root`, and resolves their links as the node would.
 struct Copier<'a> {
     args: &'a ProviderArgs,
     bytes_left: u64,

@@ -54,10 +54,12 @@ impl Downloader {
         }
         // A trial run only measures whether the upstream is faster than the peers
         // (`upstream_trial`). Peers still supply its pieces, so its failure must not count towards
-        // giving up. During a trial, any run is taken for the trial's.
+        // giving up. During a trial, any run is taken for the trial's. The other optional runs,
+        // which are the redundant ones, were handled above.
         if self.is_optional_run(run) {
             self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
             self.has_won_trial = Some(false);
+            // The node still learns of a pause that the upstream has asked for.
             self.upstream.sample.record_failure(error_class);
             self.upstream.abandon(run);
             return self.advance(now);
@@ -65,6 +67,7 @@ impl Downloader {
         self.upstream
             .record_failure(run, error_class, has_other_client, now);
         if error_class == ErrorClass::WholeOnly {
+            // The upstream ignores ranges, so this asks the home for a lease of the whole blob.
             self.request_whole();
         }
         self.advance(now);

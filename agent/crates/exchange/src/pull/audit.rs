@@ -33,6 +33,7 @@ type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
 /// Starts an audit in the background after the pull of a blob or excerpt has ended.
 pub(super) fn after_pull(pulls: &Arc<Pulls>, pulled: TaskId) {
+    // The original is the excerpt's blob, or `pulled` itself if that is no excerpt.
     if let Some(task) = pulls.reads.original_of(pulled) {
         drop(latest(pulls, task));
     }
@@ -132,7 +133,8 @@ async fn matches(digest: Digest, slices: Slices) -> Result<bool, PullError> {
             digest.update(bytes).await?;
         }
     }
-    // `FileDigest` treats all slices as one part. Ending that part finishes the hashing.
+    // `FileDigest` is made for a file that is read part by part. Here all slices count as one part,
+    // and ending that part finishes the hashing.
     digest.end_part().await?;
     Ok(digest.finish())
 }

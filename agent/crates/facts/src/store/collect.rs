@@ -2,6 +2,8 @@
 //!
 //! The result is a separate store, with the facts that a new node would find. This node's own store
 //! does not change.
+//!
+//! Facts are grouped by *scope*: a repository, or a whole server if its `repository` is empty.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -24,6 +26,7 @@ impl FactStore {
     /// Returns the cluster's facts that pass the filter.
     pub async fn collect(&self, filter: &FactFilter) -> Self {
         let sizes = lock(&self.exchange.table).sizes;
+        // This store has no directory and no peers, so its facts are neither saved nor replicated.
         let collected = Self::open(None, self.credentials_ttl, MemberClient::new(None), sizes);
         // Rejected passwords are recorded in the scopes of whole servers. Merging one ends only the
         // grants that the table already has, so those scopes are set aside and merged last.

@@ -57,6 +57,7 @@ impl S3Stores {
             return false;
         };
         let is_listed = self.own_names.iter().any(|pattern| named.matches(pattern));
+        // `is_local` means that the client has connected over loopback.
         let is_own_host = named.host().parse() == Ok(listener.ip().to_canonical())
             || inbound.is_local && named.host() == "localhost";
         // On the listener for the endpoints, one of `own_names` counts with any port, because a

@@ -19,6 +19,7 @@ pub(crate) struct Adapters {
     pub(crate) services: Arc<Services>,
     pub(crate) registries: RegistryState,
     hub: HubGrants,
+    /// The servers to which the package index is known to link.
     index: Arc<LinkedHosts>,
     s3: S3State,
 }
@@ -70,6 +71,8 @@ impl Adapters {
             }),
             Item::File => Box::new(FileAdapter { services }),
             Item::Hub(hub) => Box::new(HubRequest::new(services, &self.hub, hub, client_request)),
+            // A client on another machine may only download from a server that the index links to.
+            // `link_proof` names the page of the index that must have that link.
             Item::Index(index, link_proof) => Box::new(IndexRequest {
                 services,
                 hosts: &self.index,

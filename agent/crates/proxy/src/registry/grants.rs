@@ -47,8 +47,9 @@ impl GrantSharing {
         if needs_get {
             credential = blake3::derive_key("darter grant from a GET v1", &credential);
         }
-        // A home keeps one result for each pair of `tag` and `accepts`. So `tag` is an ID for all
-        // grants of the tag or digest, and `accepts` also includes the credentials.
+        // A home keeps one result for each pair of `tag` and `accepts`, which is the hash of the
+        // `Accept` headers. So here `tag` is an ID for all grants of the tag or digest, and
+        // `accepts` also includes the credentials.
         TagQuery {
             tag: query.tag.grants(),
             accepts: query

@@ -47,6 +47,8 @@ pub(super) fn lookup(
     if let Some(dump) = run_containerd(root, &["config", "dump"]) {
         settings = settings.with_dump(Path::new(CONFIG), dump);
     }
+    // A configuration with the table `registry.mirrors` stops containerd from reading
+    // `hosts.toml`. `mirrors::lookup` returns `Some` if that table can name the agent instead.
     let lookup = match mirrors::lookup(setup, &settings)? {
         Some(lookup) => lookup,
         None => lookup_for_version(version, &settings)?,

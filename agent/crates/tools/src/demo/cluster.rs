@@ -99,6 +99,8 @@ impl LocalCluster {
         let directory = tempfile::Builder::new().prefix("darter-demo-").tempdir();
         let directory = directory
             .with_context(|| format!("cannot write {}", std::env::temp_dir().display()))?;
+        // The agents avoid the registry's port, because an agent refuses to connect to a local
+        // address with one of its own port numbers.
         let addresses = subnet.agents(options.agents, options.registry.address.port());
         let addresses = addresses.context("cannot find addresses for the agents")?;
         let secret_file = directory.path().join("secret");

@@ -226,10 +226,15 @@ fn reason_code(bypass: Option<BypassReason>) -> u32 {
     match bypass {
         None | Some(BypassReason::Endpoint) => 0,
         Some(BypassReason::Unreached) => 1,
+        // The agent's file had the wrong hash.
         Some(BypassReason::Wrong) => 2,
+        // The agent's response broke off, or was too slow.
         Some(BypassReason::Broken) => 3,
+        // The user has passed `--agent none`.
         Some(BypassReason::NoAgent) => 8,
+        // The agent responded with an error status.
         Some(BypassReason::Refused) => 10,
+        // The user's settings, such as `--pattern source`, call for a direct connection.
         Some(BypassReason::Asked) => 100,
     }
 }
@@ -392,6 +397,7 @@ impl Dfget {
             reason: 0,
             message: format!("{error:#}"),
         };
+        // A model's URL may change here, to point at the hub that the agent is configured to use.
         let source = source.resolve(&self.options.agent).await;
         let source = &source.map_err(setup_error)?;
         let mut context = GetContext::new(source, &self.options, &caller).map_err(setup_error)?;
@@ -399,7 +405,8 @@ impl Dfget {
             context.bypass_agent();
         }
         let display_mode = if self.showbar {
-            DisplayMode::choose(false)
+            let is_quiet = false;
+            DisplayMode::choose(is_quiet)
         } else {
             DisplayMode::Silent
         };

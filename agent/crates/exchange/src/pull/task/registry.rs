@@ -1,5 +1,8 @@
 //! A pull's requests to the upstream: the choice among its clients' requests, and the handling of
 //! failures.
+//!
+//! A client's *key* is a hash of its URL and its user. When an upstream asks for a pause, the home
+//! applies it to the clients with the same key on all members.
 
 use std::time::{Duration, Instant};
 
@@ -246,6 +249,8 @@ impl PullIo {
         };
         let task = self.id().task;
         let error_class = error.error_class();
+        // An optional run only competes with peers or with another run, so the pull can do without
+        // it.
         let is_optional_run = node
             .pull(&task)
             .is_some_and(|pull| pull.downloader.is_optional_run(run));
@@ -267,6 +272,7 @@ impl PullIo {
                     downloader.handle_upstream_failed(run, error_class, now)
                 });
             }
+            // The agent cannot use the responses to this client's request, so a retry is pointless.
             ErrorClass::WholeOnly | ErrorClass::Unsuited => {
                 self.clients.remove(&client);
                 if self.clients.best().is_none() {
@@ -299,11 +305,14 @@ impl PullIo {
     /// client whose request is used, and whether the next request to the upstream may be the last
     /// that succeeds, for example because a token expires (`PullClients::may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
-        // The fields named `registry` hold a client's key, not just its upstream's.
+        // The fields named `registry` hold a client's key, not just its upstream's. `Added` wraps
+        // an optional field that the first version of a message lacks.
         match call {
             Call::PullPiece(request) => {
                 request.registry = Added(self.clients.best().map(|best| best.key));
                 if request.can_fetch && self.clients.may_be_last(WallTime::now().into()) {
+                    // This flag asks for as long a lease as one request can fetch. It is encoded as
+                    // an empty run in the list of the pieces that the node lacks.
                     Mark::Last.put(&mut request.lacking);
                 }
             }
