@@ -148,9 +148,9 @@ pub struct Discovery {
 impl Discovery {
     /// Starts one task per source.
     ///
-    /// `own` lists this agent's addresses, which never count as bootstrap addresses. Loopback
-    /// addresses count only if the agent itself listens on loopback. An unspecified address, such
-    /// as `0.0.0.0:8002`, stands for that port on every address of this host.
+    /// `own` lists this agent's addresses, which never count as bootstrap addresses. A source's
+    /// loopback addresses are ignored unless one of `own` is on loopback. An unspecified address in
+    /// `own`, such as `0.0.0.0:8002`, stands for that port on every address of this host.
     ///
     /// Must be called within a tokio runtime. This cannot fail, since a failing source is retried.
     #[must_use]
@@ -236,7 +236,8 @@ struct SeedCollector {
     index: SeedIndex,
     /// The ports on which this agent listens on all of the host's addresses.
     wildcard_ports: BTreeSet<u16>,
-    /// The sources that have not sent a complete update yet. `FIRST_ROUND_TIMEOUT` empties the set.
+    /// The sources that have not sent a complete update yet: one for which all of the source's
+    /// queries were answered. `FIRST_ROUND_TIMEOUT` empties the set.
     waiting: BTreeSet<SourceId>,
     /// Sources that are not expected to find members.
     optional_sources: BTreeSet<SourceId>,

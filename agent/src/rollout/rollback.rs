@@ -17,7 +17,7 @@ pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
     loop {
         sleep(INTERVAL).await;
         // A *container successor* ran in another container, which here means another pod. That pod
-        // is gone if this agent's pod is the only one on its node, whose name is `admin.name`.
+        // is gone if this agent's pod is the only one on its node. `admin.name` names the node.
         if admin.degradations.has_failed_container_successor()
             && let Ok(pods) = pods_of_node(&admin.name).await
             && let [only] = pods.as_slice()

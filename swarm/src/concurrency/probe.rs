@@ -65,7 +65,8 @@ impl Probe {
             } => {
                 speedup.record(rates.iter().copied());
                 if now >= *ends_at && speedup.significant_factor().is_none() {
-                    // The result is a single observation, so the probe is repeated once it is old.
+                    // The result is a single observation, so the probe is repeated once that
+                    // result is `times::STALE` old.
                     *self = Self::Due(now + times::STALE);
                 }
             }
@@ -78,9 +79,11 @@ impl Probe {
         let seconds = PROBE_PIECES * bytes as f64 / rate;
         let duration = Duration::try_from_secs_f64(seconds).unwrap_or(times::FORGET_AFTER);
         Self::Running {
-            // Several layers often start together, and may fill the link already.
+            // The speedup is relative to all open runs together, because several layers often start
+            // together, and may fill the link already.
             speedup: Speedup::over(rate * open as f64),
             runs: PROBE_RUNS_MAX.min(open * PROBE_FACTOR),
+            // The two constants serve only as the shortest and the longest duration of a probe.
             ends_at: now + duration.clamp(times::BACKOFF, times::FORGET_AFTER),
         }
     }

@@ -132,6 +132,7 @@ impl Downloader {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
+        // A failure is ignored if the turn request is no longer pending.
         if !neighbour.fail_turn(kind, now, &mut self.rng) {
             return;
         }
@@ -141,6 +142,7 @@ impl Downloader {
             if kind != ErrorKind::Unreachable {
                 self.forget_offers(peer);
             }
+            // The complaint to the home names no pieces, since only a turn request has failed.
             self.blame(peer, Vec::new(), kind);
         }
         self.advance(now);
@@ -276,6 +278,8 @@ impl Downloader {
     /// Returns the peers that offer a wanted piece and can be asked for a turn.
     fn eligible_peers(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
         // A prefetch leaves the download slots to blobs that clients are reading.
+        // Across all peers, it may have only the `PIPELINE` requests that other pulls may have at
+        // each peer.
         if self.readers.is_prefetch && self.in_flight() >= PIPELINE {
             return Vec::new();
         }
@@ -345,7 +349,7 @@ impl Downloader {
         }
     }
 
-    /// The number of pending piece requests.
+    /// The number of pending piece requests. A batch counts as one.
     fn in_flight(&self) -> usize {
         self.neighbours
             .values()
@@ -387,7 +391,7 @@ impl Downloader {
         self.rarest(peer, &wanted)
     }
 
-    /// The wanted pieces that are neither held nor in flight.
+    /// The pieces that this pull wants, and that are neither stored nor in flight.
     pub(super) fn wanted(&self) -> Cow<'_, Bitmap> {
         if self.upstream.is_idle() && self.pieces.unwanted().is_none() {
             return Cow::Borrowed(self.pieces.unrequested());

@@ -174,9 +174,11 @@ impl Proxy {
 
     /// Serves shared repositories from `images`. The nodes serve the images of such a repository
     /// even if the registry lacks them. The proxy also downloads the missing blobs of the images
-    /// that `images` keeps. This also lets other members confirm outages, and loads the outages
-    /// that the previous agent has saved for a *hot restart*, in which a running agent is replaced
-    /// by its *successor*.
+    /// that `images` keeps.
+    ///
+    /// This method also lets other members confirm outages, and loads the outages that the previous
+    /// agent has saved for a *hot restart*, in which a running agent is replaced by its
+    /// *successor*.
     #[must_use]
     pub fn with_images(mut self, images: Arc<Images>) -> Self {
         let monitor = &self.pipeline.services().monitor;
@@ -206,9 +208,9 @@ impl Proxy {
     }
 
     /// Handles a request of the agent's own *preheat*, which downloads content before any client
-    /// asks for it. A preheat has the permissions of a local client. `keeps_copy` says whether the
-    /// preheat reads in order to fill the cache. With `agent_signs_in`, the agent signs in with the
-    /// `Authorization` among `headers`.
+    /// asks for it. Like a trusted client, a preheat may reach any host. `keeps_copy` says whether
+    /// it reads in order to fill the cache, as opposed to a held folder, for example. With
+    /// `agent_signs_in`, the agent signs in with the `Authorization` among `headers`.
     ///
     /// # Errors
     /// See [`Failure`].
@@ -286,6 +288,7 @@ impl Proxy {
                 endpoints_only: matches!(kind, ListenerKind::Endpoints),
                 passes_through: matches!(kind, ListenerKind::PassThrough),
                 remote: match kind {
+                    // `api_server` replaces `docker.io` with the host of Docker Hub's API.
                     ListenerKind::Mirror(remote) => api_server(remote).ok(),
                     _ => None,
                 },
@@ -302,11 +305,15 @@ impl Proxy {
                 |stream, client| {
                     let local = is_loopback(client.ip());
                     let inbound = Inbound {
-                        // A trusted client may reach any host. On a listener that is not on
-                        // loopback, all clients count as remote, except in pass-through mode.
+                        // A trusted client may reach hosts that the configuration does not name. A
+                        // listener that is not on loopback trusts no client, except the local ones
+                        // in pass-through mode.
                         is_trusted_client: local
                             && (on_loopback || listener_inbound.passes_through),
                         is_local: local,
+                        // The client is on this host, and has connected to the address that
+                        // `darter node configure` gives a runtime: loopback, or the listener's
+                        // only address.
                         is_at_runtime_address: local || listen_ip == Some(client.ip()),
                         address: stream.get_ref().local_addr().ok(),
                         ..listener_inbound.clone()
@@ -488,6 +495,8 @@ impl Proxy {
         }
         let server = tunnel::target(request.uri())?;
         let services = self.pipeline.services();
+        // At a restricted port, such as that of SSH or the kubelet, even a trusted client may reach
+        // only the hosts that the configuration names.
         let may_reach_any_host =
             connection.inbound.is_trusted_client && !RESTRICTED_PORTS.contains(&server.port());
         let upgrade = if self
@@ -530,6 +539,7 @@ impl Proxy {
                 let host = host.authority();
                 metrics.client_refusals.inc();
                 tracing::info!(%host, error = %error_chain(&error), "cannot terminate a client's TLS");
+                // There is a detail only if the client has rejected the agent's certificate.
                 if let Some(detail) = error.rejection_detail() {
                     let item = RequestedItem {
                         host,

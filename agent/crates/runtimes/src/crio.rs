@@ -95,7 +95,8 @@ pub(super) fn mirrors(config: &Config) -> Vec<CrioMirror> {
     on_proxy_port.chain(extra).filter_map(mirror).collect()
 }
 
-/// Plans the files for CRI-O.
+/// Plans the files for CRI-O. A `DesiredFile::exclusive` is a file whose whole content comes from
+/// `darter node configure`.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     let root = &setup.root;
     let available = mirrors(&setup.config);
@@ -130,6 +131,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             for (file, document) in &files {
                 if let Some(first) = first_mirror_in(setup, file, document, mirror)? {
                     has_entry_with_agent = true;
+                    // The runtime asks another mirror before the agent, which is reported.
                     if first != address {
                         plan.add_preceded(Some(host), file, &first);
                     }
@@ -169,6 +171,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             Ok(())
         });
     }
+    // The plan notes the runtime's certificates for registries, so that the agent can import the
+    // CAs among them.
     plan.tls
         .add_directories(root, &[CERTS.into(), docker::CERTS.into()]);
     plan.files.extend(signatures::plan(root, &used_mirrors)?);
@@ -207,7 +211,7 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
         setup,
         CRIO_SERVICE,
         &Unit::read(root, CRIO_SERVICE)?,
-        "",
+        "", // CRI-O's drop-in needs no further lines.
         plan,
     )?;
     let certificate = certificate(&identity.cert_file)?;

@@ -29,7 +29,7 @@ const GENERATED_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Upstream {
     /// Fetches `bytes` of a blob that is `length` bytes long. Waits for a slot if too many fetches
-    /// with the client's credentials are in progress in this repository (see `limit`).
+    /// with the client's credentials are in progress in this repository (module `limit`).
     pub async fn fetch(
         &self,
         request: &UpstreamRequest,
@@ -85,7 +85,8 @@ impl Upstream {
         check_range_response(&response, &bytes, length)?;
         // A request to a cached redirect target does not reach the upstream, and so does not show
         // that the client still has access. The grant, which is the upstream's confirmation of that
-        // access, therefore dates from the redirect.
+        // access, therefore dates from the redirect. The proxy reads `fetched_at` as the time of a
+        // file's last grant.
         let granted_at = redirected_at.unwrap_or_else(Instant::now);
         if self.fetched_at.get(&request.key()) < Some(granted_at) {
             self.fetched_at.insert(request.key(), granted_at);
@@ -277,7 +278,7 @@ pub struct RangeBody {
     idle_timeout: Duration,
     /// The metric of bytes from registries.
     counter: Counter<u64, std::sync::atomic::AtomicU64>,
-    /// This fetch's slot among the concurrent fetches (see `limit`). It is freed with the body.
+    /// This fetch's slot among the concurrent fetches (module `limit`). It is freed with the body.
     _permit: Option<OwnedSemaphorePermit>,
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct NodeActivity {
     pub(crate) name: String,
     pub(crate) pulls: Vec<PullSummary>,
     pub(crate) misses: Vec<Miss>,
-    /// The registries' demands for credentials (401) that no client has met.
+    /// The registries' demands for credentials (401) that no accepted request has followed.
     pub(crate) challenges: Vec<OpenChallenge>,
     pub(crate) outages: OutagesView,
     /// The bytes in the cache. They are only counted if the node has no pull to show.
@@ -155,6 +155,7 @@ impl NodeActivity {
 impl AdminState {
     /// Returns this node's records that match `query`.
     pub(super) async fn activity(&self, query: &WhyQuery<'_>) -> NodeActivity {
+        // A running pull has the `EndedPull` that it would have if it ended now.
         let running = select_pulls(query, self.pulls.unfinished().await);
         let ended = select_pulls(query, self.recent_pulls());
         let misses = &self.metrics.misses;
@@ -183,6 +184,7 @@ impl AdminState {
             let name = task.name.as_deref().unwrap_or_default();
             query.matches_entry(&task.task, name)
         });
+        // `held` is the number of a task's bytes that are in the cache.
         tasks.iter().map(|task| task.held).sum()
     }
 }
@@ -272,6 +274,7 @@ mod tests {
         };
         assert_eq!(found("r.example/a:1"), ["1 x 404", "1 x no route"]);
         assert!(found("other.example/a:1").is_empty());
+        // `false` says that the successful request was not for a layer from the swarm.
         log.record_success("r.example", false);
         assert_eq!(found("r.example/b"), ["2 x 403"]);
     }

@@ -58,6 +58,7 @@ impl NodeView for AgentView {
         node == self.me || self.transport_to(node).is_some()
     }
 
+    /// Returns the members in their order as homes of `task`. The list is empty without gossip.
     fn ranked(&self, task: &TaskId) -> Vec<NodeId> {
         let roster = self.gossip().map(Gossip::current_roster);
         let all = roster
@@ -66,6 +67,7 @@ impl NodeView for AgentView {
         rendezvous::order(task, all.map(|member| (member.id, member.role)))
     }
 
+    /// Returns the number of packets that have arrived from `node`.
     fn received(&self, node: NodeId) -> u64 {
         let peers = self.peers.as_ref();
         peers.map_or(0, |(_, transport)| transport.received(node))

@@ -31,7 +31,9 @@ const REMEMBERED_MAX: NonZeroUsize = NonZeroUsize::new(16384).unwrap();
 /// Cached results.
 pub(super) struct AccessCache {
     access_results: GrantCache<AccessQuery, AccessResult>,
-    /// When each client was last refused. No earlier grant counts.
+    /// When each client was last refused, by a repository or a whole registry (the `Scope`). No
+    /// earlier grant counts. A client is known by its `OutageIdentity`, which unlike its token
+    /// usually stays the same from one pull to the next.
     ///
     /// Removing the client's grants would not do: a check that is still in flight would add one
     /// afterwards, and each removal would scan the cache. Refusals are frequent, because the
@@ -76,7 +78,8 @@ impl AccessCache {
         now: Instant,
     ) {
         // A result that cannot be cached still replaces the previous one, with a placeholder that
-        // expires at once.
+        // expires at once. `PassThrough`, which otherwise means that the client's own request must
+        // go to the registry, serves as that placeholder.
         let access_result = cacheable(access_result).unwrap_or(AccessResult::PassThrough);
         let expires_at = match &access_result {
             AccessResult::Granted { .. } => requested_at + GRANT_TTL,

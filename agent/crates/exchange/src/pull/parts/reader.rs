@@ -104,6 +104,7 @@ impl PartsReader {
         request.range.start = end.offset;
         // The response has begun, so the client can no longer be sent an error status.
         request.is_committed = true;
+        // This lets an operator find and remove the parts by the file's digest.
         by_digest::record_split(&pulls, request.task, request.length, Form::Parts);
         let file = FileInParts::new(pulls, request);
         file.download.account.resume(&truncation.download.account);
@@ -258,7 +259,8 @@ impl PartsReader {
         let range = &request.range;
         let part_bytes = pulls.sizes().part_bytes;
         let runs_ahead = download.runs_ahead.load(Ordering::Relaxed);
-        // The upstream's rate limits leave this node one run, which the current part needs.
+        // `runs_ahead` is how many runs this node may open beside the current part's, and each part
+        // ahead needs one. It is zero if the upstream's rate limits leave this node only one run.
         if runs_ahead == 0 {
             self.pending_parts.clear();
             return;
@@ -331,6 +333,7 @@ impl Drop for PartsReader {
             None if self.remaining_bytes > 0 || self.digest.is_some() => Err(PullError::Abandoned),
             None => Ok(()),
         };
+        // A file in parts has no pull of its own, and so no snapshot of one to report.
         ended::report(pulls, &request.task, summary, &outcome, None);
     }
 }
