@@ -187,6 +187,8 @@ impl HeldEntry {
         let progress = Arc::<PreheatProgress>::default();
         let began = Instant::now();
         self.update_state(|state| state.progress = Some(progress.clone()));
+        // `entry_id` changes with the entry's name, and with what the entry makes a node hold.
+        // `content_id` stays the same if only the name or a model's revision changes.
         let mut record = HoldRecord {
             entry_id: entry_id(&self.entry),
             content_id: content_id(&self.entry),
@@ -217,6 +219,7 @@ impl HeldEntry {
         }
         let met_rate_limit = stale_responses.has_rate_limit.load(Ordering::Relaxed)
             || outcome.as_ref().is_err_and(|error| error.pause().is_some());
+        // Whether a rate limit has kept this attempt from learning the commit of a model's branch.
         let is_check_rate_limited = met_rate_limit && !has_upstream_moved && self.follows_branch();
         let problem = outcome.as_ref().err().map(|error| self.explain(error));
         if problem.is_some() && problem != self.state.problem {
@@ -440,6 +443,7 @@ impl HeldEntry {
         // can only be saved now.
         self.activate().await?;
         let entry = self.entry.clone();
+        // The pods of each of the entry's Kubernetes namespaces mount the folder through a link.
         self.context
             .on_disk(move |disk| Ok(disk.link_volumes(&entry)?))
             .await?;

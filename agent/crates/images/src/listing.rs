@@ -76,7 +76,8 @@ struct CopyTotals {
     nodes: Nodes,
     /// Whether a node's inventory has it.
     is_in_inventory: bool,
-    /// See [`LocatedImage::complete`].
+    /// The manifests whose blobs the nodes have between them, each with the repository whose
+    /// clients could read those blobs.
     complete: BTreeSet<(Scope, Digest)>,
     /// The number of nodes that keep the image, and list no platforms for it.
     keepers: usize,
@@ -245,6 +246,8 @@ impl Lister<'_> {
         let shared = self.inventory.images(is_shared, |_| true).await;
         let shared = BTreeSet::from_iter(shared.into_iter().map(|image| image.name));
         let mut details = BTreeMap::new();
+        // Unlike `images`, `shown_images` includes the images that the pod's init container has
+        // found in containerd. Those are not served until a registry has confirmed them.
         for image in self.inventory.shown_images().await {
             let Some(root) = image.root() else { continue };
             let mut manifests =
@@ -314,7 +317,8 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
 /// Converts the totals into the input of the forecast, in the same order.
 fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
     // A *shared* repository is one whose images the nodes serve even if the registry lacks them.
-    // There, a name resolves to the image that got it last on any node.
+    // There, a name resolves to the image that got it last on any node. `shared_at` is that time,
+    // and is set only if a node serves the image to others.
     let mut latest = BTreeMap::new();
     for ((name, digest), total) in totals {
         let entry = latest.entry(name).or_insert(None);

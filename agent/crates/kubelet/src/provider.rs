@@ -59,8 +59,9 @@ pub(crate) struct CachedResponse {
     serial: u64,
     issued_at: Instant,
     cache_duration: Duration,
-    /// Whether a registry has refused a password that this response has or replaces. The response
-    /// is then reused while it is recent, so that a lasting refusal cannot cause a run per request.
+    /// Whether a registry has refused this response's password, or the password that this response
+    /// was fetched to replace. The response is then reused while it is recent, even beyond its
+    /// `cache_duration`, so that a lasting refusal cannot cause a run per request.
     follows_refusal: AtomicBool,
 }
 

@@ -45,8 +45,9 @@ pub(super) fn intercepted_hosts(config: &Config) -> Vec<HostPort> {
 
 /// Returns the names of the directories in `certs.d` that need the agent's CA.
 ///
-/// The proxy applies to all pulls, so these are the names of `selected` and of every other
-/// intercepted host. An image's name may have `:443` or not, and the runtime looks under that name.
+/// `selected` are the registries that the command configures. The proxy applies to all pulls, so
+/// the names are those of each intercepted host in `selected` or in [`intercepted_hosts`]. An
+/// image's name may have `:443` or not, and the runtime looks under that name.
 pub(super) fn names_to_trust(config: &Config, selected: &[HostPort]) -> Vec<String> {
     let mut hosts = [selected, &intercepted_hosts(config)].concat();
     hosts.retain(|host| is_intercepted(config, host));

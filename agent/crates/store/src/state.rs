@@ -97,7 +97,7 @@ pub(super) struct BlobState {
     last_use: LastUse,
     /// Whether the last use has been recorded on disk.
     use_persisted: bool,
-    /// The location of the files.
+    /// The location of the files. They are in `Partial` until the blob is verified and synced.
     pub(super) area: CacheArea,
     /// The offset of the blob in its *held file*, if it has one. That is a file outside the cache,
     /// such as one in a model's folder, from which the blob is served (see `held_files`).

@@ -159,6 +159,8 @@ impl<'a> WhyReport<'a> {
                     add(Incident::Unfinished(error), &pull.name, &pull.ended, None);
                 }
             }
+            // A challenge is *open* until the registry accepts a request for its image. One whose
+            // request named no image may be for any image of that registry.
             for challenge in node.challenges.iter().filter(|open| open.names_image) {
                 // Most pulls begin with a challenge, which is the registry's demand for
                 // credentials. If the node has a later miss, that miss shows how the pull really
@@ -255,6 +257,7 @@ impl<'a> WhyReport<'a> {
         if let Some(wait) = slowest.main_wait() {
             text += &format!(" It waited mainly for {}.", slowest.wait_name(wait));
         }
+        // A pull has a `reason` if it has used the upstream although peers may have had the bytes.
         if let Some(reason) = &slowest.reason {
             text += &format!(" It used {} because {reason}.", slowest.upstream);
         }

@@ -271,6 +271,8 @@ impl Swarm {
             claims.insert(piece);
         }
         self.cede_to(from, claims, &held, me, true, now);
+        // A fetcher that the rival lists, and that has stopped renewing its lease here, has moved
+        // to the rival.
         self.leases.release_moved(
             &update.members[..update.members.len().min(MEMBER_IDS_MAX)],
             now,
@@ -309,7 +311,8 @@ impl Swarm {
 
     /// Records the `claims` of another home, so that this home grants no new lease for them. If the
     /// other home ranks higher, they are also removed from the existing leases. `claims` includes
-    /// `held`. `direct` is false if a third home has relayed the claims.
+    /// `held`, the pieces that its members already have. A lease whose run probably began under
+    /// that home loses only those. `direct` is false if a third home has relayed the claims.
     fn cede_to(
         &mut self,
         home: NodeId,

@@ -62,7 +62,7 @@ type FindingSender = mpsc::Sender<SearchProgress>;
 pub(crate) struct HolderSearch {
     view: Arc<AgentView>,
     /// The members that did not respond to their last request. A search still asks them, but
-    /// reports [`SearchProgress::Settled`] without waiting for them.
+    /// reports [`SearchProgress::Settled`] as soon as all other members have answered.
     silent: Mutex<BTreeSet<NodeId>>,
 }
 

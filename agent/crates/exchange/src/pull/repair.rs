@@ -88,6 +88,8 @@ impl Pulls {
         length: u64,
         file: Option<Arc<Download>>,
     ) -> Result<bool, PullError> {
+        // A layer that only container runtimes have requested may be left out of the cache. A
+        // request without a client rules that out.
         self.reads.record_use(task, None);
         let is_segment = file.is_some();
         if self.find_complete(&task).is_some() {

@@ -127,6 +127,7 @@ impl PullIo {
                 [&entry.handle.needed_for(ranges)],
             ),
             alone: avoids_peers,
+            // An excerpt's readers want many short ranges, so one lease covers many runs.
             is_scattered: is_excerpt(blob.task()),
             file_length: client
                 .and_then(|client| client.request.part)
@@ -140,6 +141,7 @@ impl PullIo {
         let status = PullStatus::new(repository_names, now);
         if avoids_peers {
             let account = &entry.handle.download.account;
+            // The peers are avoided because their bytes failed the digest in an earlier pull.
             account.record_reason(UpstreamReason::Distrusted);
         }
         let mut clients = PullClients::default();
@@ -229,6 +231,8 @@ impl PullIo {
             PullEvent::ReadersChanged => {
                 node.with_downloader(task, now, |downloader| self.sync_readers(downloader, now))
             }
+            // `number` identifies this node's request for a session, here and in the next two arms.
+            // `offer` is the peer's list of its pieces.
             PullEvent::Connected(peer, number, session) => {
                 let (sender, receiver, offer) = *session;
                 if node.handle_offered(number, offer, now) {
@@ -241,6 +245,7 @@ impl PullIo {
                 node.handle_unanswered(number, String::new(), view, now);
             }
             PullEvent::Have(peer, pieces, _permit) => node.handle_have(peer, task, &pieces, now),
+            // `serving` says whether the peer still serves the pieces that it has offered.
             PullEvent::SessionEnded(peer, session, serving) => {
                 self.sessions.end(peer, session);
                 node.handle_session_ended(peer, task, serving, now);
@@ -254,6 +259,7 @@ impl PullIo {
                 self.turns.requests.remove(&peer);
                 node.handle_no_turn(peer, task, refusal, view, now);
             }
+            // Pieces from this peer are waiting for this node's disk.
             PullEvent::Storing(peer) => {
                 node.with_downloader(task, now, |downloader| downloader.handle_storing(peer, now))
             }
@@ -261,6 +267,8 @@ impl PullIo {
                 self.turns.pieces.remove(&(peer, pieces.first));
                 node.handle_pieces(peer, task, pieces, now);
             }
+            // The pieces are stored, and this node has a download rate limit. `ThrottleOver`
+            // follows once that limit allows more.
             PullEvent::ThrottledPieces(peer, pieces) => {
                 self.turns.pieces.remove(&(peer, pieces.first));
                 node.handle_throttled_pieces(peer, task, pieces, now);
@@ -285,6 +293,7 @@ impl PullIo {
                 });
             }
             PullEvent::RunAwaitsHeaders(run) => {
+                // The probes go to the upstream, with the URLs and headers of the pull's clients.
                 self.probe_clients(run, node, now);
                 node.with_downloader(task, now, |downloader| {
                     downloader.handle_upstream_preparing(run, now)
@@ -318,6 +327,8 @@ impl PullIo {
             // Replacing slow peers or a slow run does not help if this node's own rate limit is
             // what makes them slow.
             downloader.set_may_replace_slow(!download.limit.is_set());
+            // The reader of a large file may open this many runs for parts that its client has not
+            // reached yet.
             download
                 .runs_ahead
                 .store(downloader.extra_runs_max(), Ordering::Relaxed);

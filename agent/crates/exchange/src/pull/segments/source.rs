@@ -168,7 +168,8 @@ impl Drop for UpstreamClaim {
 
 impl SegmentedFile {
     /// Reads the upstream to its end, and stores the segments that begin at `from` or later.
-    /// `stored` is told the offset up to which that is done.
+    /// `stored` is told the offset up to which that is done. Each such segment is added to
+    /// `undelivered`, which keeps it from eviction until the clients have received it.
     async fn read(
         &self,
         from: u64,
@@ -269,8 +270,8 @@ impl SegmentedFile {
         let layout = pulls.geometry(&task, bytes.len() as u64)?;
         let blob = loop {
             match pulls.create_blob(task, layout).await {
-                // `undelivered` keeps stored segments from eviction until the clients have received
-                // them, so space frees up as the clients read on.
+                // The segments in `undelivered` can be evicted once the clients have received them,
+                // so space frees up as the clients read on.
                 Err(PullError::Full { .. }) if !lock(undelivered).is_empty() => {
                     sleep(times::PULSE).await;
                 }
