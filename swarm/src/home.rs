@@ -58,6 +58,8 @@ pub struct Home {
     /// The zone of each member that has one.
     zones: BTreeMap<NodeId, Zone>,
     tasks: BTreeMap<TaskId, Swarm>,
+    /// The manifests that image tags have resolved to. A tag has a home too, so that only one
+    /// member asks the registry for it.
     tags: TagCache,
     next_lease: u64,
     /// When the next *pulse*, the periodic call of [`Self::handle_pulse`], is due. A request or
@@ -136,6 +138,8 @@ impl Home {
                 self.report_error(from, &request, now).map(|()| Reply::Done)
             }
             Call::Compare(update) => Ok(Reply::Compared(self.exchange_updates(from, update, now))),
+            // `accepts` is a hash of the media types that the client accepts, and `fresh` is the
+            // maximum age of a result.
             Call::AskTag {
                 tag,
                 accepts,

@@ -3,8 +3,8 @@
 //! for its length.
 //!
 //! Each is at least 1.5 times the previous one. A *sign of life* (any packet) is therefore sent
-//! before a member counts as silent, a silent member is abandoned before it counts as gone, and a
-//! backoff ends before its cause is forgotten. Some durations are not on the scale, such as those
+//! before a member counts as silent, its requests go to other members before it counts as gone, and
+//! a backoff ends before its cause is forgotten. Some durations are not on the scale, such as those
 //! that something outside the swarm dictates, and the batching delays in `tuning`.
 
 use std::time::Duration;

@@ -51,7 +51,8 @@ impl TurnTicket {
     /// Releases that send shortcuts, including this one, count from here.
     const SHORTCUTS: Self = Self(3 << 61);
 
-    /// Whether the member that issued this ticket sends [`Shortcuts`](crate::wire::Shortcuts).
+    /// Whether the member that issued this ticket sends [`Shortcuts`](crate::wire::Shortcuts):
+    /// midstates and vouchers, which make pieces cheaper to verify.
     #[must_use]
     pub fn allows_shortcuts(self) -> bool {
         self >= Self::SHORTCUTS
@@ -68,7 +69,7 @@ impl TurnTicket {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UploadStep {
     /// Offer the turn. Call [`Uploads::take`] when the peer picks a piece, or [`Uploads::finish`]
-    /// if it passes.
+    /// if it declines the turn.
     Offer(TurnTicket),
     /// Serve the chosen piece, then call [`Uploads::finish`].
     Serve(TurnTicket),
@@ -453,7 +454,8 @@ impl UnsharedPieces {
         self.suggested = pieces.map(suggested).collect();
     }
 
-    /// Counts the pieces after the first of a batch that a peer has taken as suggested.
+    /// Records that a peer has taken `batch`. Its pieces after the first then count as suggested
+    /// once more, so that later turns prefer other pieces.
     pub fn record_batch(&mut self, batch: PieceRange) {
         self.batch_size = self.batch_size.max(batch.count);
         for piece in batch.iter().skip(1) {

@@ -75,7 +75,8 @@ impl Paths {
         }
     }
 
-    /// Returns `member` with the addresses at which this host reaches it.
+    /// Returns `member` with the addresses at which this host reaches it: `gossip` for datagrams,
+    /// and `peer` for connections.
     pub(super) fn resolve(&self, member: &Member) -> Member {
         let gossip = self.destination(member.gossip);
         Member {

@@ -3,6 +3,8 @@
 //! A home knows only the members that have registered with it, so it searches before it lets a
 //! member fetch a piece from the registry. The code that drives the node asks the members, and
 //! reports each [`SearchProgress`].
+//!
+//! `times::GONE` and `times::FORGET_AFTER` serve here only as a short and a long duration.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -180,7 +182,8 @@ impl Searches {
         }
     }
 
-    /// Voids all results, because a new member may hold anything.
+    /// Handles a change of the members. All results expire, because a new member may hold anything.
+    /// A task that a member is fetching still gets no new search.
     pub(super) fn handle_members(&mut self, now: Instant) {
         for recent in self.recent.values_mut() {
             recent.valid_until = now;

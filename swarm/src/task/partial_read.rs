@@ -22,7 +22,8 @@ impl Downloader {
     }
 
     /// Makes `home` the pull's only home, and fetches only about `window` pieces ahead of the
-    /// readers from now on.
+    /// readers from now on. The caller passes this node's own id, because a pull that keeps no
+    /// pieces has nothing to share, and gets a private home on its own node.
     pub(crate) fn handle_window(&mut self, home: NodeId, window: u32, now: Instant) {
         self.link.set_order(vec![home], now);
         self.link.register_again();
@@ -73,7 +74,8 @@ impl Downloader {
         self.apply_wanted_pieces(end.map(before), now);
     }
 
-    /// Sets the wanted pieces, and tells the home at once if they have changed.
+    /// Sets the wanted pieces, where `None` means all. If they have changed, a PullPiece call tells
+    /// the home. In a partial read, that call ignores any delay that the home has asked for.
     fn apply_wanted_pieces(&mut self, wanted: Option<Bitmap>, now: Instant) {
         let unwanted = wanted.map(|wanted| {
             let mut unwanted = Bitmap::full(self.geometry.pieces());

@@ -27,7 +27,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// documents the replies.
 #[derive(Debug)]
 pub enum MemberRequest {
-    /// Exchanges the facts of one scope.
+    /// Exchanges the facts about one repository, or about a server as a whole.
     Facts(FactRequest),
     /// Requests all of the receiver's facts that pass the filter.
     SelectFacts(FactFilter),
@@ -127,6 +127,7 @@ impl MemberClient {
         let key = TaskId::blob(Digest::Sha256(blake3::hash(name.as_bytes()).into()));
         let all = roster.members.values().chain([&roster.me]);
         let ranked = rendezvous::order(&key, all.map(|member| (member.id, member.role)));
+        // `roster.members` has only the other members, so this node's own id gives `None`.
         let member = |id| roster.members.get(id).copied();
         ranked.iter().map(member).collect()
     }

@@ -312,7 +312,8 @@ pub fn save(cache: &Path, problems: &[Problem]) -> anyhow::Result<()> {
     }
     let path = cache.join(PROBLEMS_FILE);
     let text = serde_json::to_string(problems)?;
-    atomic_file::write(&path, &text, atomic_file::PUBLIC_MODE, true)
+    let overwrite = true;
+    atomic_file::write(&path, &text, atomic_file::PUBLIC_MODE, overwrite)
         .with_context(|| path.display().to_string())
 }
 

@@ -286,6 +286,7 @@ impl Transport {
             tcp::TcpOpenError::Full => TcpFallback::Full,
             tcp::TcpOpenError::Refused(_) => TcpFallback::Refused,
             tcp::TcpOpenError::Broken => TcpFallback::Broken,
+            // TCP to this peer has failed recently, so it was not tried again.
             tcp::TcpOpenError::Remembered => TcpFallback::Remembered,
             tcp::TcpOpenError::TransportClosing => return Err(NetError::Closed),
         };

@@ -79,7 +79,8 @@ fn cache_key(request: &UpstreamRequest) -> RedirectKey {
     (
         request.sent_url().to_string(),
         request.credential_hash(),
-        // Content that a digest names has no required version.
+        // Content that a digest names requires no version, such as an `ETag`. The access check of a
+        // file counts as protected too, since it has yet to learn the version.
         request.version.is_none(),
     )
 }

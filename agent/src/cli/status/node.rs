@@ -55,7 +55,8 @@ impl ReadinessCheck<'_> {
     }
 }
 
-/// Returns the status of this node.
+/// Returns the status of this node. `pods` has what Kubernetes reports about agent pods that fail
+/// or cannot start. Each of those problems is shown as a failed check.
 pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Result<StatusView> {
     let agent = &args.agent;
     let mut health = agent.text("/readyz?verbose").await?;

@@ -65,8 +65,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 let (offer, stream) = *session;
                 drop(reply.send(self.open_session(peer, offer, stream)));
             }
-            PeerRequest::RequestTurn(peer, task, piece_count, reply) => {
-                let ticket = node.handle_turn_request(peer, task, piece_count, view, now);
+            PeerRequest::RequestTurn(peer, task, pieces_held, reply) => {
+                let ticket = node.handle_turn_request(peer, task, pieces_held, view, now);
                 drop(reply.send(ticket.map(|ticket| self.uploads.queue(ticket))));
             }
             // The upload rate limit is delaying the offer of this turn.
@@ -87,7 +87,8 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
 
     /// Passes a peer's session, the stream on which two nodes tell each other their pieces, to the
     /// pull of its task. If this node is not pulling the task, returns the stream with an
-    /// [`Offer`], which lists the stored pieces. The caller sends that offer.
+    /// [`Offer`], which lists the stored pieces. The caller sends that offer. If the pull declines
+    /// the session, the stream is dropped.
     fn open_session(
         &mut self,
         peer: NodeId,

@@ -117,7 +117,8 @@ pub(crate) async fn file(
     request: &UpstreamRequest,
     by_get: bool,
 ) -> AccessResult {
-    // A 401 to credentials is final, because a second attempt could lock their account.
+    // A 401 to credentials is final, because a second attempt could lock their account. Any query
+    // counts as credentials, since it may hold a token or a signature.
     let has_credentials = request.has_credentials() || request.url.query().is_some();
     let final_status = has_credentials.then_some(StatusCode::UNAUTHORIZED);
     let followed = match send_check(upstream, request, by_get, final_status).await {
@@ -271,8 +272,8 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
     }
 }
 
-/// Maps an error to a result. Unless the registry is unavailable, the request passes through so
-/// that the client sees the real error.
+/// Maps an error to a result. Unless the registry is unavailable, the client's own request is
+/// forwarded, so that the client sees the real error.
 fn result_of_error(error: UpstreamError) -> AccessResult {
     // A rate-limiting or overloaded registry has neither granted nor refused access.
     if error.is_outage() {

@@ -61,6 +61,7 @@ impl Identifier {
             && !request.quirks.has(Quirk::SpeaksS3);
         let is_for_store =
             signature::has_signed_header(headers) || !has_other_meaning && !is_mirrored;
+        // `default` is the store for clients that use the agent's own address as their S3 endpoint.
         Ok(self.s3.default.clone().filter(|_| is_for_store))
     }
 
@@ -80,6 +81,7 @@ impl Identifier {
         match url {
             Some(url) => check_host(url, headers)?,
             None => {
+                // The request is addressed to the agent itself, so a web page may have caused it.
                 self.check_browser(headers, inbound)?;
                 if signature::is_signed(uri, headers) {
                     // The signature covers `Host`, so the store must get the agent's name.
@@ -91,11 +93,13 @@ impl Identifier {
         }
         let path = uri.path_and_query().map_or("/", |target| target.as_str());
         let url = store.url(path).ok_or(INVALID_PATH)?;
+        // An operator's rule with `direct` makes the matching URLs bypass the swarm.
         let is_direct = self.rules.decide_proxied(&url).direct;
         // A description of the file from `darter get` does not apply to a store's object.
         request.hints = FileHints::default();
         let mut client_request = request.into_client_request(Item::S3, store, url, None)?;
-        // The adapter changes this to `WithRange` when it pulls a range that the client has signed.
+        // All headers but `Range` must reach the store unchanged. The adapter changes this to
+        // `WithRange` when it pulls a range that the client has signed.
         client_request.upstream_request.verbatim = Some(Verbatim::ExceptRange);
         // The store is in the configuration, or `s3_store_for` would not have returned it.
         client_request.is_trusted = true;

@@ -115,7 +115,7 @@ pub(super) enum TransferError {
 pub(super) struct Transfer<'a> {
     pub(super) url: &'a Uri,
     pub(super) headers: HeaderMap,
-    /// Identifies the partial download for resuming.
+    /// The name of this download. A later invocation with the same name resumes its partial file.
     pub(super) identity: String,
     pub(super) target: &'a OutputPath,
     pub(super) options: &'a GetOptions,
@@ -158,7 +158,8 @@ impl Transfer<'_> {
                     Err(error) => return Err(error.into()),
                 },
                 Err((_, AttemptError::Output(error))) => return Err(error.into()),
-                // The upstream itself has refused, and a direct request would only repeat that.
+                // `by_source` means that the agent has relayed a refusal of the upstream itself,
+                // which a direct request would only repeat.
                 Err((
                     bypass,
                     cause @ AttemptError::Status {
@@ -367,7 +368,8 @@ fn continues(headers: &HeaderMap, position: u64, version: &FileVersion, sink: &F
     let Some((range, total)) = content_range(headers) else {
         return false;
     };
-    // A 206 response need not repeat the date (RFC 9110, 15.3.7).
+    // `Fixed` is the version of a file whose URL is immutable, and matches every response. A 206
+    // response need not repeat the date of `Modified` (RFC 9110, 15.3.7).
     let is_same_version = match version {
         FileVersion::Tag(_) | FileVersion::Fixed(_) => version.matches(headers),
         FileVersion::Modified(_) => {

@@ -402,6 +402,7 @@ impl TcpPool {
     // === Connections that peers dial ===
 
     fn handle_incoming(&mut self, stream: TcpStream, remote: SocketAddr) {
+        // A dual-stack listener reports an IPv4 peer by its IPv4-mapped address.
         let remote = canonical(remote);
         let address_count = self.handshakes.count(|other| other.ip() == remote.ip());
         // Beyond either limit, the connection is dropped, and its dialler falls back to QUIC.
