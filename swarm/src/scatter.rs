@@ -35,7 +35,8 @@ pub(crate) fn runs(lacking: &[PieceRange]) -> Option<&[PieceRange]> {
 }
 
 /// Returns the pieces of a lease for `span`: the first piece of `span`, and those of its pieces
-/// that lie in `runs`. The first piece may appear twice.
+/// that lie in `runs`. The first piece is always included, because it may be an urgent piece that
+/// `runs` does not list. It may appear twice.
 pub(crate) fn leased(span: PieceRange, runs: &[PieceRange]) -> impl Iterator<Item = PieceIndex> {
     let within = move |run: &PieceRange| run.first.0.max(span.first.0)..run.end().min(span.end());
     let pieces = runs.iter().flat_map(within).map(PieceIndex);

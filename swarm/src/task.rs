@@ -288,6 +288,8 @@ impl Downloader {
             .link
             .record_registered(home, self.pieces.held(), began_since, now)
         {
+            // If the upstream ignores ranges, the Register may have asked for a lease on the whole
+            // blob (`no_ranges`).
             self.start_whole_if_leased(&response.leases, now);
             let stopped = self.upstream.rebind(home, &response.leases);
             self.actions.extend(stopped);
@@ -309,6 +311,7 @@ impl Downloader {
             // again.
             _ if !is_current_home => {}
             PullPieceResponse::Lease(lease) => {
+                // An offer is *withheld* if its peer has long left a request for a turn unanswered.
                 self.forget_withheld_offers(lease.pieces.first, now);
                 let next_call_at = self.start_lease(home, lease, now);
                 self.start_trial_if_requested(lease.pieces);
@@ -320,7 +323,7 @@ impl Downloader {
                     .pull_calls
                     .record_sources(&sources, self.tuning.urgent_retry_delay, now);
                 // The home may have named holders for only some runs of a scattered pull, so ask
-                // again soon.
+                // again soon. `PULSE` is the usual interval for polling the home.
                 let delay = if self.is_scattered {
                     times::REPEAT_DELAY_MIN
                 } else {
@@ -367,7 +370,8 @@ impl Downloader {
                 .apply_lease_state((home, lease), response.lease);
             self.actions.extend(stopped);
             if is_current_home && response.lease == LeaseState::Over {
-                // Ask for the next run.
+                // Ask for the next run. A partial read does so even if the home has asked for a
+                // delay.
                 self.link.schedule_pull_piece(now);
                 self.link.pull_calls.is_due_at_once |= self.is_partial_read();
             }
@@ -443,6 +447,7 @@ impl Downloader {
                 neighbour.set_silence_timeout(self.timeouts.timeout(*peer, times::SILENCE));
             }
         }
+        // The deadlines for silence have moved, so the next wake-up must be computed again.
         self.alarm.reset();
     }
 

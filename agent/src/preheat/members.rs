@@ -62,6 +62,7 @@ pub(super) async fn keep(
         return images.keep(name, copies).await;
     };
     for _ in 0..REPEATS_MAX {
+        // This waits until no restart is in progress, and returns all members, not only successors.
         let before = member_reports.wait_for_successors().await;
         let Err(error) = images.keep(name, copies).await else {
             return Ok(());

@@ -292,6 +292,7 @@ impl<'a> HubModel<'a> {
         let resolve = || async { self.revision(self.commit(None).await?).await };
         let revision = despite_rate_limit(resolve, progress).await?;
         *lock(&progress.notice) = self.format_advice(&revision);
+        // This fails if the total exceeds the client's limit on the bytes to download.
         self.api.client.add_to_total(revision.bytes(), progress)?;
         // The hub's list of branches and tags (its refs) names the newest commit of `main`. The
         // proxy saves the list when it is requested. Only a preheat of `main` requests it, because

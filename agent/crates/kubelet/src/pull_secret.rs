@@ -41,7 +41,8 @@ pub enum PullSecretError {
 }
 
 /// Returns the passwords for `repository`, each as a sensitive Basic `Authorization`. There is at
-/// least one, and they are in the order in which the kubelet tries them.
+/// least one, and they are in the order in which the kubelet tries them. `repository` begins with
+/// its registry's host.
 ///
 /// Two of docker's rules add to the kubelet's. All of Docker Hub's host names count as one
 /// registry. If no key matches, a key with a scheme covers its whole host, whatever its path.
@@ -60,6 +61,7 @@ pub fn pull_secret_passwords(
     for (key, entry) in entries.unwrap_or(&file) {
         match entry.as_object().map(user_and_password) {
             Some(Ok(password)) => {
+                // A keyring ignores an entry whose user and password are both empty.
                 by_key.add(key, &password);
                 if let Some((_scheme, rest)) = key.split_once("://") {
                     by_host.add(rest.split('/').next().unwrap_or(rest), &password);

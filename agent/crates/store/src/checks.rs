@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use darter_common::lock::lock;
 use darter_tracker::{Bitmap, PieceIndex};
 
-/// How long a piece stays verified while no reader has its files open.
+/// The longest time for which a piece stays verified while no reader has its blob's files open.
 const CHECK_TTL: Duration = Duration::from_secs(60);
 
 /// Longer than one tick of any kernel's clock. Linux stamps a file with a coarse time that advances
@@ -37,9 +37,9 @@ pub(super) struct CheckedPieces {
 }
 
 impl CheckedPieces {
-    pub(super) fn empty(count: u32, file: &File) -> Self {
+    pub(super) fn empty(piece_count: u32, file: &File) -> Self {
         Self {
-            pieces: Bitmap::new(count),
+            pieces: Bitmap::new(piece_count),
             since: Instant::now(),
             version: stamp(file),
             own_changes: 0,

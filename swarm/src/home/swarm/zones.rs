@@ -22,7 +22,8 @@ pub(super) struct ZoneState {
     pub(super) imports: BTreeMap<PieceIndex, Import>,
     /// When a reader in the zone last waited too long for a piece that only spared holders had.
     /// While only a few members have the whole blob, the home *spares* them: if they send a piece
-    /// to one member anyway, other zones import it from that member (`exporters`).
+    /// to one member anyway, other zones import it from that member (`exporters`). For a short
+    /// while after this time, the zone may import from the spared holders too.
     pub(super) starved_at: Option<Instant>,
 }
 

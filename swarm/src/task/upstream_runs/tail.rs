@@ -73,6 +73,7 @@ impl Downloader {
     /// long run will soon reach them.
     fn next_tail(&self, now: Instant) -> Option<PieceRange> {
         let long = self.upstream.runs.values().find(|run| self.is_long(run))?;
+        // `credit` counts the pieces from `next` on that the long run has been allowed to read.
         let position = long.next + long.credit;
         let mut end = long.pieces.end();
         while end > position
@@ -115,7 +116,7 @@ impl Downloader {
     }
 
     /// Whether `run` is a leased range of a size that is worth tail runs, and has delivered a
-    /// piece.
+    /// piece. Its response must cover exactly its pieces, and no others.
     fn is_long(&self, run: &Run) -> bool {
         let bytes = u64::from(run.pieces.count) * u64::from(self.geometry.piece_size().bytes());
         bytes >= LONG_RUN_BYTES_MIN

@@ -92,6 +92,8 @@ impl UnpackJob {
     /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_ended`] chooses
     /// them.
     pub(super) async fn sweep(&self) -> io::Result<()> {
+        // `pulled` has the top snapshot of each image that containerd has pulled. It is needed only
+        // if some image's lease exists, of whatever age.
         let pulled = if self.leases().await?.images(Duration::ZERO).is_empty() {
             BTreeSet::new()
         } else {
@@ -99,12 +101,14 @@ impl UnpackJob {
         };
         loop {
             let leases = self.leases().await?;
+            // Without layers, `have_room` says whether the required free space is left now.
             let is_full = matches!(self.disks.have_room(&[]).await, Ok(false));
             let Some(id) = leases.next_ended(self.ttl, &pulled, is_full) else {
                 return Ok(());
             };
             self.runtime.delete_lease(id).await?;
             if is_full {
+                // btrfs reports freed space only after a sync.
                 self.disks.sync().await;
             }
         }
@@ -291,7 +295,8 @@ impl UnpackJob {
 }
 
 /// Extracts a layer into a new snapshot, whose name `key` is used only once. Commits the snapshot
-/// if the extracted archive matches the layer's diff ID.
+/// if the extracted archive matches the layer's diff ID, and its length is possible for a tar
+/// archive.
 async fn extract(
     leased_client: &RuntimeClient,
     key: &str,
@@ -302,8 +307,8 @@ async fn extract(
     let extracted = leased_client
         .extract(key, step.parent, &layer.media_type, step.blob, layer.length)
         .await;
-    let (digest, bytes) = extracted.map_err(failed)?;
-    if !step.accepts(&digest, bytes) {
+    let (archive_digest, archive_length) = extracted.map_err(failed)?;
+    if !step.accepts(&archive_digest, archive_length) {
         return Err(JobError::DiffId(step.blob));
     }
     leased_client

@@ -1,5 +1,6 @@
 //! Tracks whether an HTTP/2 client reads any of its responses. The socket does not show this: each
-//! stream has its own flow control, and control frames keep flowing.
+//! stream has its own flow control, and control frames keep flowing. A connection counts as
+//! *stalled* while all its open responses are unread.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
