@@ -167,6 +167,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_failing_name_keeps_its_addresses() {
+        // `is_confined` reruns this test in a network namespace that has only loopback.
         if !darter_testing::is_confined() {
             return;
         }

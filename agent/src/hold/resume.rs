@@ -42,8 +42,9 @@ pub(super) struct Resumption<'a> {
 
 impl<'a> Resumption<'a> {
     /// Finds the complete files of the revision that is about to be fetched. Only the content ID
-    /// and the commit of its record `next` are used. `previous` is the entry's last complete
-    /// revision.
+    /// and the commit of its record `next` are used. The *content ID* identifies the entry's
+    /// source, without a model's revision. An image's digest counts as its commit. `previous` is
+    /// the entry's last complete revision.
     pub(super) async fn load(
         context: &'a HoldContext,
         name: &'a str,

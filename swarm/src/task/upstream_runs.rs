@@ -307,6 +307,7 @@ impl UpstreamRuns {
             state.unreported = true;
             state.last_piece_at = now;
             if state.next >= state.pieces.end() {
+                // `REPEAT_DELAY_MIN` serves only as a lower bound, which keeps the pace finite.
                 let elapsed = now
                     .saturating_duration_since(state.started_at)
                     .max(times::REPEAT_DELAY_MIN);
@@ -371,6 +372,8 @@ impl UpstreamRuns {
             // Many runs may be told to pause at once, which counts as one failure. This run began
             // before that failure was counted.
             Some(pause) if self.paused_at.is_some_and(|at| state.started_at < at) => {
+                // `on_pause` marks the upstream as failing if the pause would use up the time in
+                // which a client can still be given the upstream's own status.
                 self.policy.on_pause(pause, now);
                 self.policy.wait_until(now + pause);
             }
@@ -483,7 +486,8 @@ impl UpstreamRuns {
         self.may_request(now) && runs < self.concurrency()
     }
 
-    /// The number of runs that may be read concurrently.
+    /// The number of runs that may be read concurrently. `RUNS_ALONE_MAX` is the most that a home
+    /// allows, which it does for a task's only downloader.
     pub(super) fn concurrency(&self) -> usize {
         let runs = self.upstream_runs_max.min(RUNS_ALONE_MAX);
         runs.max(self.partial_readers.min(READS_MAX))

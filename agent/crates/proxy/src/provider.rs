@@ -56,7 +56,7 @@ pub trait BlobProvider: Send + Sync {
     fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId;
 
     /// Returns a short text that the home of `name` keeps, after replacing it if there is a `text`.
-    /// See [`Pulls::note`].
+    /// `name` is only a key, and need not be the ID of any content. See [`Pulls::note`].
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
     /// Returns the map from blobs to the names of their images. See [`Pulls::names`].

@@ -279,6 +279,7 @@ async fn pull_through_all(
     let transfers: Vec<Arc<TransferProgress>> = agents.iter().map(|_| Arc::default()).collect();
     let start = Arc::new(Barrier::new(agents.len()));
     let pulls = agents.iter().zip(&transfers).map(|(agent, transfer)| {
+        // The client uses the agent as its proxy, and trusts the CA of its TLS interception.
         let client =
             RegistryClient::direct(registry, Some(agent.tls())).with_proxy(agent.addresses().proxy);
         let repository = image.repository().to_owned();

@@ -121,6 +121,7 @@ impl RunningPulls {
             // A status page must not add to the load of a busy loop, so it omits the pull instead.
             let (reply, snapshot) = oneshot::channel();
             handle.events.send_if_room(PullEvent::Snapshot(reply));
+            // `PULSE` serves only as a short timeout here.
             timeout(times::PULSE, snapshot).await.ok()?.ok()
         });
         join_all(snapshots).await.into_iter().flatten().collect()
@@ -262,6 +263,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
             error: error_receiver,
         },
     });
+    // After a copy of the task has failed its digest, the next pull uses only the upstream.
     let avoids_peers = pulls.integrity.avoids_peers(&task);
     lock(&running.by_task).insert(task, handle.clone());
     context.metrics.active_tasks.inc();
@@ -355,6 +357,7 @@ pub(super) struct PullHandle {
     pub(super) rate_limited: Notify,
     /// The pieces that are arriving from the upstream.
     pub(super) arriving: ArrivingPieces,
+    /// The byte counts and the bandwidth limit, which the pulls of all slices of one file share.
     pub(super) download: Arc<Download>,
     /// Whether the pull began for some ranges only, and so has claimed no space for the whole blob.
     began_with_ranges: bool,

@@ -1,6 +1,7 @@
 //! Hashes credentials into the names under which members store and compare their grants. A
 //! *grantee* is such a name. An *identity* is an [`OutageIdentity`]: a client's credentials, apart
-//! from any token that it has got for them.
+//! from any token that it has got for them. A token that the agent cannot trace to credentials is
+//! an identity of its own.
 //!
 //! A password is hashed with Argon2id, salted with its registry's address. That hash and the
 //! repository are then hashed under the cluster's secret. Somebody who lacks that secret cannot
@@ -108,6 +109,7 @@ impl PasswordHasher {
                 let hash = blake3::derive_key("darter node identity v1", registry.as_bytes());
                 self.keyed_names(Grantee::Credentials, &hash, repository)
             }
+            // `ShortLived` is a cloud's temporary token that the client sends as a password.
             OutageIdentity::Credentials(password) | OutageIdentity::ShortLived(password) => {
                 let hash = self.hashes.get(&(repository.registry.clone(), password))?;
                 self.keyed_names(Grantee::Credentials, &hash, repository)

@@ -6,6 +6,10 @@
 //! these cases apart by requesting, with the client's credentials, a *witness*: a blob that the
 //! repository is known to have.
 //!
+//! The *principal* is the client, as its credentials identify it. Its *identity* is the one under
+//! which its grants are recorded for outages. An identity's *equivalents* are refused along with
+//! it: both anonymous identities for either of them, and otherwise only itself.
+//!
 //! A registry's vulnerability scanner may refuse the GET of a manifest, and still allow its HEAD.
 //! Such a *block* therefore outlasts any successful HEAD, and only a successful GET ends it.
 //!
@@ -246,6 +250,7 @@ async fn forget_item(request: &RegistryRequest<'_>, item: RepositoryItem) {
         .forget(&request.repository, item);
     if item.is_manifest {
         let name = item.digest.to_string();
+        // This drops the cached resolution of the digest, and the grants that nodes share for it.
         request.state.invalidate(&request.repository, &name).await;
     }
 }
@@ -286,7 +291,8 @@ pub(super) async fn check_for_rejected_password(
         return;
     }
     // Harbor's token service responds to a wrong password with an anonymous token, which the
-    // registry then refuses.
+    // registry then refuses. A right password may lack access too, so under `Restricted` the
+    // password counts as wrong only if it fails the test.
     if matches!(principal.proof, IdentityProof::IssuedToken { .. }) {
         let test = password::delegation_behind_token(request)
             .and_then(|(url, credentials)| PasswordTest::at_realm(url, &credentials));

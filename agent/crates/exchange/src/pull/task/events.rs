@@ -26,7 +26,8 @@ pub(crate) enum PullEvent {
     /// Readers have come, moved or gone.
     ReadersChanged,
     /// A session is open: a peer has answered this node's [`Offer`], the list of its pieces, with
-    /// its own.
+    /// its own. The number identifies the attempt to open the session, here and in the next two
+    /// events.
     Connected(
         NodeId,
         RequestNumber,

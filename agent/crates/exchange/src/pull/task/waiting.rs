@@ -27,6 +27,7 @@ impl PullIo {
         let have = downloader.have();
         let mut positions = self.readers.positions.values().copied();
         let awaited = positions.find(|piece| !have.contains(*piece));
+        // A partial read wants only some of the pieces, so the first missing one may not be needed.
         if awaited.is_some() || downloader.is_partial_read() {
             return awaited;
         }
@@ -37,6 +38,7 @@ impl PullIo {
         let handle = self.pull_handle();
         let is_paused = downloader.is_upstream_paused(now);
         let has_neighbours = downloader.neighbours().next().is_some();
+        // `limit` covers the configured bandwidth limits of this download and of the whole node.
         if handle.download.limit.is_exceeded() {
             Wait::Limit
         } else if handle.piece_log.has_arrived(piece) {
@@ -54,6 +56,7 @@ impl PullIo {
             // tells this node to pause while the upstream prepares its response to another node.
             Wait::Upstream
         } else if has_neighbours {
+            // The neighbours download the blob too, and none of them has the piece yet.
             Wait::OtherDownloads
         } else {
             // The home has named holders, and this node is still connecting to them.
