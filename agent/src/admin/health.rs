@@ -105,7 +105,7 @@ pub(super) struct NodeHealth {
     pub(super) challenger: Option<String>,
     /// The faults in the container runtime's configuration.
     pub(super) runtime: Option<String>,
-    /// Requests that failed or that the swarm should have served, newest first.
+    /// Requests for images that failed or that the swarm should have served, newest first.
     pub(super) missed: Vec<MissRecord>,
     /// Why containerd's images cannot be listed, or why a kept image is on too few nodes or could
     /// not be served during an outage.
@@ -153,8 +153,9 @@ impl NodeHealth {
                     .is_some_and(|alone| alone.is_problem() && Some(alone.since) <= foreign_at),
                 alone,
                 silent: members::silent_addresses(&roster, &admin.bootstrap_addresses()).collect(),
-                // The tracker's judgement changes only during pulls. That of `reports` comes from
-                // probes of members, and stays valid between pulls.
+                // The tracker's judgement changes only during pulls. `reports` asks the members for
+                // their health. Its judgement comes from probes of members, and stays valid between
+                // pulls.
                 isolated: admin.tracker.is_isolated()
                     || admin
                         .reports
@@ -178,7 +179,9 @@ impl NodeHealth {
         // without the agent. So where images are expected to be imported, such layers are no
         // problem once any client has used the agent.
         let may_be_import = admin.expects_imports && misses.has_requests();
-        // The argument of `is_problem` only matters for a bypass, which a failure is not.
+        // `Failed` means that a registry gave no usable response. Only then does `runtime_status`
+        // report that the agent lacks the runtime's outbound proxy. The argument of `is_problem`
+        // only matters for a bypass, which a failure is not.
         let has_failures = misses.records().iter().any(|miss| {
             miss.reason == MissReason::Failed && miss.is_problem(true) && !is_too_old(miss.last_at)
         });
@@ -570,7 +573,7 @@ impl NodeHealth {
         })
     }
 
-    /// Checks that no recent request has failed or bypassed the swarm.
+    /// Checks that no recent request for an image has failed or bypassed the swarm.
     fn requests(&self) -> CheckResult {
         if self.missed.is_empty() {
             return Ok("recent pulls show no problem on this node".to_owned());

@@ -40,7 +40,8 @@ impl Vouchers {
     }
 
     /// Checks and hashes a batch. `headers` has one entry per piece, and `bytes` has the pieces in
-    /// the same order. The error says what the sender has done wrong.
+    /// the same order. A piece's `Shortcuts` has its midstates, and vouchers for any pieces of the
+    /// batch. The error says what the sender has done wrong.
     pub(crate) fn check_batch(
         &self,
         task: &TaskId,
@@ -68,6 +69,8 @@ impl Vouchers {
                 Some(voucher.signer.node())
             };
             let midstates = shortcuts.midstates.as_deref();
+            // If the bytes match midstates that a voucher covers, their digest is not computed.
+            // `digest` then returns that of the proof, and the piece is accepted by its midstates.
             let bytes = HashedBytes::received(task, &proof, bytes, midstates, guarantor);
             if bytes.digest() != proof.digest {
                 return Err("the bytes do not match their digest");
@@ -130,7 +133,8 @@ impl<'a> BatchVouchers<'a> {
     }
 
     /// Adds the next piece to the batch. Returns its voucher if it has one that was not just sent.
-    /// A piece without a voucher is checked here, and is covered by [`Self::sign`].
+    /// A piece without a voucher is checked here, and is covered by [`Self::sign`]. A piece that
+    /// fails the check is reported as `NotHeld`, since it must not be sent.
     pub(crate) async fn add(
         &mut self,
         piece: PieceIndex,

@@ -1,7 +1,7 @@
-//! Unpacks images into containerd's snapshots before their pulls (`docs/unpack.md`).
+//! Unpacks images into containerd's snapshots before containerd pulls them (`docs/unpack.md`).
 //!
-//! A pull skips each layer whose snapshot exists. The agent writes no image record, so the pull
-//! still needs the registry's manifest, and with it the pod's own credentials.
+//! Such a pull skips each layer whose snapshot exists. The agent writes no image record, so the
+//! pull still needs the registry's manifest, and with it the pod's own credentials.
 //!
 //! This module decides whether a node unpacks, `job` does the work, and `rollout` starts it in
 //! rolling updates.
@@ -117,6 +117,7 @@ impl Unpacker {
         let _job_lock = self.job_lock.lock().await;
         match job.run(&steps, state).await {
             Ok(()) => UnpackState::Done,
+            // The disk has too little free space, or the agent cannot see how much it has.
             Err(error @ (JobError::Space | JobError::OtherDisk)) => {
                 UnpackState::Skipped(error.to_string())
             }

@@ -111,6 +111,7 @@ impl RuntimePlan {
             format!("{file} lists {first} before the agent"),
             "move the agent's entry to the first place".to_owned(),
         );
+        // The test uses one made-up host in place of all unnamed registries.
         let host = host.cloned().unwrap_or_else(problem::unnamed_test_host);
         self.preceded
             .push(LikelyCause::for_registries(&[host], problem));
@@ -136,6 +137,8 @@ impl RuntimePlan {
 /// The inputs of a plan: the agent as its clients see it, and the registries to configure.
 pub(super) struct RuntimeSetup<'a> {
     pub(super) args: &'a NodeConfigureArgs,
+    /// The host's file system, which this process may see in a directory. Its `locate` turns a path
+    /// of the host into a path for this process.
     pub(super) root: FsRoot,
     /// The changes of earlier runs.
     pub(super) record: ChangeRecord,

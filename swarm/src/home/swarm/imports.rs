@@ -70,7 +70,8 @@ struct Candidates {
 }
 
 impl Swarm {
-    /// Gathers what the zone of `from` holds. Returns `None` if all members share a zone.
+    /// Gathers in `local` the pieces that the caller holds, or can get within its zone. Returns
+    /// `None` if all members share a zone, or if `from` is not one of them.
     pub(super) fn zone_request<'a>(
         &self,
         from: NodeId,
@@ -159,10 +160,12 @@ impl Swarm {
         mut unassigned: Bitmap,
     ) -> Candidates {
         let urgent = request.urgent.filter(|piece| unassigned.remove(*piece));
+        // `Mark::Only` is a flag in the list `lacking`: the caller wants only the listed pieces.
         let is_partial_read = Mark::Only.is_on(&request.lacking);
         let window = if is_partial_read {
             WINDOW_MAX
         } else if status.other_importers.len() < self.tuning.importers {
+            // `tuning.importers` limits how many members of a zone import at the same time.
             WINDOW_MAX.min(1 + WINDOW_GROWTH * status.arrived)
         } else {
             0
@@ -189,7 +192,7 @@ impl Swarm {
         sources: &[PieceSource],
         starves: bool,
     ) {
-        // An importer gets as long as a fetcher gets to pass a piece on before it is blamed.
+        // An import lasts as long as a fetcher may take to pass a piece on without being blamed.
         let expires_at = call.now + self.withhold_timeout();
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return;

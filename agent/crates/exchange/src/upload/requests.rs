@@ -17,7 +17,8 @@ pub(crate) enum PeerRequest {
     /// A call to this node in its role as a home.
     Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
     /// A peer opens a session. If this node is not pulling the task, the response returns the
-    /// stream, with this node's own [`Offer`], which lists its stored pieces.
+    /// stream, with this node's own [`Offer`], which lists its stored pieces. The response is
+    /// `None` if a pull has taken the stream, or if the session is declined.
     Session(
         NodeId,
         Box<(Offer, PeerStream)>,
@@ -51,7 +52,8 @@ pub(crate) enum PeerRequest {
 /// A place in the queue for turns.
 pub(crate) struct QueuedTurn {
     pub(crate) ticket: TurnTicket,
-    /// Fires when it is the peer's turn, with the piece to suggest.
+    /// Fires when it is the peer's turn, with the piece to suggest, if any. Suggestions lead peers
+    /// to take different pieces.
     pub(crate) offered: oneshot::Receiver<Option<PieceIndex>>,
 }
 

@@ -68,6 +68,8 @@ fn route_info_for(
     policies: &PerRegistry<WhenRegistryDown>,
 ) -> Option<RouteInfo> {
     let registry = Server::from_url(&request.url).ok()?;
+    // The request shows only the contacted server, so that server also stands for the registry that
+    // the client has named.
     let (repository, path) =
         Repository::from_request(request, policies.for_registry(&registry, &registry))?;
     let principal = services.authorizer.principal(&repository, request);

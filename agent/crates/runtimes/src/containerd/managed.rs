@@ -35,6 +35,7 @@ const SYSTEMS: [ManagedSystem; 2] = [
         name: "Bottlerocket",
         marker: "/var/lib/bottlerocket",
         config: super::settings::CONFIG,
+        // This is containerd's `certs.d`, which holds the `hosts.toml` files too.
         hosts: super::settings::CERTS,
         remedy: "add this to the node's user data:\n[[settings.container-registry.mirrors]]\n\
                registry = \"*\"\nendpoint = [\"URL\"]",
@@ -82,6 +83,8 @@ fn explain(
         if !root.locate(&folder).is_dir() {
             continue;
         }
+        // `registry` returns `None` for a folder that names no registry, such as `_default`, which
+        // applies to all registries that have no folder of their own.
         let file = folder.join(HOSTS_FILE);
         let text = root.read(&file)?.unwrap_or_default();
         if text.contains(&url) {

@@ -49,7 +49,8 @@ pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: Pendi
     match result {
         Err(mut failure) => adapters.for_request(&request).learn(&mut failure).await,
         // A small response, such as a listing, is saved for outages only while its body is read
-        // (see `crate::documents`).
+        // (see `crate::documents`). `Other` says that the body is no blob that the swarm could
+        // serve.
         Ok(Description::Reply(mut reply)) if reply.served_from == ServedFrom::Other => {
             while let Some(Ok(_)) = reply.response.frame().await {}
         }
