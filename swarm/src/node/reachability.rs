@@ -43,6 +43,8 @@ impl Reachability {
         view: &dyn NodeView,
         now: Instant,
     ) -> Vec<NodeId> {
+        // `received` counts a member's packets. A new packet can show that a member which has not
+        // answered a call is slow rather than dead.
         let responds = |node: &NodeId| {
             !self
                 .silent

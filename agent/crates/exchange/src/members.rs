@@ -114,7 +114,8 @@ pub async fn respond_with_keepalive<T: Serialize + Sync>(
     }
 }
 
-/// Runs an exchange with a member, and fails with [`NetError::Silent`] after [`times::GONE`].
+/// Runs an exchange with a member, and fails with [`NetError::Silent`] after [`times::GONE`], the
+/// time after which a silent member counts as stalled or dead.
 pub(crate) async fn with_member_timeout<T>(
     exchange: impl Future<Output = Result<T, NetError>>,
 ) -> Result<T, NetError> {

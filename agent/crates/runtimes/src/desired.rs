@@ -18,7 +18,8 @@ pub(super) struct DesiredFile {
     pub(super) mode: u32,
     /// Whether only the owner may read the file, even if it exists with wider permissions.
     pub(super) is_secret: bool,
-    /// Whether the file needs to be written; see `ChangeRecord::compare`.
+    /// Whether the file needs to be written. It is `false` until `ChangeRecord::compare` has
+    /// compared `text` with the existing file.
     pub(super) changed: bool,
 }
 

@@ -31,6 +31,8 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path])
                 .to_owned();
         }
         (RuntimeKind::Docker, _) => docker::restart_step(root),
+        // This systemd drop-in makes the agent CRI-O's proxy. It sets environment variables, which
+        // take effect only at a restart.
         (RuntimeKind::Crio, _) if files.contains(&&*unit::drop_in_path(CRIO_SERVICE)) => {
             CRIO_RESTART_STEP.to_owned()
         }

@@ -6,8 +6,9 @@
 //! the node.
 //!
 //! A further kind of the node's credentials needs a variant of [`Owner`]. The compiler then points
-//! to the three things that it must define: its prefix in `stored_form`, its rules in
-//! `sign_in::steps`, and whether it is the node's ([`Owner::is_node`]).
+//! to the three things that it must define: the prefix that marks its password in hashes and in a
+//! hot restart (`stored_form`), its rules in `sign_in::steps`, and whether it is the node's
+//! ([`Owner::is_node`]).
 
 use std::fmt;
 

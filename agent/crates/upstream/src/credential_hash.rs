@@ -25,6 +25,7 @@ impl CredentialHash {
     /// custom headers.
     #[must_use]
     pub fn new(headers: &HeaderMap, auth: &Auth) -> Self {
+        // `embed` writes those two things into a copy of the headers.
         Self::of_headers(&stored_form::embed(headers, auth))
     }
 

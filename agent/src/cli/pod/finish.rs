@@ -55,6 +55,7 @@ async fn wait_until_stalled(name: &str) -> Result<Vec<Pod>, ApiError> {
     let mut cleaned = 0;
     loop {
         sleep(POLL_INTERVAL).await;
+        // The empty field selector matches all pods.
         let pods = kubernetes::pods(&labels, "").await;
         let states = pods.iter().flatten().map(|pod| &pod.state);
         let ready = states.filter(|state| **state == PodState::Ready).count();

@@ -100,6 +100,8 @@ impl Importer<'_> {
                      needed, so that late nodes still find them";
                 self.note(&flag_node.location, &key, message);
             }
+            // The value lists the query parameters that v1 ignores in all URLs. It becomes the
+            // `filter` of each imported rule that is not `direct`.
             "--filter" => self.filter = Some(value),
             "--locallimit" => self.set("limits.per_task", &key, value_node, value),
             "--totallimit" => {

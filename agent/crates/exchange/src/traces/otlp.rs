@@ -164,6 +164,7 @@ pub(super) fn export(node: &TraceResource, spans: &[Span]) -> Value {
 fn span(span: &Span) -> Value {
     let operation = &span.operation;
     let started_at = span.ended_at.checked_sub(operation.duration);
+    // The root span covers the whole pull, and is the parent of each span that has a `child_id`.
     let root_id = hex(&span.ids.pull);
     let mut encoded = json!({
         "traceId": hex(&span.ids.trace),

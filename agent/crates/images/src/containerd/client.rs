@@ -209,7 +209,8 @@ impl RuntimeClient {
     }
 
     /// Extracts a stored layer into a new snapshot with the temporary name `key`, under which no
-    /// pull can find it. Returns the digest and the length of the archive that containerd has read.
+    /// pull can find it. Returns the digest and the length of the uncompressed archive that
+    /// containerd has read. That digest is the layer's OCI diff ID.
     pub(crate) async fn extract(
         &self,
         key: &str,

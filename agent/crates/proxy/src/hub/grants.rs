@@ -71,7 +71,7 @@ impl HubGrants {
     }
 
     /// Caches a file's description for the client of the request `head`. The key has the request's
-    /// URL with the commit in place of the revision.
+    /// URL with the commit in place of any branch or tag.
     pub(super) fn insert(&self, head: &UpstreamRequest, file: &HubFile) {
         let url_bytes = head.url.to_string().len() + file.url.to_string().len();
         if fit_in_cache_entry(&file.headers, url_bytes)

@@ -74,8 +74,9 @@ pub(crate) struct RegistryState {
     pub(crate) tags: TagResolver,
     /// The tokio tasks of `background_checks`.
     pub(super) checks: BackgroundTasks,
-    /// The manifests below an index for which `background_checks` has recently got an identity's
-    /// grant.
+    /// The manifests below an index for which `background_checks` has recently got a client's
+    /// grant. An `OutageIdentity` is the identity under which a client's grants are recorded for
+    /// outages. Unlike a token, it usually stays the same from one pull to the next.
     pub(super) confirmed_platforms: Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
     /// `None` unless the setting `manifest_ttl` lets nodes share their grants for manifests.
     pub(crate) grants: Option<GrantSharing>,
@@ -250,7 +251,8 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Returns the image's name at the registry that the client has named. Returns `None` unless
-    /// that is a trusted registry.
+    /// the contacted server is a trusted registry, no setting makes the request bypass the swarm,
+    /// and the URL has no query.
     pub(super) fn trusted_image_name(&self) -> Option<ImageName> {
         let is_trusted = self.client_request.is_trusted
             && self.client_request.bypass.is_none()
@@ -298,6 +300,7 @@ impl<'a> RegistryRequest<'a> {
         }
     }
 
+    /// Identifies the client by its credentials, and by what the agent knows of its token.
     pub(super) fn principal(&self) -> Principal {
         let authorizer = &self.services.authorizer;
         authorizer.principal(&self.repository, &self.client_request.upstream_request)
@@ -321,13 +324,17 @@ impl<'a> RegistryRequest<'a> {
         Content {
             kind: ContentKind::Blob {
                 client: self.has_no_query().then(|| self.client_identity()),
+                // Whether the registry has confirmed that this client gets the blob. If it has not,
+                // wrong bytes may be a sign-in page, and not a damaged blob.
                 is_confirmed: self.has_no_query() && granted_at.is_some(),
             },
             upstream_request: client_request.upstream_request.clone(),
+            // The intent has what affects how the swarm serves the request, such as `no-cache`.
             intent: client_request.intent(),
             task: self.task(digest),
             digest: Some(digest),
             grant,
+            // A digest names only one version, so a client that resumes cannot mix two versions.
             guard: None,
         }
     }

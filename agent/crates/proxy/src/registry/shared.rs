@@ -146,6 +146,7 @@ async fn serve(
     let bytes = images.open(content, read).await.inspect_err(|error| {
         let digest = content.digest.to_string();
         let error = error_chain(error);
+        // In this message, a part is a manifest or a blob of the image.
         tracing::warn!(
             part = digest,
             error,

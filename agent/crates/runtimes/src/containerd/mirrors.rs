@@ -18,8 +18,8 @@ use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES};
 const WILDCARD: &str = "*";
 
 /// Checks that `registry.mirrors` names the agent first for each registry. The returned lookup has
-/// no directories, so no file is written. It refuses the registries that lack an entry, and says
-/// which lines to append.
+/// no directories, so no file is written. Its field `refused` has the registries that lack an
+/// entry, and the lines that the operator must append for them.
 ///
 /// Returns `None` if there is no such table, or if appending entries would not be enough. The
 /// caller then treats the configuration as one for `hosts.toml`.

@@ -28,6 +28,7 @@ impl PullIo {
         }
         // Prefetched blobs that no client has requested may now be dropped to make room.
         pulls.prefetch.release_unread();
+        // `parts_probe` tests whether the upstream serves ranges, before the blob is truncated.
         let is_probing = self.parts_probe.iter().any(|probe| !probe.is_finished());
         if is_probing || pull_handle.belongs_to_file || self.clients.is_empty() {
             return;
@@ -35,7 +36,8 @@ impl PullIo {
         let length = pull_handle.blob.geometry().length();
         let sizes = pulls.sizes();
         let name = self.snapshot(node, None).name;
-        // A reader in parts needs room for its current part and the next.
+        // A reader in parts needs room in the store's write buffer for its current part and the
+        // next.
         let has_room =
             pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
         // A pull probes its upstream only once.
@@ -61,6 +63,7 @@ impl PullIo {
             // serve them. Some member must fetch each part from the upstream. The blob is therefore
             // truncated only if the upstream is up and serves ranges.
             self.parts_probe = Some(self.spawn(move |pulls, pull_handle| async move {
+                // `fetch_urgent` does not wait for one of the slots that limit concurrent fetches.
                 let probe = pulls
                     .context
                     .upstream
@@ -74,6 +77,7 @@ impl PullIo {
                 if is_served && pull_handle.blob.truncate() {
                     record_stream_only(&pulls, task, &name);
                 }
+                // The job ends without an event for the pull.
                 None
             }));
         }
