@@ -85,8 +85,8 @@ impl AcceptHash {
         Self(hash("darter accept v1", ranges.iter().map(String::as_str)))
     }
 
-    /// The variant for clients of `tag` whose credentials have the hash `credential`. Someone who
-    /// lacks the secret `key` cannot use the result to guess a password.
+    /// The variant, among the grants of `tag`, for clients whose credentials have the hash
+    /// `credential`. Someone who lacks the secret `key` cannot use the result to guess a password.
     #[must_use]
     pub fn with_credential(&self, key: &[u8; 32], tag: &TagId, credential: &[u8; 32]) -> Self {
         Self(*blake3::keyed_hash(key, [tag.0, self.0, *credential].as_flattened()).as_bytes())
@@ -264,7 +264,7 @@ impl TagCache {
         match &mut variant.asker {
             Some(asker) if is_recent(asker.since) => {
                 // The delay grows with the number of waiting members, which bounds the rate of
-                // their calls.
+                // their calls. `times::SILENCE` serves only as the longest delay.
                 let retry_after = times::PER_MEMBER
                     .saturating_mul(asker.waiting)
                     .clamp(times::REPEAT_DELAY_MIN, times::SILENCE);

@@ -1,6 +1,6 @@
 //! `/preheats`, the API for preheats of Dragonfly v1, another peer-to-peer distributor. A *preheat*
 //! downloads content to chosen nodes before any client asks for it. The Harbor registry and scripts
-//! use this API.
+//! use this API. Requests for the API of Dragonfly 2 are passed on to `jobs`.
 
 use std::sync::Arc;
 

@@ -223,6 +223,9 @@ impl Service {
         let Ok(mut successor) = successor else {
             return Ok(None);
         };
+        // The module `hot_restart` has a table of these steps. The *inheritance* is what the
+        // successor takes over, such as the listening sockets. To *release* is to give up the cache
+        // and the place in the cluster.
         let started = async {
             successor.expect_step(Step::Ask).await?;
             successor.send_inheritance(&self.agent.inheritance).await?;
@@ -257,7 +260,9 @@ impl Service {
         }
         // If the successor has ended since, systemd restarts the service as after any crash.
         let _ = successor.send_step(Step::Retired).await;
+        // Cancelling `stopping` closes idle tunnels, so that they do not delay the exit.
         let stopping = self.agent.proxy.transfers.stopping.clone();
+        // `retired` also tracks the agents that reloads have replaced, while they have clients.
         let retired = self.agent.setup.retired.clone();
         retired.spawn(self.agent.retire());
         retired.close();

@@ -236,10 +236,12 @@ impl PreheatClient {
             reason,
         };
         let task = match body.served_from.clone() {
+            // A file of unknown length has no single task, so `task` is then `None`.
             ServedFrom::Swarm(task) => task,
             ServedFrom::Missed(MissReason::Small, _) => None,
             _ if sent_length.or(length) == Some(0) => None,
             ServedFrom::Missed(reason, detail) => return Err(missed(reason.with_detail(&detail))),
+            // The body is no content that the swarm could serve, such as a web page.
             ServedFrom::Other => return Err(missed(MissReason::Unusual.to_string())),
         };
         if let (None, Some(size)) = (length, sent_length) {

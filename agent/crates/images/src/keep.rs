@@ -146,6 +146,8 @@ impl Keeper {
     pub(crate) async fn keep(&self, name: &ImageName, copies: u8) -> Result<(), KeepError> {
         let image = self.inventory.named(name).await;
         let image = image.ok_or_else(|| KeepError::NotHere(name.clone()))?;
+        // In a command's order, `named_at` is the time of the command. It decides which of two
+        // orders is the later one.
         self.place(&KeepOrder {
             image: Image {
                 named_at: SystemTime::now(),
@@ -230,7 +232,8 @@ impl Keeper {
     /// Returns orders for the local images that a rule keeps, if the keepers have not heard of the
     /// image, or must hear of it again (see `offered`). They must if the image has gained a
     /// platform, or if a later pull has advanced its `named_at` by a minute or past another
-    /// image's. The time matters because keepers drop the oldest images first.
+    /// image's. That is the time at which containerd assigned the name, or the registry last
+    /// confirmed it. It matters because keepers drop the oldest images first.
     async fn new_orders(&self, offered: &mut Offered) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
         let mut images = self.inventory.distinct_images(is_kept).await;
@@ -269,6 +272,8 @@ impl Keeper {
 
     /// Orders the highest-ranked nodes to keep an image, moving down the ranking when one fails.
     async fn place(&self, order: &KeepOrder) -> Result<(), KeepError> {
+        // The keepers may need blobs that this node has only in its runtime. Peers can get those
+        // only after their import into the cache.
         self.inventory.wait_until_shared(&order.image).await;
         let name = order.image.name.clone();
         let copies = usize::from(order.copies);
@@ -316,6 +321,7 @@ impl Keeper {
 
     /// Returns the nodes in rank order. `None` is this node.
     fn candidates(&self, name: &ImageName) -> Vec<Option<Member>> {
+        // An agent without a cluster secret has no roster, and is the only candidate.
         let Some(roster) = self.members.roster() else {
             return vec![None];
         };

@@ -42,8 +42,8 @@ pub(super) struct Run {
     /// The value of `next` at that time.
     pub(super) measured_from: u32,
     /// When the run last received bytes, started, or was kept from reading because it has no lease.
-    /// Each notice that the registry is still preparing the response renews it too. The timeout
-    /// counts from this time.
+    /// While the response is `Preparing`, this node's periodic notices that it still awaits the
+    /// headers renew this time too. The timeout counts from this time.
     pub(super) last_active: Instant,
     pub(super) response: ResponseState,
     pub(super) extent: ResponseExtent,

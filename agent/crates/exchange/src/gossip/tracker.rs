@@ -104,6 +104,8 @@ impl GossipTracker {
                     return Some(holder.geometry.length());
                 }
                 SearchProgress::Holder(_) | SearchProgress::Verifying => {}
+                // A search is settled once all members have answered, except those that have
+                // failed to answer an earlier search.
                 SearchProgress::Settled | SearchProgress::Over => return None,
             }
         }

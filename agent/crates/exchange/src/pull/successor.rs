@@ -78,6 +78,7 @@ impl Successor {
             let connection = connect().await.or(Err(PullError::Stopping))?;
             match wire::request(connection, request).await {
                 // The successor is being replaced itself, and its own successor will respond.
+                // `times::PULSE` serves only as a short delay before the retry.
                 Err(PullError::Stopping) => tokio::time::sleep(times::PULSE).await,
                 reply => return reply,
             }

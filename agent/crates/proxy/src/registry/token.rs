@@ -207,8 +207,9 @@ impl TokenRequest<'_> {
             .send_to_realm(client_request.url(), request)
             .await;
         if let (Ok(realm), Err(UpstreamError::Dial(_))) = (Server::from_url(realm), &response) {
-            // The entry expires at once, so the next challenge probes whether the agent can reach
-            // the realm.
+            // This replaces the entry that says whether clients get this realm's tokens through the
+            // agent. The new entry expires at once, so the next challenge probes whether the agent
+            // can reach the realm.
             let challenges = &self.state.challenges;
             challenges.record_realm((self.target.registry.clone(), realm), false, Duration::ZERO);
         }
@@ -281,6 +282,8 @@ impl TokenRequest<'_> {
 
     /// Tests a refused password without any scope, and revokes its grants if it is wrong.
     async fn test_password(&self, form: &TokenForm, identity: OutageIdentity, status: StatusCode) {
+        // If the test has no result, a `Rejected` password counts as wrong, and a `Restricted` one
+        // does not.
         let reason = match status {
             StatusCode::FORBIDDEN => TestReason::Restricted,
             _ => TestReason::Rejected,
@@ -381,8 +384,10 @@ impl TokenRequest<'_> {
             name,
             ..
         } = self.target;
-        // The suffix, `?ns=...`, keeps apart the repositories of two registries that one
-        // pull-through cache serves under the same URL. It is usually empty.
+        // `prefix` is the path before the registry's `/v2/`. `base_path` is the registry's path to
+        // which the client's `/v2` is mapped, and is empty if the client uses the registry's URLs.
+        // Its suffix, `?ns=...`, keeps apart the repositories of two registries that one
+        // pull-through cache serves under the same URL. The suffix is usually empty.
         let (base_path, suffix) =
             base_path.split_at(base_path.find('?').unwrap_or(base_path.len()));
         let is_abbreviation = |scoped: &String| name.ends_with(&format!("/{scoped}"));

@@ -1,4 +1,4 @@
-//! A connection to a registry, over any combination of TCP, TLS and a proxy.
+//! A connection to an upstream, over any combination of TCP, TLS and a proxy.
 
 use std::io;
 use std::pin::Pin;
