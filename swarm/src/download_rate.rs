@@ -10,7 +10,7 @@ use crate::tuning::FAR_FASTER;
 pub(crate) const RATE_USUAL_MIN: u64 = 50_000_000 / 8;
 
 /// The length of a *window*, which is the period over which one rate is measured. A window ends
-/// sooner if the node is not waiting for peers.
+/// sooner if the node is not waiting for peers. `GONE` is only a convenient length.
 const WINDOW: Duration = times::GONE;
 
 /// The measurements of one node. Rates are in bytes per second.
@@ -74,6 +74,7 @@ impl DownloadRate {
             self.from_peers = 0;
             self.from_upstreams = 0;
         }
+        // A finding of slowness expires after `STALE`, unless a later window repeats it.
         let recent = self.slow.filter(|(_, at)| now < *at + times::STALE);
         recent.map(|(rate, _)| rate)
     }

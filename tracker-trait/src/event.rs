@@ -15,7 +15,8 @@ use crate::task::{Geometry, TaskId};
 pub struct GossipEvent {
     /// The member that published the event.
     pub author: NodeId,
-    /// The author's epoch when it started. An epoch grows with each start of an agent.
+    /// The epoch with which the author's process has started. An epoch grows with each start of an
+    /// agent. This one stays the same if the author rejoins the cluster under a new epoch.
     pub epoch: u64,
     /// Counts the author's events within the epoch.
     pub sequence: u64,

@@ -25,6 +25,7 @@ pub(super) struct Inheritance {
     /// The listeners. After [`Self::adapt`], they are those of [`Config::client_listeners`] in
     /// order, followed by the admin port.
     pub(super) listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
+    /// The socket pair through which retired agents reach the current agent, which has the cache.
     pub(super) back_channel: BackChannel,
     /// A random key, from which the proxy derives the keys for the encrypted URLs that it gives to
     /// clients. Without a cluster secret, it also protects the agent's tokens. Clients may present
@@ -125,6 +126,7 @@ impl Inheritance {
                 listeners.push(unused.remove(index));
                 continue;
             }
+            // The problem's key is empty, because the address may come from one of several keys.
             let socket = self
                 .bind(address)
                 .map_err(|error| problem("", format!("{address} cannot be opened: {error}")))?;

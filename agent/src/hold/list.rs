@@ -25,10 +25,13 @@ pub(super) fn prepare(context: &HoldContext, starting: &[HoldEntry]) {
 /// matters, because a pod in a newly listed namespace may already be waiting to mount its volume,
 /// and would get the old content.
 fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
+    // This removes the links that no entry of the current list needs.
     context.disk.retain_volumes(&context.status.entries())?;
     for entry in starting {
+        // This undoes any earlier removal of the entry, and saves its settings for old revisions.
         context.disk.activate(entry)?;
         let record = context.disk.record(&entry.name);
+        // A content ID identifies what the entry names. All revisions of a model share one ID.
         if record.is_none_or(|record| record.content_id != content_id(entry)) {
             context.disk.unpublish(&entry.name)?;
         }
@@ -85,6 +88,7 @@ pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
     });
     match removed.await {
         Ok(record) => {
+            // This unpins the entry's tasks in the cache, and evicts those that have no other pin.
             cached::release(
                 context,
                 name,

@@ -2,8 +2,9 @@
 //!
 //! An *entry* is an item of the configuration's section `hold`, which lists the content that a node
 //! must always have. A *folder* has the plain files of one entry, and a *revision* is one version
-//! of those files. To *sweep* is to delete the old revisions that are due. To *scrub* is to read
-//! the files again and compare them with their saved hashes.
+//! of those files. To *sweep* is to delete the old revisions that are *due*, which depends on their
+//! age and on whether they may be in use (see `disk::retention`). To *scrub* is to read the files
+//! again and compare them with their saved hashes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,7 +38,8 @@ pub(super) async fn sweep(context: &HoldContext) {
         // The cache forgets the blobs that it served from the deleted files.
         context.preheats.store.sweep().await;
     }
-    // The space is logged only when the entries whose old revisions must stay have changed.
+    // The space is logged only when the entries whose old revisions must stay have changed. Such a
+    // revision is `mounted`, or it is `unknown` whether it is in use.
     if (&space.mounted, &space.unknown) != (&before.mounted, &before.unknown) {
         tracing::info!("{space}");
     }
@@ -87,7 +89,8 @@ async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError
         }
         let pulls = context.preheats.pulls.clone();
         let discard = context.on_disk(move |disk| {
-            // The file may have been deleted or written anew while it was read.
+            // The file may have been deleted or written anew while it was read. So `is_intact`
+            // hashes it once more.
             if !disk.is_complete(&key) || disk.is_intact(&key) {
                 return Ok(());
             }

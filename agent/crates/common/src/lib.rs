@@ -7,8 +7,8 @@
 //! - Output: [`readable`] text, the [`terminal`], a rotating [`log_file`], a [`url`] without its
 //!   secrets and the program's [`version`].
 //! - Networking: [`host`] names, a [`server`] in canonical form, darter's own [`headers`] and its
-//!   [`proxy_status`], one-off [`http`] requests, a way to [`resolve`] names and the [`route`] to
-//!   other hosts.
+//!   [`proxy_status`], one-off [`http`] requests, a way to [`resolve`] names, and this host's
+//!   source address on the kernel's [`route`] to another host.
 //! - Nodes: their [`labels`].
 //! - Clients: the [`quirks`] of programs, the kinds of container [`runtime`], and [`cache_control`].
 //! - Content: [`registry`] paths, [`image`] names and manifests, [`model`] names, a way to [`hash`]

@@ -52,8 +52,8 @@ impl UnseenNames {
     }
 
     /// Updates the names from containerd's `images`, which must be sorted latest first. `confirmed`
-    /// has the names that a registry has served. Such a name is not added, but stays if it is
-    /// already tracked with the same target.
+    /// has the names for which the facts record a registry's manifest. Such a name is not added,
+    /// but stays if it is already tracked with the same target.
     pub(crate) fn update(&self, images: &[Image], confirmed: &BTreeSet<ImageName>) {
         let mut names = lock(&self.names);
         let before = std::mem::take(&mut *names);

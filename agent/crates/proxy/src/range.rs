@@ -16,7 +16,7 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 /// Maximum number of ranges per request, which is the number of runs that one lease can cover.
 /// containerd's lazy-pulling snapshotters request all the ranges for one read at once. Above the
-/// limit, the error tells them to request one at a time.
+/// limit, the agent refuses a request for a blob, and tells them to request one range at a time.
 const RANGES_MAX: usize = darter_swarm::scatter::RUNS_MAX;
 
 /// Requests for ranges of a file, up to this total length, may share one access check at the

@@ -150,6 +150,7 @@ impl Adapter for S3Request<'_> {
 impl S3Request<'_> {
     async fn reply(&self) -> Outcome {
         let client_request = self.client_request;
+        // Such a request is not for content. Without a `MissReason`, it does not count as a miss.
         if !client_request.is_read() || !may_be_object(client_request.url()) {
             return self.services.forwarder.forward(client_request, None).await;
         }
@@ -157,6 +158,7 @@ impl S3Request<'_> {
         if client_request.method == Method::HEAD {
             return self.head(signature).await;
         }
+        // The configuration may keep the object out of the swarm.
         if let Some(reason) = client_request.bypass {
             return self.bypass(reason).await;
         }
@@ -244,6 +246,7 @@ impl S3Request<'_> {
         }
         let mut response = self.get(&request).await?;
         if response.status() == StatusCode::NOT_MODIFIED {
+            // `revalidate` returns `None` if the 304 is about another version of the object.
             if let Some(object) = known.and_then(|object| object.revalidate(response.headers()))
                 && let Some(range) = spec.within(object.length)
                 && (!is_from_members || self.is_strict(&object).await)
@@ -509,6 +512,8 @@ impl S3Request<'_> {
                 length: Some(length),
                 headers: object.headers,
             }),
+            // If the response is aborted because the object has been replaced, the guard refuses a
+            // request that would resume it. `aborts` selects that error.
             guard: may_resume(client_request).then(|| VersionGuard {
                 name: versionless_id(&upstream_request, signer),
                 aborts: |error| matches!(error, PullError::Replaced { .. }),

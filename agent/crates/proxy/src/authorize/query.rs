@@ -20,9 +20,10 @@ use super::principal::{OutageIdentity, Principal};
 pub(crate) struct Repository {
     /// The server that is asked for it.
     pub(crate) registry: Server,
-    /// The name between `/v2/` and `/blobs/`, such as `library/alpine`, and any
-    /// [`UpstreamRequest::name_suffix`]. If the path does not begin with `/v2/`, the name includes
-    /// the path's start. An empty name stands for the registry as a whole.
+    /// The name between `/v2/` and `/blobs/`, such as `library/alpine`. If a pull-through cache
+    /// serves two registries under one URL, [`UpstreamRequest::name_suffix`] is appended to tell
+    /// them apart. If the path does not begin with `/v2/`, the name includes the path's start. An
+    /// empty name stands for the registry as a whole.
     pub(crate) name: String,
     /// The value of `when_registry_down` for this server.
     pub(crate) policy: WhenRegistryDown,
@@ -183,6 +184,8 @@ impl AccessResult {
 pub(super) struct AccessQuery {
     pub(super) repository: Repository,
     pub(super) credential: CredentialHash,
+    /// The identity under which the client's grants are recorded for outages. Unlike a token, it
+    /// usually stays the same from one pull to the next.
     pub(super) identity: OutageIdentity,
     /// The item includes its kind, because a registry need not serve its manifests as blobs.
     pub(super) item: RepositoryItem,

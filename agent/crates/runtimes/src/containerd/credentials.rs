@@ -25,7 +25,8 @@ const HEADER: &str = "Authorization";
 /// The credentials in containerd's configuration, and the key to seal them for the agent.
 #[derive(Default)]
 pub(super) struct NodeCredentials {
-    /// The Basic `Authorization` for each host, in the order of the files.
+    /// The Basic `Authorization` for each host, in the order of the files. If a host appears twice,
+    /// the later entry takes precedence.
     credentials: Vec<(HostPort, HeaderValue)>,
     /// `None` only in the default value, which has no credentials.
     sealer: Option<PasswordSealer>,

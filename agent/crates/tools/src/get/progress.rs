@@ -36,7 +36,7 @@ pub(super) struct TransferMeter {
     resets: AtomicU32,
     /// Whether another invocation could resume the download.
     resumable: AtomicBool,
-    /// The agent's last answer to a poll (see `poll`), and the time at which it arrived.
+    /// The agent's last report, for which the module `poll` asks, and the time at which it arrived.
     received: Mutex<Option<(ReceivedBytes, Instant)>>,
     /// Set if the file is one of several, whose progress is shown together.
     overall: Mutex<Option<MultiFileProgress>>,

@@ -133,6 +133,7 @@ pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Respon
     };
     match kind {
         "manifests" => manifest(shared, repository, last, mode),
+        // `storage` is the scheme and authority of another server that has the blobs.
         "blobs" => match &shared.options.storage {
             Some(storage) => redirect(storage, request.uri().path()),
             None => blob(shared, repository, last, request.headers(), mode),
