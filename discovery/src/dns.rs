@@ -96,6 +96,7 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
         let wait = match answer.unwrap_or(Err(lookup::LookupError::Timeout)) {
             Ok(round) => {
                 let wait = round_delay(&round, &mut backoff, rand::random());
+                // A round is complete if all its A and AAAA queries were answered.
                 let was_failing = std::mem::replace(&mut failing, !round.complete);
                 if was_failing && round.complete {
                     tracing::info!(name = query.name, "the seed name resolves again");

@@ -61,7 +61,7 @@ struct DegradationRecord {
 
 impl Degradations {
     /// Records a degradation for `ttl`, or until it is cleared. Only the failure of a successor in
-    /// another container may have a `ttl`, because such a failure is recognised by its expiry.
+    /// another container may have a `ttl`, because any record with one is taken for such a failure.
     pub fn record(&self, degradation: Degradation, cause: &anyhow::Error, ttl: Option<Duration>) {
         let cause = Vec::from_iter(format!("{cause:#}").lines().map(str::trim)).join("; ");
         let message = format!("{}: {cause}", degradation.consequence());

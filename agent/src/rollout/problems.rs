@@ -163,6 +163,7 @@ mod tests {
                 new(PodState::Unschedulable),
                 "kubectl -n kube-system delete pod a-old",
             ),
+            // The test's pods were created an hour ago, and no kubelet has reported on this one.
             (new(PodState::Assigned), "kubelet does not respond"),
         ] {
             let problem = problem(&[old.clone(), pod]);

@@ -78,6 +78,7 @@ impl PeerProbes {
         timeout(TIMEOUT, self.probe.get()?(request)).await.ok()?
     }
 
+    /// Returns whether the upstream responds to `member`, or `None` if the member does not say.
     async fn ask(&self, member: Member, request: &ProbeRequest) -> Option<bool> {
         let request = MemberRequest::Probe(request.clone());
         self.members.tell(member, request).await

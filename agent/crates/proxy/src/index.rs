@@ -70,7 +70,8 @@ impl Adapter for IndexRequest<'_> {
             let is_page = client_request.url().path().ends_with('/')
                 || list_elements(client_request.headers(), &ACCEPT).any(is_page_type);
             // A URL with a digest is a package's, and one outside the index's base path is not one
-            // of its pages. Both are served as files.
+            // of its pages. Both are served as files. So is a page for a client that uses the
+            // index's own URLs. Its `links` is `None`, because no link has to be rewritten.
             if let Some(links) = &client_request.links
                 && is_page
                 && client_request.hints.digest.is_none()
@@ -172,6 +173,7 @@ impl<'a> IndexRequest<'a> {
                 redirect_bypass(),
             ));
         }
+        // This is `None` for a URL outside the index's base path.
         let page = IndexPage::new(
             self.index,
             self.hosts,
@@ -185,7 +187,8 @@ impl<'a> IndexRequest<'a> {
                 if kind.contains("json") || response.status() == StatusCode::NOT_MODIFIED =>
             {
                 // JSON of another media type is no list of files (PEP 691), and may have a
-                // project's description.
+                // project's description. An uploader has written that, so the servers that such a
+                // page links to are not added to `hosts`, apart from the index's own.
                 page.has_user_text = !kind.contains("vnd.pypi.simple");
                 // In `{"files": [{...}]}`, each file lies inside one object and one array.
                 rewrite::entries(response, EntryScanner::json(2), move |file| {
@@ -209,7 +212,8 @@ fn depends_on_credentials(headers: &HeaderMap) -> bool {
         || list_elements(headers, &VARY).any(|name| name == "authorization")
 }
 
-/// Returns the bypass that is recorded when the client is redirected to another server.
+/// Returns the bypass that is recorded when the client is redirected to another server. `Unsuited`
+/// is the reason for any response that cannot be shared.
 fn redirect_bypass() -> ServedFrom {
     ServedFrom::Missed(
         MissReason::Unsuited,

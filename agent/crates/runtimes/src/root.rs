@@ -184,7 +184,8 @@ impl FsRoot {
         let mode = before
             .as_ref()
             .map_or(mode, |before| before.permissions().mode() & 0o7777);
-        atomic_file::write(&real_path, text, mode, true).with_context(shown)?;
+        let overwrite = true;
+        atomic_file::write(&real_path, text, mode, overwrite).with_context(shown)?;
         let owner = |meta: &fs::Metadata| (meta.uid(), meta.gid());
         if let Some((uid, gid)) = before.as_ref().map(owner)
             && fs::metadata(&real_path).is_ok_and(|now| owner(&now) != (uid, gid))

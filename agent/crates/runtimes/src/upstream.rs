@@ -77,6 +77,8 @@ pub(super) fn find(
     let Some((url, table)) = hosts_in_order.get(pull_index) else {
         return Ok(UpstreamHost::default());
     };
+    // A host's *base URL* is the root of its registry API. It ends in `/v2` unless the entry has
+    // `override_path`.
     let base = base(url, table);
     let mut upstream = UpstreamHost {
         capabilities,

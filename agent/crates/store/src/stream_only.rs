@@ -161,8 +161,9 @@ impl Blob {
         has_changed
     }
 
-    /// Waits until the digest of a truncated blob has reached `offset`, and returns the position
-    /// and the state of the digest. All bytes before `offset` must be stored.
+    /// Waits until the hashing of a truncated blob has reached `offset`. Returns the piece boundary
+    /// that the hashing has reached, which may lie beyond `offset`, and the hasher's state there.
+    /// All bytes before `offset` must be stored.
     ///
     /// `lost_pieces` is the value of `BlobState::lost_pieces` when the reader began. That counts
     /// the pieces which were dropped as corrupt. Returns `None` if that count has changed, the
@@ -177,6 +178,7 @@ impl Blob {
                 (state.ends_readers() && state.lost_pieces() == lost_pieces)
                     .then(|| state.hash_position())
             };
+            // `next` is the next piece to hash. `hasher` is `None` while a thread is using it.
             match self.with_state(progress)? {
                 (next, _) if !self.geometry.contains(next) => break,
                 (next, hasher @ Some(_)) if self.geometry.offset(next) >= offset => {

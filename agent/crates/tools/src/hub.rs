@@ -231,8 +231,9 @@ pub(crate) fn is_loopback(address: &str) -> bool {
     host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Asks the agent at `address` for its hub. The value of the request's header does not matter. An
-/// agent of an older release refuses this request without forwarding it.
+/// Asks the agent at `address` for its hub. An agent names its hub in the header [`HUB_URL`] if the
+/// request has that header, with any value. An agent of an older release refuses this request
+/// without forwarding it.
 async fn hub_of_agent(address: &str) -> Option<String> {
     let asking = async {
         let request = Request::options("*")

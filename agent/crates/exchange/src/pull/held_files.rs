@@ -87,6 +87,8 @@ impl Pulls {
             let geometry = self.geometry(&task, length)?;
             let key = Arc::clone(&self.context.node);
             let sign = move |piece, digest| key.sign_piece(&task, &geometry, piece, digest);
+            // The import returns `false` if the cache has all of the task, or has a partial copy
+            // that is in use.
             if self
                 .context
                 .store

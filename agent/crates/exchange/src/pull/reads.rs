@@ -37,6 +37,9 @@ const SCAN_READS_MIN: u32 = 3;
 /// How long an upstream that has ignored a range is assumed to send only the whole blob.
 const WHOLE_ONLY_TTL: Duration = times::FORGET_AFTER;
 
+/// How long further reads share a search, counted from its start.
+const SEARCH_TTL: Duration = times::STALE;
+
 /// The number of files in parts whose length and received bytes are remembered. The oldest is
 /// forgotten.
 const LARGE_FILES_MAX: usize = 64;
@@ -211,7 +214,7 @@ impl Reads {
         originals.find(|original| excerpt::task_of(original) == task)
     }
 
-    /// Returns the shared search for a task's pieces. A new one replaces it after [`times::STALE`],
+    /// Returns the shared search for a task's pieces. A new one replaces it after [`SEARCH_TTL`],
     /// or when the `announced` holders have changed.
     pub(super) fn cached_search(
         &self,
@@ -220,7 +223,7 @@ impl Reads {
     ) -> Arc<CachedSearch> {
         let mut cached_searches = self.cached_searches.lock();
         if let Some(cached_search) = cached_searches.get(&task)
-            && clock::since(cached_search.started_at) < times::STALE
+            && clock::since(cached_search.started_at) < SEARCH_TTL
             && cached_search.announced == announced
         {
             return cached_search.clone();

@@ -171,6 +171,7 @@ impl HubFacts {
             .push((LOCATION.to_string(), file.url.path().to_owned()));
         let commit = commit.to_str().ok();
         let class = self.class().filter(|_| file.is_in_storage);
+        // `is_at_commit` says that the commit is in `file.url`, in place of any branch or tag.
         let revision = match commit {
             Some(commit) if file.is_at_commit => commit,
             _ => &self.resource.revision,
@@ -281,9 +282,9 @@ impl HubFacts {
         self.grant(class);
     }
 
-    /// Returns the class of files (see [`HubResource::classes`]) to which a successful read of this
-    /// kind proves access. Returns `None` if it proves access only to the repository's descriptions
-    /// and listings.
+    /// Returns the *class* to which a successful read of this kind proves access: all files, one
+    /// file, or the list of branches and tags (see [`HubResource::classes`]). Returns `None` if it
+    /// proves access only to the repository's descriptions and listings.
     fn class(&self) -> Option<String> {
         self.resource.classes().into_iter().next()
     }
@@ -300,7 +301,8 @@ impl HubFacts {
     fn grant(&self, class: Option<String>) {
         if self.may_save() {
             let grants = &self.authorizer.outage_grants;
-            grants.grant(&self.repository, self.identity, class, None, self.at);
+            let image = None;
+            grants.grant(&self.repository, self.identity, class, image, self.at);
         }
     }
 

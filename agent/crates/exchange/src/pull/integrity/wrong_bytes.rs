@@ -81,6 +81,7 @@ impl WrongCopy {
     /// Lists all pieces of a copy, since a mismatch of the whole blob's digest does not tell which
     /// piece is wrong. Blocking.
     pub(in crate::pull) fn of_blob(copy: &Blob) -> Self {
+        // A statement has the proof of one stored piece.
         let statements = copy.statements().into_iter();
         Self {
             task: *copy.task(),
@@ -175,6 +176,9 @@ pub async fn check_resumption(
     let refuses = |offset| pulls.integrity.damage.refuses(task, offset, clock::now());
     // A range that may resume a download is `Open` if it has no end, and `Closed` if it names the
     // file's last byte. A short range that names the last byte is usually a `LastChunk` instead.
+    //
+    // Without an offset, a request is refused only shortly after the damage was recorded. That is
+    // the rule for a `Closed` range, which may also end a new download that goes range by range.
     let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
         Some(Resumption::Open) => ask_homes(Some(range.start)).await,
         Some(Resumption::Closed) => ask_homes(None).await,
