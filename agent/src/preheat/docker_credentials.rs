@@ -63,6 +63,7 @@ fn lookup_keys(image: &ImageReference) -> Vec<String> {
     let hosts = as_written.chain([name.registry().to_owned()]);
     let keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
     let docker_hub_key = (name.registry() == DOCKER_HUB[0]).then(|| DOCKER_HUB_KEY.to_owned());
+    // `repository()` includes the registry, as in `docker.io/library/alpine`.
     let paths = iter::successors(Some(name.repository()), |path| {
         let (parent, _) = path.rsplit_once('/')?;
         Some(parent)

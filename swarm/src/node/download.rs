@@ -28,6 +28,7 @@ impl Node {
         let task = theirs.task;
         let Some(at) = self.find(&task) else {
             let stored = view.stored(&task);
+            // Without a pull, no further pieces will be announced, so this offer is final.
             return SessionAnswer::Final(Offer {
                 task,
                 geometry: stored.as_ref().map(|blob| blob.geometry),
@@ -182,6 +183,8 @@ impl Node {
         let length = batch::length(&self.pulls[at].pull.downloader.geometry(), pieces);
         self.download_slots.record_arrival(length, now);
         self.download_rate.from_peers += u64::from(length);
+        // At the next periodic tick, this tells the node's other pulls that they may only be
+        // queued behind this one.
         self.deliveries.insert((from, *task));
         self.with_pull(at, now, |pull| {
             pull.downloader.handle_pieces(from, pieces, now)

@@ -41,14 +41,17 @@ impl Node {
         let Some(window) = choose_window() else {
             return false;
         };
+        // The pull must not get the responses to its pending calls and offers of sessions.
         self.detach_requests(&task);
         if let Some(home) = self.pulls[at].pull.downloader.home() {
-            // A ServiceDown withdraws this node from the task.
+            // A ServiceDown withdraws this node from the task. A *notice* is a call for whose reply
+            // no pull waits.
             let call = Call::ServiceDown(ServiceDownRequest { task });
             self.call(home, task, RequestKind::Notice, call, now);
         }
         let active = &mut self.pulls[at];
-        let mut home = Home::new(self.id, 0);
+        let random_seed = 0;
+        let mut home = Home::new(self.id, random_seed);
         home.set_tuning(self.tuning);
         for (member, have) in active.pull.finished_neighbours() {
             let holder = Holder {

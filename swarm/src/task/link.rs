@@ -570,6 +570,7 @@ impl Downloader {
         if self.link.pull_calls.sent_at.is_some() || self.is_complete() {
             return;
         }
+        // An upstream trial that is due takes the place of the usual call.
         if let Some(lacking) = self.request_trial(now) {
             return self.send_pull(home, lacking, None, true, now);
         }
@@ -662,8 +663,8 @@ impl Downloader {
         }
         // Requests that the call has no field for are *marks*: empty ranges in `lacking`.
         // `scatter::mark` asks for one lease for all of the ranges, as a *scattered* pull needs,
-        // whose readers want many short ones. `run_length::request` asks for a lease of that many
-        // pieces. `Mark::Only` says that the listed pieces are all that this node wants.
+        // whose readers want many short ones. `run_length::request` asks for a lease of the given
+        // number of pieces. `Mark::Only` says that the listed pieces are all that this node wants.
         if self.is_scattered {
             lacking.truncate(scatter::RUNS_MAX);
             self.link.pull_calls.scattered.clone_from(&lacking);
@@ -685,8 +686,8 @@ impl Downloader {
         } else if self.readers.window.is_some() {
             // This pull normally fetches only a *window*, a limited number of pieces ahead of its
             // readers, but now wants all pieces. `move_window` lifts the window only if the
-            // upstream could not resume the download. So the mark asks for a lease that covers as
-            // much as one response can.
+            // upstream could not resume the download. So the next request may be the last, and the
+            // mark asks for a lease that covers as much as one response can.
             Mark::Last.put(&mut lacking);
         }
         self.send_pull(home, lacking, urgent, can_fetch, now);
@@ -716,6 +717,7 @@ impl Downloader {
             lacking,
             urgent,
             can_fetch,
+            // `exchange::pull::task::registry` fills this in before the call is sent.
             registry: Added::default(),
         };
         self.actions.push_back(Action::Pull { home, request });

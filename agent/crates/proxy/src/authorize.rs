@@ -289,6 +289,8 @@ impl Authorizer {
     ) {
         let needs_blob_check = self.blob_grants.defers(repository, client, image, at);
         let outage_grants = &self.outage_grants;
+        // A token outlives a revocation, so it proves access only as of its issue, if that is
+        // known.
         let at = WallTime::from_instant(client.access_proved_at(at));
         let scheme = client.scheme();
         self.issued_tokens
@@ -324,6 +326,8 @@ impl Authorizer {
 
     /// Revokes these clients' grants on this node, and their access during an outage on all nodes.
     pub(crate) async fn revoke(&self, repository: &Repository, identities: &[OutageIdentity]) {
+        // The aliases are this repository under each scheme and host by which its registry is
+        // known.
         let aliases = repository.aliases(&self.upstream);
         let mut refusals = Vec::new();
         for alias in &aliases {
@@ -570,7 +574,9 @@ impl Authorizer {
         manifest
     }
 
-    /// Grants all blobs of a manifest that the registry granted `at`.
+    /// Grants the blobs of a manifest that the registry granted `at`. Only `checked_blobs` count,
+    /// which are those whose presence the registry has checked on push. It need not check the blobs
+    /// of an artifact that is not an image.
     fn grant_blobs(
         &self,
         repository: &Repository,
@@ -590,7 +596,8 @@ impl Authorizer {
         }
     }
 
-    /// Records that the repository had the blobs of a manifest `at`.
+    /// Records that the repository had the checked blobs of a manifest `at` (see
+    /// [`Self::grant_blobs`]).
     fn record_blobs(&self, repository: &Repository, manifest: &ImageManifest, at: WallTime) {
         let outage_grants = &self.outage_grants;
         let scope = repository.scope();

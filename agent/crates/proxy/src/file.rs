@@ -5,6 +5,9 @@
 //! therefore receives only files that the upstream would serve to it. A changed file is a new task,
 //! so versions never mix. `name` decides which requests share a task. Only the short ranges of one
 //! client share a check, for a few seconds.
+//!
+//! A bypass has the reason `Unusual` if only the upstream can answer the request, and `Unsuited` if
+//! the response is unsuited for sharing.
 
 mod access;
 mod earlier;
@@ -62,7 +65,7 @@ impl Adapter for FileAdapter<'_> {
             let redirect_key =
                 |path: &str| blake3::hash(format!("{}{path}", client_request.contacted).as_bytes());
             // A path to which the agent has redirected a client is shared like the file that it
-            // came from, even if no rule matches it.
+            // came from, even if no rule matches it (`MissReason::Unruled`).
             let is_redirect_target = services
                 .redirects
                 .get(&redirect_key(client_request.url().path()))
@@ -112,7 +115,10 @@ impl Adapter for FileAdapter<'_> {
             // have led (`destinations`), and in `Content-Location` the path to which the upstream
             // has redirected within its own server, if that URL has no query.
             let destinations = destination::take(&mut headers);
-            let without_filtered = |url: &String| name::strip_parameters(url, &hints.filter, false);
+            // `hints.filter` names the query parameters that do not identify the file.
+            let strips_signature = false;
+            let without_filtered =
+                |url: &String| name::strip_parameters(url, &hints.filter, strips_signature);
             let destinations = Vec::from_iter(destinations.iter().map(without_filtered));
             if let Some(location) = redirect_path(client_request, headers.remove(CONTENT_LOCATION))
             {
@@ -137,6 +143,8 @@ impl Adapter for FileAdapter<'_> {
             let mut task = name::for_version(&upstream_request, hints, &headers, length);
             let digest = task.and_then(|task| task.content());
             if let Some(last) = destinations.last().filter(|_| digest.is_none()) {
+                // Two files may have the same validator, so the redirects are part of the task's
+                // name, and later requests for the file must lead to the same URL.
                 task = task.map(|task| name::after_redirects(task, &destinations));
                 upstream_request.destination = Some(last.clone());
             } else if let (Some(current), Some(earlier)) = (task, earlier) {

@@ -269,7 +269,9 @@ impl Upstream {
     /// Opens a connection for a client's `CONNECT` tunnel. As for every request,
     /// [`crate::dial::filter`] decides which addresses are allowed.
     pub async fn dial(&self, host: &str, port: u16) -> Result<UpstreamStream, UpstreamError> {
-        Ok(self.egress.open(host, port, true).await?)
+        // A *raw* connection carries any bytes, as opposed to plain HTTP.
+        let is_raw = true;
+        Ok(self.egress.open(host, port, is_raw).await?)
     }
 
     /// Returns whether requests for two URLs go to the same server.
@@ -333,6 +335,8 @@ impl Upstream {
         if let Some(authorization) = request.authorization {
             headers.insert(AUTHORIZATION, authorization.expose().clone());
         }
+        // A server may tie credentials to a connection, so only requests with the same hash of such
+        // credentials share one.
         let credentials = if target.is_verbatim {
             CredentialHash::of_verbatim(&headers)
         } else {
@@ -374,6 +378,8 @@ impl Upstream {
         };
         match result {
             Some(Ok(mut response)) => {
+                // The values are copied, so that a cached header does not keep the connection's
+                // read buffer alive.
                 detach(response.headers_mut());
                 Ok(response)
             }

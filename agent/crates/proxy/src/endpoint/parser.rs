@@ -32,7 +32,7 @@ pub(crate) struct EndpointRequest<'a> {
     pub(crate) path: &'a str,
     /// The query with its question mark, or an empty string.
     pub(crate) query: &'a str,
-    /// Whether the client is on this machine, and may therefore reach any host.
+    /// Whether the client is known to be on this machine, and may therefore reach any host.
     pub(crate) is_trusted_client: bool,
     /// The headers that go to the upstream. A client chooses its credentials by the agent's host
     /// name, which all endpoints share. A parser therefore removes the credentials that are meant

@@ -122,7 +122,8 @@ struct IdentityCheck {
     authorizer: Arc<Authorizer>,
     identity: NodeIdentity,
     repository: Repository,
-    /// A request to the repository without any of the client's headers or credentials.
+    /// A request to the repository without any of the client's headers, password or token. It may
+    /// present the same client certificate.
     request: UpstreamRequest,
     /// The manifest to check, besides a blob.
     manifest: Option<Digest>,
@@ -148,11 +149,13 @@ impl IdentityCheck {
         }
         let mut bare = UpstreamRequest::new(client_request.url().clone(), HeaderMap::new());
         bare.auth.certificate = client_request.upstream_request.auth.certificate;
+        // A `ClusterJob` is a made-up tag, whose home lets only one member do the work.
         let homes = request.state.tags.homes.clone();
         Some(Self {
             authorizer: request.services.authorizer.clone(),
             identity,
             repository: request.repository.clone(),
+            // `bare` has no headers to remove, so this only adds the agent's own.
             request: with_only_credentials(bare),
             manifest,
             job: ClusterJob::new(homes, &request.repository, name),

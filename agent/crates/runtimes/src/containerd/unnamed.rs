@@ -100,6 +100,8 @@ pub(super) fn plan(
     insert(&path, &mut hosts.document, &url, agent)?;
     let text = hosts.document.to_string();
     plan.files.push(DesiredFile::merged(path, text, hosts.mode));
+    // Some versions of containerd take the whole list in `config_path` for one path, so `_default`
+    // gets a link below that path too.
     link_below_list_path(setup, lookup, &hosts.folder, None, plan)
 }
 
@@ -117,6 +119,8 @@ fn default_hosts(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Resu
         .iter()
         .any(|path| root.locate(Path::new(path)).exists());
     let is_usable = |last: &Path| {
+        // `from` is the directory that the settings were read from. `next_steps` is set if the
+        // operator must act before containerd reads the directories in `lookup`.
         let from = hosts.from.as_deref();
         lookup.next_steps.is_none()
             && !has_docker

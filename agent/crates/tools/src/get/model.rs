@@ -102,6 +102,8 @@ pub(super) async fn run(
         let revision = repository
             .revision(repository.commit().await?, patterns)
             .await?;
+        // The advice says that the patterns select no weights, or that the revision has its weights
+        // in several file formats.
         if let Some(advice) = repository.format_advice(&revision) {
             progress.println(&format!("{model}: {advice}. See --include and --exclude."));
         }
@@ -182,6 +184,8 @@ impl FolderDownload<'_> {
         Ok(())
     }
 
+    /// Downloads one file, waits out a limited number of rate limits, and returns the line that
+    /// describes the result.
     async fn transfer(
         &self,
         context: &mut GetContext<'_>,
