@@ -23,7 +23,7 @@ mod words;
 
 pub use args::{AgentArgs, Args, CliCommand, DemoArgs};
 pub use config::ConfigCommand;
-pub use darter_common::terminal::{EXIT_FAILED, fail, fail_with_usage, print};
+pub use darter_common::terminal::{EXIT_FAILED, fail, fail_as_usage_error, print};
 pub use forget::ForgetArgs;
 pub use pod::PodCommand;
 pub use preheat::PreheatArgs;

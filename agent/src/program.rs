@@ -103,7 +103,7 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
     // variables, so it must happen before any thread starts.
     let activated = match activation::take() {
         Ok(activated) => activated,
-        Err(error) => return cli::fail_with_usage(&journal::format_fatal(&error.to_string())),
+        Err(error) => return cli::fail_as_usage_error(&journal::format_fatal(&error.to_string())),
     };
     let outcome = block_on(Box::pin(launch::run(args, activated)));
     if let Err(error) = &outcome {
@@ -114,7 +114,7 @@ fn agent(args: &cli::AgentArgs) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         // The configuration is invalid, or logging cannot be set up. Both exit with 2.
         Err(error) if error.is::<Problems>() || error.is::<LogError>() => {
-            cli::fail_with_usage(&journal::format_fatal(&error.to_string()))
+            cli::fail_as_usage_error(&journal::format_fatal(&error.to_string()))
         }
         Err(error) => cli::fail(&journal::format_fatal(&format!("{error:#}"))),
     }

@@ -39,7 +39,7 @@ impl Certificates {
         Self {
             periods,
             outdated_ca_copies: outdated.collect(),
-            unsignable_hosts_problem: config.hijack.uncovered_problem(),
+            unsignable_hosts_problem: config.hijack.unsignable_hosts_problem(),
         }
     }
 

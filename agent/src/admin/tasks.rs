@@ -184,7 +184,7 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     // The received bytes are known only for a recent read in parts. For an older one, the cache
     // still knows the length.
     let cached_in_parts = || Some((pulls.split_length(&task)?, ReceivedBytes::default()));
-    let Some((bytes, received)) = pulls.large_file(&task).or_else(cached_in_parts) else {
+    let Some((bytes, received)) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts) else {
         let (geometry, held) = pulls.peek_excerpt(&task)?;
         return Some(view(&(task, geometry, held), pulls));
     };

@@ -111,7 +111,7 @@ async fn receive_fact(connection: UnixStream, facts: Arc<FactStore>) {
         .await
         .is_ok()
     {
-        facts.add_late(&fact);
+        facts.add_from_retired(&fact);
     }
 }
 

@@ -139,7 +139,7 @@ impl BlobReporter {
             // A running pull has already registered with its home, and reports to it itself.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
                 let may_gossip = true;
-                self.pulls.announce_stored(home, task, may_gossip).await;
+                self.pulls.register_stored(home, task, may_gossip).await;
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
         }
@@ -185,7 +185,7 @@ impl BlobReporter {
             && !self.pulls.running.tasks().contains(&task)
         {
             let may_gossip = true;
-            self.pulls.announce_stored(home, task, may_gossip).await;
+            self.pulls.register_stored(home, task, may_gossip).await;
         }
     }
 }

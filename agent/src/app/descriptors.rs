@@ -7,7 +7,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const DESCRIPTORS_NEEDED: u64 = 2 * 1024 + 256 + 2 * 512 + 256;
 
 /// Raises the soft limit to the hard limit, and warns if that is too low.
-pub(super) fn raise() {
+pub(super) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     // `None` means unlimited.
     if current != maximum

@@ -11,7 +11,7 @@ use darter_config::{Config, Problems};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
-use darter_config::variables;
+use darter_config::env_variables;
 
 /// The configuration file of an agent in a pod.
 pub(super) struct HoldWatch {
@@ -83,7 +83,7 @@ impl HoldWatch {
             return None;
         }
         let file = self.file.clone();
-        let load = spawn_blocking(move || Config::load(&file, variables()));
+        let load = spawn_blocking(move || Config::load(&file, env_variables()));
         let config = load.await.ok()?;
         // The kubelet may have replaced the file between the check and the load.
         if self.read().await? != text {

@@ -140,7 +140,7 @@ impl HotRestart {
     }
 
     /// Tells the replaced agent which listeners are still in use.
-    pub(super) async fn send_listening(&mut self, inheritance: &Inheritance) {
+    pub(super) async fn send_listener_addresses(&mut self, inheritance: &Inheritance) {
         let addresses = inheritance
             .listeners
             .iter()

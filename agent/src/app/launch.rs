@@ -38,7 +38,7 @@ const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Result<()> {
     let mut signals = Signals::install()?;
     let log = LogHandle::start();
-    descriptors::raise();
+    descriptors::raise_limit();
     let config_map = args.pod.pod_config_map.as_ref();
     // An agent in a pod watches its mounted ConfigMap for changes to the section `hold`.
     let hold_watch =
@@ -191,6 +191,6 @@ async fn take_over(
     agent.joined().await;
     predecessor.send_step(Step::Started).await?;
     predecessor.expect_step(Step::Retired).await?;
-    predecessor.send_listening(&inheritance).await;
+    predecessor.send_listener_addresses(&inheritance).await;
     Ok(agent)
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use darter_config::{Config, MirrorListener, Redacted};
 use serde_json::{Value, json};
 
-use darter_config::variables;
+use darter_config::env_variables;
 
 /// A directory that cannot exist.
 const NO_CACHE: &str = "/dev/null/no-cache";
@@ -68,7 +68,7 @@ pub(super) fn section(file: &Path, key: &str) -> Option<Config> {
     Config::parse(
         "",
         &text,
-        variables().filter(|(name, _)| name.starts_with(&prefix)),
+        env_variables().filter(|(name, _)| name.starts_with(&prefix)),
     )
     .ok()
 }
@@ -77,7 +77,7 @@ pub(super) fn section(file: &Path, key: &str) -> Option<Config> {
 /// an admin port that the operator has closed.
 fn may_have_token(file: &Path) -> bool {
     let text = darter_config::read_text(file).unwrap_or_default();
-    mentions_token(&text) || variables().any(|(name, _)| name == "DARTER_ADMIN_TOKEN_FILE")
+    mentions_token(&text) || env_variables().any(|(name, _)| name == "DARTER_ADMIN_TOKEN_FILE")
 }
 
 /// Returns whether the text seems to have a key with `token` in its name that is not set to null.

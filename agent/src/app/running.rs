@@ -227,7 +227,7 @@ impl RunningAgent {
     /// # Errors
     /// Fails if a component cannot start.
     pub async fn start(config: &Config) -> anyhow::Result<Self> {
-        descriptors::raise();
+        descriptors::raise_limit();
         let inheritance = Inheritance::new(InheritedListeners::new())?;
         let agent = start_when_free(&Setup::new(config.clone()), &inheritance).await?;
         agent.serve();
@@ -318,7 +318,7 @@ impl RunningAgent {
     /// Hands over to a successor in this process, which then takes the place of `self`.
     ///
     /// # Errors
-    /// Fails if the successor cannot start. Call [`Self::recover`] then.
+    /// Fails if the successor cannot start. Call [`Self::restart_if_released`] then.
     pub async fn replace(&mut self, config: Config) -> anyhow::Result<()> {
         let inheritance = self.inheritance.adapt(&config)?;
         let setup = Setup {
@@ -334,7 +334,7 @@ impl RunningAgent {
     ///
     /// # Errors
     /// Fails if an agent with that configuration no longer starts either.
-    pub async fn recover(&mut self) -> anyhow::Result<()> {
+    pub async fn restart_if_released(&mut self) -> anyhow::Result<()> {
         if !self.is_released() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use darter_config::variables;
+use darter_config::env_variables;
 use darter_config::{Config, DRAIN_MIN, Problems};
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
@@ -68,7 +68,7 @@ impl Signals {
 
 /// Reads a configuration file, and the environment.
 pub(super) fn load(file: &Path) -> Result<Config, Problems> {
-    Config::load(file, variables())
+    Config::load(file, env_variables())
 }
 
 /// The state of the main loop.
@@ -151,7 +151,7 @@ impl Service {
 
     /// Acts on files that have changed. Returns whether the agent is still in pass-through mode.
     async fn poll_files(&mut self) -> anyhow::Result<bool> {
-        self.socket.restore();
+        self.socket.rebind_if_needed();
         self.follow_hold().await;
         if self.agent.setup.passes_through {
             self.replace(Degradation::Configuration).await?;
@@ -210,7 +210,7 @@ impl Service {
             }
             Err(error) => degradations.record(kind, &error, None),
         }
-        self.agent.recover().await
+        self.agent.restart_if_released().await
     }
 
     /// Runs the old agent's side of a hot restart, and returns the successor if it has started.
@@ -249,7 +249,7 @@ impl Service {
         if self.agent.is_released() {
             successor.kill_if_stuck().await;
         }
-        self.agent.recover().await.map(|()| None)
+        self.agent.restart_if_released().await.map(|()| None)
     }
 
     /// Finishes the transfers after a hot restart by a process in the same PID namespace.
@@ -311,7 +311,7 @@ impl Service {
         let cause = anyhow!("the successor has ended after it took over");
         let degradations = &self.agent.setup.degradations;
         degradations.record(Degradation::Successor, &cause, Some(CONTAINER_FAILURE_TTL));
-        self.socket.restore();
+        self.socket.rebind_if_needed();
         self.agent.serve();
         Ok(Some(self))
     }

@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 use darter_common::readable::ByteSize;
-use darter_common::terminal::{fail, fail_with_usage, print, print_error};
+use darter_common::terminal::{fail, fail_as_usage_error, print, print_error};
 use darter_config::{CacheConfig, Config, OfflineReport, defaults, dfdaemon};
 use darter_store::DiskSpace;
 
 use darter_config::CONFIG_FILE;
-use darter_config::variables;
+use darter_config::env_variables;
 use darter_tools::atomic_file;
 
 /// The subcommands of `darter config`.
@@ -53,7 +53,7 @@ pub enum ConfigCommand {
 const OK: &str = "OK";
 
 /// Runs the command. The environment applies as it does for an agent. An invalid file results in
-/// exit code 2, like a usage error. That is why `fail_with_usage` reports it, which prints no help.
+/// exit code 2, like a usage error.
 #[must_use]
 pub fn run(command: &ConfigCommand) -> ExitCode {
     match command {
@@ -74,9 +74,9 @@ pub fn run(command: &ConfigCommand) -> ExitCode {
 }
 
 fn check(file: &Path, show: bool) -> ExitCode {
-    let mut config = match Config::load(file, variables()) {
+    let mut config = match Config::load(file, env_variables()) {
         Ok(config) => config,
-        Err(problems) => return fail_with_usage(&problems.to_string()),
+        Err(problems) => return fail_as_usage_error(&problems.to_string()),
     };
     let CacheConfig { dir, min_free, .. } = &config.cache;
     config.warnings.extend(full_disk_warning(dir, *min_free));
@@ -106,7 +106,7 @@ fn full_disk_warning(dir: &Path, min_free: DiskSpace) -> Option<String> {
 }
 
 fn check_offline(file: &Path, show: bool) -> ExitCode {
-    match Config::check_offline(file, variables()) {
+    match Config::check_offline(file, env_variables()) {
         Ok(OfflineReport {
             warnings,
             unchecked,
@@ -117,7 +117,7 @@ fn check_offline(file: &Path, show: bool) -> ExitCode {
             }
             print_ok(&warnings, if show { shown.trim_end() } else { OK })
         }
-        Err(problems) => fail_with_usage(&problems.to_string()),
+        Err(problems) => fail_as_usage_error(&problems.to_string()),
     }
 }
 
@@ -134,7 +134,7 @@ fn print_ok(warnings: &[String], output: &str) -> ExitCode {
 fn import(from: &Path, output: Option<&Path>, overwrite: bool, offline: bool) -> ExitCode {
     let imported = match dfdaemon::load(from, offline) {
         Ok(imported) => imported,
-        Err(problems) => return fail_with_usage(&problems.to_string()),
+        Err(problems) => return fail_as_usage_error(&problems.to_string()),
     };
     print_error(&imported.notes.to_string());
     let Some(output) = output else {

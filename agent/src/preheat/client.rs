@@ -25,7 +25,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::body::Body as _;
 
-use super::error::{FetchError, excerpt};
+use super::error::{FetchError, error_summary};
 use super::file_body::{FileBody, is_html_page};
 use super::status::NodeUnpack;
 
@@ -467,7 +467,7 @@ pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) ->
     FetchError::Status {
         path: redact(url),
         status,
-        excerpt: explanation.unwrap_or_else(|| excerpt(&text.unwrap_or_default())),
+        excerpt: explanation.unwrap_or_else(|| error_summary(&text.unwrap_or_default())),
         reset,
     }
 }

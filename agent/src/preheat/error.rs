@@ -105,7 +105,7 @@ impl RateLimited for FetchError {
 }
 
 /// Returns the start of an error's text, without the JSON that a registry or a hub puts around it.
-pub(super) fn excerpt(body: &[u8]) -> String {
+pub(super) fn error_summary(body: &[u8]) -> String {
     let document: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     let field = |name: &str| document["errors"][0][name].as_str();
     let text = match (field("code"), field("message"), document["error"].as_str()) {
@@ -121,14 +121,14 @@ pub(super) fn excerpt(body: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::excerpt;
+    use super::error_summary;
 
     #[test]
     fn a_registrys_error_is_shown_without_its_json() {
         let error = br#"{"errors":[{"code":"DENIED","message":"no\naccess"}]}"#;
-        assert_eq!(excerpt(error), r"DENIED: no\naccess");
-        assert_eq!(excerpt(br#"{"error":"too many"}"#), "too many");
-        assert_eq!(excerpt(b"{}"), "");
-        assert_eq!(excerpt(b"[1]\n"), "[1]");
+        assert_eq!(error_summary(error), r"DENIED: no\naccess");
+        assert_eq!(error_summary(br#"{"error":"too many"}"#), "too many");
+        assert_eq!(error_summary(b"{}"), "");
+        assert_eq!(error_summary(b"[1]\n"), "[1]");
     }
 }

@@ -248,7 +248,7 @@ impl PreheatJob {
         let patterns = request.patterns()?;
         let source = match request.kind {
             PreheatKind::Image => {
-                let url = context.proxy.mirrored_url(url()?);
+                let url = context.proxy.with_mirror_scheme(url()?);
                 if !RegistryPath::parse(url.path()).is_some_and(|path| path.is_manifest()) {
                     return Err("url is not a manifest URL: .../v2/NAME/manifests/TAG".into());
                 }

@@ -281,7 +281,9 @@ impl SimWorld {
             NodeMessage::NoTurn(_)
             | NodeMessage::NoPiece(..)
             | NodeMessage::SessionEnded { .. } => (1, &[][..]),
-            NodeMessage::Leave | NodeMessage::Pass(_) | NodeMessage::Cancel(_) => (0, &[][..]),
+            NodeMessage::WithdrawAsk | NodeMessage::Pass(_) | NodeMessage::Cancel(_) => {
+                (0, &[][..])
+            }
         };
         for home in homes {
             self.nodes[*home as usize]

@@ -109,7 +109,7 @@ impl Leases {
 
     /// Whether a member outside `excluded` is fetching `piece`.
     #[must_use]
-    pub fn covers(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
+    pub fn covers_excluding(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
         self.active
             .values()
             .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.fetcher))
@@ -136,7 +136,7 @@ impl Leases {
 
     /// Records the `registry` for whose response the fetcher of a lease is waiting. `None` means
     /// that it is not waiting.
-    pub fn set_awaited(&mut self, id: LeaseId, registry: Option<UpstreamKey>) {
+    pub fn set_awaited_registry(&mut self, id: LeaseId, registry: Option<UpstreamKey>) {
         if let Some(lease) = self.active.get_mut(&id) {
             lease.awaits = registry;
         }
@@ -215,7 +215,7 @@ impl Leases {
     /// Records that the upstream has asked for a pause. The members of a task then get no extra
     /// runs, even if more runs were faster. A task's only member reduces its runs by itself
     /// (`concurrency`).
-    pub fn back_off(&mut self) {
+    pub fn forbid_extra_runs(&mut self) {
         self.has_backed_off = true;
     }
 

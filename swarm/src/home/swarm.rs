@@ -238,7 +238,7 @@ impl Swarm {
         self.update_zone(from, zone, rng);
         self.introductions.insert(from, zone, sort_key);
         self.blamed.remove(&from);
-        let member = self.place(from, zone);
+        let member = self.add_to_zone(from, zone);
         member.registered = true;
         member.knows_of_other_zones = false;
         member.neighbours_sent_at = None;
@@ -278,7 +278,7 @@ impl Swarm {
             let free = |piece: &PieceIndex| {
                 piece.0 < total
                     && self.holder_counts[piece.0 as usize] == 0
-                    && !self.leases.covers(*piece, &BTreeSet::new())
+                    && !self.leases.covers_excluding(*piece, &BTreeSet::new())
             };
             let count = run.iter().take_while(free).count() as u32;
             if count > 0 {
@@ -420,7 +420,7 @@ impl Swarm {
             && holds_lease == Some(true)
         {
             let awaited = pause.map(|pause| pause.registry);
-            self.leases.set_awaited(lease, awaited);
+            self.leases.set_awaited_registry(lease, awaited);
         }
         // Only a member with a lease has contacted the registry, so no other member's pause counts.
         match pause.filter(|_| holds_lease == Some(true)) {
@@ -432,7 +432,7 @@ impl Swarm {
                     "the registry asked for a backoff"
                 );
                 self.pauses.record_pause(from, pause, now);
-                self.leases.back_off();
+                self.leases.forbid_extra_runs();
             }
             // Without a release, the fetcher still awaits its registry's response. Others wait too,
             // unless a piece has been fetched: the registry then has the blob and is merely slow.
@@ -483,7 +483,7 @@ impl Swarm {
             return;
         }
         self.last_used = now;
-        self.place(holder.member, zone);
+        self.add_to_zone(holder.member, zone);
         self.introductions.insert(holder.member, zone, sort_key);
         self.merge(holder.member, Some(&holder.have), now);
     }
@@ -637,7 +637,7 @@ impl Swarm {
             .have
             .get_or_insert_with(|| Bitmap::new(self.holder_counts.len() as u32));
         if have.insert(piece) {
-            let leased = self.leases.covers(piece, &BTreeSet::new());
+            let leased = self.leases.covers_excluding(piece, &BTreeSet::new());
             // A first holder without a lease had the piece in its cache, so the time of an earlier
             // fetch says nothing about it.
             if leased || self.holder_counts[piece.0 as usize] == 0 {

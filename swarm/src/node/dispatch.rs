@@ -68,7 +68,7 @@ impl Node {
                 self.handle_turn(from, &task, ticket, suggested, now);
             }
             NodeMessage::NoTurn(refusal) => self.handle_no_turn(from, &task, refusal, view, now),
-            NodeMessage::Leave => {
+            NodeMessage::WithdrawAsk => {
                 self.end_turns(|turn| is_requesters_turn(turn, None), view, now);
             }
             NodeMessage::Pass(ticket) => self.handle_pass(ticket, view, now),

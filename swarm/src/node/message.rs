@@ -39,7 +39,7 @@ pub enum NodeMessage {
     /// Refuses a turn.
     NoTurn(PeerRefusal),
     /// Withdraws a request for a turn.
-    Leave,
+    WithdrawAsk,
     /// Passes up a turn.
     Pass(TurnTicket),
     /// Takes a turn for these pieces.

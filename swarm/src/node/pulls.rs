@@ -481,7 +481,7 @@ impl Node {
                 };
                 self.send(peer, task, NodeMessage::Ask(holds));
             }
-            Action::WithdrawTurnRequest { peer } => self.send(peer, task, NodeMessage::Leave),
+            Action::WithdrawTurnRequest { peer } => self.send(peer, task, NodeMessage::WithdrawAsk),
             Action::Cancel { peer, piece } => {
                 self.release_slot(at, peer, piece);
                 self.send(peer, task, NodeMessage::Cancel(piece));

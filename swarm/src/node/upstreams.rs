@@ -89,7 +89,7 @@ impl Node {
             let total = totals.entry(key).or_default();
             let downloader = &mut active.pull.downloader;
             let others = *total - active.runs;
-            if downloader.handle_fetching_elsewhere(others, runs_max, now) {
+            if downloader.handle_runs_of_other_pulls(others, runs_max, now) {
                 // Count the resumed pull's run now, or every later pull would take the same free
                 // run.
                 *total = (*total).max(others + downloader.active_runs());

@@ -516,7 +516,7 @@ impl Downloader {
     /// Sets the number of runs that this node's other tasks have at the same upstream, and the
     /// limit for all tasks together. Returns whether this task was waiting for room under that
     /// limit and now resumes.
-    pub(crate) fn handle_fetching_elsewhere(
+    pub(crate) fn handle_runs_of_other_pulls(
         &mut self,
         runs: usize,
         runs_max: usize,

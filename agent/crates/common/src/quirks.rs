@@ -26,7 +26,7 @@ pub enum Quirk {
     ResumesAtRedirectTarget,
     /// The user may run the client again to resume a download. It then requests the original URL,
     /// whose content may have changed.
-    ResumesInLaterRun,
+    ResumesInLaterProcess,
     /// The client sends `no-cache` with ordinary downloads, so the directive is no sign of a
     /// damaged copy. It verifies checksums of its own.
     AlwaysNoCache,
@@ -121,12 +121,12 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     ("ollama/", &[VerifiesContent, OnlyReads, NeedsLocation]),
     // Since 4.8, curl resumes with `--continue-at`, at the length of its output file.
     // <https://github.com/curl/curl/blob/master/docs/cmdline-opts/continue-at.md>
-    ("curl/", &[ResumesInLaterRun]),
+    ("curl/", &[ResumesInLaterProcess]),
     // GNU Wget 1.21 resumes with `--continue`; see wget(1).
-    ("Wget/", &[ResumesInLaterRun, ResumesAtRedirectTarget]),
+    ("Wget/", &[ResumesInLaterProcess, ResumesAtRedirectTarget]),
     // aria2 downloads a file in segments, and can name the last byte of each.
     // <https://github.com/aria2/aria2/blob/032c7c28083e/src/HttpRequest.cc>
-    ("aria2/", &[ResumesInLaterRun, ResumesAtRedirectTarget, ResumesWithClosedRange]),
+    ("aria2/", &[ResumesInLaterProcess, ResumesAtRedirectTarget, ResumesWithClosedRange]),
     // FFmpeg's libavformat requests ranges to seek in the file that it plays.
     // <https://github.com/FFmpeg/FFmpeg/blob/00db4189ffd1/libavformat/http.c>
     ("Lavf/", &[VerifiesContent]),

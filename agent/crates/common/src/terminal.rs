@@ -39,7 +39,7 @@ pub fn fail(message: &str) -> ExitCode {
 
 /// Prints `message` and returns [`EXIT_USAGE`]. No help text is printed.
 #[must_use]
-pub fn fail_with_usage(message: &str) -> ExitCode {
+pub fn fail_as_usage_error(message: &str) -> ExitCode {
     print_error(message);
     ExitCode::from(EXIT_USAGE)
 }

@@ -5,7 +5,7 @@ pub const CONFIG_FILE: &str = "/etc/darter/config.yaml";
 
 /// Returns the environment. A variable whose name is not UTF-8 is skipped. A value that is not
 /// UTF-8 is converted lossily.
-pub fn variables() -> impl Iterator<Item = (String, String)> {
+pub fn env_variables() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| {
         Some((
             name.into_string().ok()?,

@@ -66,12 +66,12 @@ use darter_tracker::PieceSizeRule;
 
 pub use darter_common::host::{HostPattern, HostPort};
 pub use env::is_known_variable;
-pub use scalar::looks_like_secret;
 pub use files::{read_authorities, read_identity};
-pub use inputs::{CONFIG_FILE, variables};
+pub use inputs::{CONFIG_FILE, env_variables};
 pub use names::HostNames;
 pub use problems::{ConfigLocation, Problem, Problems};
 pub use repositories::{KEEP_MAX, Repositories, RepositoryPolicy};
+pub use scalar::looks_like_secret;
 pub use types::{
     AdminConfig, CacheConfig, CredentialProviderPaths, EndpointsConfig, GossipConfig, HijackConfig,
     LimitsConfig, MirrorListener, NodeConfig, PeerConfig, ProxyConfig, Redacted, RegistryConfig,

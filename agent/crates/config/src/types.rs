@@ -272,7 +272,7 @@ impl HijackConfig {
 
     /// Returns the cause and the remedy, if any host is `uncovered`.
     #[must_use]
-    pub fn uncovered_problem(&self) -> Option<String> {
+    pub fn unsignable_hosts_problem(&self) -> Option<String> {
         let names = Vec::from_iter(self.uncovered.iter().map(ToString::to_string));
         (!names.is_empty()).then(|| {
             format!(

@@ -69,8 +69,8 @@ const PUBLISHERS: usize = 32;
 /// subjects are left out.
 const FETCH_MESSAGES_MAX: usize = 4;
 
-/// The number of manifests that are queued for a slow subscriber of [`FactStore::served`]. The
-/// oldest are dropped.
+/// The number of manifests that are queued for a slow subscriber of
+/// [`FactStore::subscribe_to_served`]. The oldest are dropped.
 const SERVED_MAX: usize = 256;
 
 /// The facts that this node knows, and its link to those of the other members.
@@ -84,7 +84,7 @@ pub struct FactStore {
     /// The changes that have not been sent to their homes yet.
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
     has_unpublished: Notify,
-    /// Announces manifests to the subscribers of [`Self::served`].
+    /// Announces manifests to the subscribers of [`Self::subscribe_to_served`].
     served: broadcast::Sender<(Scope, ResolvedTag)>,
     /// Receives every fact that this agent learns first-hand, once a hot restart has begun.
     successor: OnceLock<mpsc::Sender<Vec<u8>>>,
@@ -217,7 +217,7 @@ impl FactStore {
 
     /// Subscribes to the manifests, other than indexes, that registries serve to this node's
     /// clients.
-    pub fn served(&self) -> broadcast::Receiver<(Scope, ResolvedTag)> {
+    pub fn subscribe_to_served(&self) -> broadcast::Receiver<(Scope, ResolvedTag)> {
         self.served.subscribe()
     }
 

@@ -47,7 +47,7 @@ pub(crate) struct Holdings {
     /// The positions in `nodes` of each task's holders.
     holders: HashMap<Fingerprint, Vec<u32>>,
     /// Whether a member has not replied. Members of release 0.4.0 and earlier never do.
-    pub(crate) is_partial: bool,
+    pub(crate) lacks_replies: bool,
 }
 
 impl Holdings {
@@ -64,7 +64,7 @@ impl Holdings {
         let asked = members.others().len();
         let replied = members.query_all(REPLY_TIMEOUT, ask).await.len();
         Self {
-            is_partial: replied < asked,
+            lacks_replies: replied < asked,
             ..std::mem::take(&mut lock(&holdings))
         }
     }
@@ -120,7 +120,7 @@ impl Holdings {
             read_own_manifests(content, local),
             members.query_all(REPLY_TIMEOUT, ask)
         );
-        self.is_partial |= finished.len() < by_holder.len();
+        self.lacks_replies |= finished.len() < by_holder.len();
         let mut found = std::mem::take(&mut *lock(&found));
         found.extend(own);
         found

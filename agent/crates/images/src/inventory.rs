@@ -351,7 +351,7 @@ impl Inventory {
         let problem = match result {
             Ok(Ok(listed)) => {
                 let stored_at = |root| self.content.stored_at(root);
-                listing.records = listing.times.date(listed, stored_at).await;
+                listing.records = listing.times.assign_times(listed, stored_at).await;
                 None
             }
             Ok(Err(error)) => Some(format!(

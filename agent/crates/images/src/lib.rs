@@ -393,7 +393,7 @@ impl Images {
                     members::send_list(stream, self.inventory.list().await).await
                 }
                 Some(ImageRequest::ListCopies) => {
-                    members::send_list(stream, self.lister().own().await).await
+                    members::send_list(stream, self.lister().own_copies().await).await
                 }
                 Some(ImageRequest::ListTasks) => {
                     let frames = holdings::own_fingerprints(&self.inventory.content);

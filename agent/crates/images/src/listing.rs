@@ -217,8 +217,10 @@ impl Lister<'_> {
             add(Some(member.id), request_list(self.members, member).await?);
             Some(member.peer)
         };
-        let (own, answered) =
-            tokio::join!(self.own(), self.members.query_all(LISTING_TIMEOUT, ask));
+        let (own, answered) = tokio::join!(
+            self.own_copies(),
+            self.members.query_all(LISTING_TIMEOUT, ask)
+        );
         add(None, own);
         let addresses = self.members.others().into_iter().map(|member| member.peer);
         let silent = addresses
@@ -228,7 +230,7 @@ impl Lister<'_> {
     }
 
     /// Returns the images of this node.
-    pub(crate) async fn own(&self) -> Vec<ImageCopy> {
+    pub(crate) async fn own_copies(&self) -> Vec<ImageCopy> {
         let (listed, mut details) = tokio::join!(self.inventory.list(), self.own_details());
         let copy = |(summary, platforms): (ImageSummary, _)| {
             let details = Some(details.remove(&(summary.name.clone(), summary.digest))?);
@@ -330,7 +332,7 @@ fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
         platforms: total.details.manifests.clone(),
         is_in_inventory: total.is_in_inventory,
         complete: total.complete.clone(),
-        may_be_elsewhere: holdings.is_partial,
+        may_be_elsewhere: holdings.lacks_replies,
         is_found_by_digest: total.details.shared_at.is_some(),
         found_by_name: latest[name].map(|(_, digest)| digest),
         is_on_earlier_release: total.is_on_earlier_release,

@@ -207,8 +207,7 @@ pub(crate) async fn request_unpack(
     let mut has_answered = false;
     loop {
         match timeout(REPLY_TIMEOUT, stream.receive::<UnpackState>()).await {
-            // `cleaned` makes the member's text in the state safe to store and to print.
-            Ok(Ok(Some(state))) if state.has_ended() => return state.cleaned(),
+            Ok(Ok(Some(state))) if state.has_ended() => return state.with_sanitized_reason(),
             Ok(Ok(Some(state))) => report(state),
             Ok(Ok(None)) if !has_answered => {
                 return UnpackState::Skipped("an earlier release runs there".to_owned());

@@ -48,7 +48,7 @@ impl NamingTimes {
 
     /// Determines when each image in containerd's list got its name. `stored_at` returns when a
     /// manifest arrived on this node.
-    pub(crate) async fn date<F: Future<Output = Option<SystemTime>>>(
+    pub(crate) async fn assign_times<F: Future<Output = Option<SystemTime>>>(
         &mut self,
         images: Vec<RuntimeImage>,
         stored_at: impl Fn(ImageContent) -> F,
@@ -116,7 +116,7 @@ mod tests {
         };
         let mut times = NamingTimes::read(folder.path().to_owned());
         let stored_at = |_| async move { Some(at(target.into())) };
-        times.date(vec![image], stored_at).await[0].named_at
+        times.assign_times(vec![image], stored_at).await[0].named_at
     }
 
     #[tokio::test]

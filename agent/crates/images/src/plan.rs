@@ -116,7 +116,7 @@ impl UnpackState {
     }
 
     /// Makes a reason from containerd or from a member safe to store and to print.
-    pub(crate) fn cleaned(mut self) -> Self {
+    pub(crate) fn with_sanitized_reason(mut self) -> Self {
         if let Self::Skipped(reason) | Self::Failed(reason) = &mut self {
             *reason = sanitized(reason).chars().take(REASON_CHARS_MAX).collect();
         }

@@ -90,7 +90,7 @@ impl Unpacker {
         });
         let late = "not finished within an hour: containerd keeps pulling, or is stuck";
         let ended = ended.await.unwrap_or(UnpackState::Skipped(late.to_owned()));
-        let ended = ended.cleaned();
+        let ended = ended.with_sanitized_reason();
         let image = &plan.name;
         match &ended {
             UnpackState::Done => tracing::info!(%image, took = ?began.elapsed(), "unpacked"),
@@ -131,7 +131,7 @@ impl Unpacker {
         let (socket, blobs) = self.paths.as_ref().ok_or("unpack.enabled is not set")?;
         let ask = async {
             let runtime = RuntimeClient::connect(socket).await?;
-            std::io::Result::Ok((runtime.image_directory().await?, runtime))
+            std::io::Result::Ok((runtime.snapshotter_directory().await?, runtime))
         };
         let response = timeout(RUNTIME_TIMEOUT, ask).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));

@@ -156,7 +156,8 @@ impl Authorizer {
             let access_result =
                 Box::pin(self.query_registry(request, &principal, &query, listed_length)).await;
             // Such a result is about this one request, so waiting clients send their own.
-            if access_result.is_about_request() || refuses_anonymous_token(request, &access_result)
+            if access_result.objects_to_request_form()
+                || refuses_anonymous_token(request, &access_result)
             {
                 JoinOutcome::Private(access_result)
             } else {
@@ -204,7 +205,7 @@ impl Authorizer {
             biased;
             access_result = check::item(&self.upstream, request, item, by_get, listed_length) => access_result,
             // The registry authorizes the client's own request instead.
-            () = sleep(KNOWN_CONTENT_TIMEOUT), if has_timeout => return AccessResult::PassThrough,
+            () = sleep(KNOWN_CONTENT_TIMEOUT), if has_timeout => return AccessResult::MustForward,
         };
         // The agent may have got a new token during a manifest's check, so the time of its sign-in
         // is looked up again.

@@ -122,9 +122,9 @@ pub(crate) enum Item {
     File,
     /// A path on this model hub.
     Hub(Arc<Endpoint>),
-    /// A path on this package index, or a package that it links to. There is a `LinkProof` only for
-    /// a package, and only if the client is not known to be on this machine.
-    Index(Arc<Endpoint>, Option<Box<LinkProof>>),
+    /// A path on this package index, or a package that it links to. There is a `RequiredLink` only
+    /// for a package, and only if the client is not known to be on this machine.
+    Index(Arc<Endpoint>, Option<Box<RequiredLink>>),
     /// Any request to an S3 store.
     S3,
     /// A request for a registry's token, at the agent's realm.
@@ -138,7 +138,7 @@ pub(crate) enum Item {
 /// What is needed to check that a package index links to a package's server. A client on another
 /// machine may reach that server only if the index links to it.
 #[derive(Clone)]
-pub(crate) struct LinkProof {
+pub(crate) struct RequiredLink {
     /// The package's server, as links spell it.
     pub(crate) server: String,
     /// The request for the index page that should have the link.
@@ -168,13 +168,13 @@ impl ClientRequest {
     }
 
     /// Returns whether the request has neither a range nor a condition.
-    pub(crate) fn is_plain(&self) -> bool {
+    pub(crate) fn is_whole_and_unconditional(&self) -> bool {
         !self.has_any(&[RANGE]) && !self.has_any(&CONDITIONS)
     }
 
     /// Returns whether the client accepts only a response that its upstream has just confirmed.
     /// It asks for that with `no-cache`, `no-store` or `max-age=0`.
-    pub(crate) fn is_no_cache(&self) -> bool {
+    pub(crate) fn needs_revalidation(&self) -> bool {
         self.cache_control.needs_revalidation
     }
 
@@ -195,7 +195,7 @@ impl ClientRequest {
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
                 && !self.quirks.has(Quirk::VerifiesContent),
             resumes_closed: self.quirks.has(Quirk::ResumesWithClosedRange),
-            // Such a client gets the upstream's bytes, unless a digest verifies the cluster's.
+            // If set, the client gets the upstream's bytes, unless a digest verifies the cluster's.
             is_fresh: self.cache_control.no_cache && !ignores_no_cache,
             keeps_copy: self.keeps_copy,
         }
@@ -296,7 +296,7 @@ pub(crate) struct FileHints {
     pub(crate) filter: Vec<String>,
     /// Whether the filter is that of the operator's rule (`identify::rules`), and not only the
     /// client's. If no rule has a filter for the URL, the empty filter counts as the rule's.
-    pub(crate) is_by_rule: bool,
+    pub(crate) is_operator_filter: bool,
     /// `identifier`: distinguishes files that have the same URL.
     pub(crate) identifier: String,
     /// `digest`: the expected hash of the content.
@@ -329,7 +329,7 @@ impl FileHints {
     /// Applies the filter of the matching rule, unless the client has described the file itself.
     pub(crate) fn apply_rule(&mut self, filter: Option<&str>) {
         let filter = split_filter(filter.unwrap_or_default());
-        self.is_by_rule = !self.is_from_darter_get || self.filter == filter;
+        self.is_operator_filter = !self.is_from_darter_get || self.filter == filter;
         if !self.is_from_darter_get {
             self.filter = filter;
         }
@@ -369,7 +369,7 @@ mod tests {
             FileHints {
                 is_from_darter_get: true,
                 filter,
-                is_by_rule: false,
+                is_operator_filter: false,
                 identifier: "a&b é".to_owned(),
                 digest
             }

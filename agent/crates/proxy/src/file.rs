@@ -108,7 +108,7 @@ impl Adapter for FileAdapter<'_> {
                     return Err(Failure::refused_by_upstream(response));
                 }
                 AccessResult::Refused(_) => return bypass(MissReason::Unusual).await,
-                AccessResult::PassThrough => return bypass(MissReason::Unsuited).await,
+                AccessResult::MustForward => return bypass(MissReason::Unsuited).await,
                 AccessResult::Unavailable(error) => return Err(error.into()),
             };
             // The check has added two things to the headers: the URLs to which the file's redirects

@@ -119,7 +119,7 @@ impl Adapter for HubRequest<'_> {
                 .grants
                 .get(client_request.url(), &client_request.upstream_request);
             let mut file = match cached {
-                Some(file) if !client_request.is_no_cache() => file,
+                Some(file) if !client_request.needs_revalidation() => file,
                 _ => match self.head_file().await? {
                     Ok(file) => file,
                     Err(upstream_response) => {
@@ -183,7 +183,7 @@ impl Adapter for HubRequest<'_> {
             let client_request = self.client_request;
             // A client that may resume a download from a branch could join the bytes of an older
             // commit to those that it has, so it gets no stale response.
-            if client_request.is_no_cache()
+            if client_request.needs_revalidation()
                 || paths::is_file(self.hub, client_request.url())
                     && file_url::may_mix_commits(client_request)
             {
@@ -412,7 +412,7 @@ impl<'a> HubRequest<'a> {
     }
 
     /// Returns a successful response, or else the failure with any refusal of the hub.
-    fn success(
+    fn require_success(
         &self,
         upstream_response: UpstreamResponse,
     ) -> Result<Response<body::ResponseBody>, Failure> {
@@ -496,7 +496,9 @@ impl<'a> HubRequest<'a> {
         // hub's URLs to their endpoint themselves, but no other hub's.
         let names_result = is_api && !client_request.is_read() && !paths::is_public_hub(hub);
         let hub_facts = self.hub_facts.clone().filter(|hub_facts| {
-            hub_facts.may_save() && client_request.is_get() && client_request.is_plain()
+            hub_facts.may_save()
+                && client_request.is_get()
+                && client_request.is_whole_and_unconditional()
         });
         if is_listing || names_result || hub_facts.is_some() {
             rewrite::request_rewritable(&mut upstream_request.headers);
@@ -522,7 +524,7 @@ impl<'a> HubRequest<'a> {
             .await?;
         }
         self.record_commit(&upstream_response);
-        let mut response = self.success(upstream_response)?;
+        let mut response = self.require_success(upstream_response)?;
         listing::keep_pagination_on_server(hub, &upstream_request.url, response.headers_mut());
         let is_json = is_json(response.headers());
         // `json(1)` finds the objects in a top-level array, and `json(0)` the top-level object.

@@ -311,7 +311,7 @@ impl Identifier {
         // If the request, its port or the operator names a server to mirror, that takes precedence
         // over an endpoint that still has its default URL.
         let prefers_mirror = !inbound.endpoints_only
-            && (inbound.remote.is_some() || self.mirror.is_server_specified(uri));
+            && (inbound.port_registry.is_some() || self.mirror.is_server_specified(uri));
         let endpoint = self.endpoints.find(uri.path());
         match endpoint.filter(|(endpoint, _)| endpoint.is_explicit || !prefers_mirror) {
             Some((endpoint, parse)) if inbound.may_use_endpoints() => {
@@ -322,8 +322,9 @@ impl Identifier {
             None if uri.path().starts_with(REALM_PATH) => self.identify_at_realm(request, inbound),
             None => {
                 // The client may use endpoints, and neither its port nor `ns` names a server.
-                let could_mean_endpoint =
-                    inbound.may_use_endpoints() && inbound.remote.is_none() && !has_namespace(uri);
+                let could_mean_endpoint = inbound.may_use_endpoints()
+                    && inbound.port_registry.is_none()
+                    && !has_namespace(uri);
                 let has_hub_prefix = self
                     .hub
                     .as_ref()
@@ -452,7 +453,7 @@ impl Identifier {
         let uri = &request.head.uri;
         let mirrored = self
             .mirror
-            .resolve(uri, request.quirks, inbound.remote.as_ref())?;
+            .resolve(uri, request.quirks, inbound.port_registry.as_ref())?;
         let decision = if self.is_mirror_direct {
             RuleDecision {
                 direct: true,
@@ -586,7 +587,7 @@ impl Identifier {
             may_use_swarm && (is_preheat_read || hub::is_file(hub, url))
         });
         let is_token_request = client_request.is_get()
-            && client_request.is_plain()
+            && client_request.is_whole_and_unconditional()
             && !client_request.hints.is_from_darter_get
             && asks_for_token(url, decision.files);
         client_request.item = match (path, hub) {

@@ -22,7 +22,7 @@ use http_body_util::{BodyExt as _, Limited};
 use self::page::IndexPage;
 pub(crate) use self::page::LinkedHosts;
 use crate::adapter::{Adapter, Description, Services};
-use crate::client_request::{CONDITIONS, ClientRequest, LinkProof};
+use crate::client_request::{CONDITIONS, ClientRequest, RequiredLink};
 use crate::endpoint::Endpoint;
 use crate::file::FileAdapter;
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
@@ -43,7 +43,7 @@ pub(crate) struct IndexRequest<'a> {
     pub(crate) index: &'a Arc<Endpoint>,
     /// The page that must link to the package's server. It is `None` for a client that is known to
     /// be on this machine, which may reach any host, and for a request that is not for a package.
-    pub(crate) proof: Option<&'a LinkProof>,
+    pub(crate) required_link: Option<&'a RequiredLink>,
 }
 
 impl Adapter for IndexRequest<'_> {
@@ -52,8 +52,8 @@ impl Adapter for IndexRequest<'_> {
         client_request: &'a ClientRequest,
     ) -> BoxFuture<'a, Result<Description, Failure>> {
         Box::pin(async move {
-            if let Some(proof) = self.link_to_check() {
-                self.check_link(proof).await?;
+            if let Some(required_link) = self.link_to_check() {
+                self.check_link(required_link).await?;
             }
             if !client_request.is_get() {
                 let reply = self
@@ -118,15 +118,15 @@ impl Adapter for IndexRequest<'_> {
 impl<'a> IndexRequest<'a> {
     /// Returns the package's server and the page that must link to it, unless the index is already
     /// known to link to the package's server.
-    fn link_to_check(&self) -> Option<&'a LinkProof> {
-        self.proof
-            .filter(|proof| !self.hosts.contains(&proof.server))
+    fn link_to_check(&self) -> Option<&'a RequiredLink> {
+        self.required_link
+            .filter(|required_link| !self.hosts.contains(&required_link.server))
     }
 
     /// Checks that the index links to the package's server, by reading the page with the client's
     /// credentials. Without this check, a pod could reach any host through the agent.
-    async fn check_link(&self, proof: &LinkProof) -> Result<(), Failure> {
-        let mut request = proof.page.clone();
+    async fn check_link(&self, required_link: &RequiredLink) -> Result<(), Failure> {
+        let mut request = required_link.page.clone();
         let headers = &mut request.headers;
         retain_headers(headers, |name| !CONDITIONS.contains(name));
         headers.insert(ACCEPT, HeaderValue::from_static(PAGE_TYPES));
@@ -147,8 +147,8 @@ impl<'a> IndexRequest<'a> {
             _ => {}
         }
         match self.link_to_check() {
-            Some(proof) => Err(Refusal::Forbidden {
-                host: proof.server.clone(),
+            Some(required_link) => Err(Refusal::Forbidden {
+                host: required_link.server.clone(),
             }
             .into()),
             None => Ok(()),

@@ -61,10 +61,10 @@ mod signed;
 #[cfg(test)]
 mod tests;
 
-pub use signed::has_signature;
 pub use body::ResponseBody;
 pub use hub::saved::HubDocuments;
 pub use identify::node_credentials::{PasswordSealer, SEALED_PASSWORD};
 pub use listener::transfers::{NEXT_REQUEST_MAX, Transfer, TransferPurpose, Transfers};
 pub use listener::{ListenerKind, Proxy};
 pub use outcome::{Failure, Reply, ServedFrom};
+pub use signed::has_signature;

@@ -262,7 +262,7 @@ impl Proxy {
     /// Returns `url` as the mirror's clients reach it. An image's name has no scheme, and the
     /// cluster treats HTTP and HTTPS as two registries, so a preheat must use the mirror's scheme.
     #[must_use]
-    pub fn mirrored_url(&self, url: Uri) -> Uri {
+    pub fn with_mirror_scheme(&self, url: Uri) -> Uri {
         let mirror = &self.pipeline.identifier.mirror;
         mirror.with_remote_scheme(&url).unwrap_or(url)
     }
@@ -287,7 +287,7 @@ impl Proxy {
                 is_tls: self.tls.is_some(),
                 endpoints_only: matches!(kind, ListenerKind::Endpoints),
                 passes_through: matches!(kind, ListenerKind::PassThrough),
-                remote: match kind {
+                port_registry: match kind {
                     // `api_server` replaces `docker.io` with the host of Docker Hub's API.
                     ListenerKind::Mirror(remote) => api_server(remote).ok(),
                     _ => None,

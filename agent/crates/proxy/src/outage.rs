@@ -88,7 +88,7 @@ impl RouteInfo {
     }
 
     /// Returns the upstreams without which an attempt cannot succeed.
-    fn needed(&self) -> impl Iterator<Item = &ProbeTarget> {
+    fn needed_upstreams(&self) -> impl Iterator<Item = &ProbeTarget> {
         let token_service = self.token_service.as_ref().filter(|_| self.signs_in);
         std::iter::once(&self.upstream).chain(token_service)
     }

@@ -312,7 +312,7 @@ pub enum Refusal {
     #[error(
         "the cluster has just served this manifest for a tag, while the registry failed: delete it in a minute"
     )]
-    StaleTag,
+    DeleteAfterStaleTag,
     /// The sealed (encrypted) credentials in the URL have expired, or this agent has not issued
     /// them for this URL.
     #[error("this URL has expired: request the blob again")]
@@ -325,5 +325,5 @@ pub enum Refusal {
     /// respond, but cannot get a substitute token. It asks for more than a pull, names no image, or
     /// has credentials with which the agent cannot sign in.
     #[error("the registry has not answered, so tokens are issued only for pulls")]
-    PullsOnly,
+    NoSubstituteToken,
 }

@@ -63,7 +63,7 @@ impl Pipeline {
             .iter()
             .map(|secret| secret.expose().as_slice());
         // These keys sign the URLs of the agent's own token service, and seal clients' passwords.
-        let realm = Arc::new(RealmKeys::on_node(secrets, facts.clone()));
+        let realm = Arc::new(RealmKeys::with_node_key(secrets, facts.clone()));
         let authorizer = Authorizer::new(
             upstream.clone(),
             facts.clone(),
@@ -118,7 +118,7 @@ impl Pipeline {
         // A client that does not use the agent as a proxy sees all upstreams under one origin, the
         // agent's. Their cookies must then be kept apart, and their pages kept from running
         // scripts.
-        let is_own_origin = inbound.is_own_origin(&head);
+        let is_addressed_to_agent = inbound.is_addressed_to_agent(&head);
         let is_head = head.method == Method::HEAD;
         let Services {
             upstream, metrics, ..
@@ -127,7 +127,7 @@ impl Pipeline {
             Ok((client_request, outcome)) => {
                 let mut response =
                     respond::response(&client_request, outcome, upstream, self.admin, metrics);
-                if is_own_origin {
+                if is_addressed_to_agent {
                     cookies::add_prefixes(response.headers_mut(), &client_request.contacted);
                 }
                 response
@@ -139,7 +139,7 @@ impl Pipeline {
             // A response to a HEAD has no body, but hyper would send an error's text over HTTP/2.
             *response.body_mut() = body::full("");
         }
-        if is_own_origin {
+        if is_addressed_to_agent {
             browsers::confine(response.headers_mut());
         }
         response

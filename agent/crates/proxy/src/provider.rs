@@ -33,7 +33,7 @@ pub trait BlobProvider: Send + Sync {
     ) -> BlobStream;
 
     /// Records the layers that a client may request next. See [`Pulls::expect_layers`].
-    fn expect(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>);
+    fn expect_layers(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>);
 
     /// Stores a blob that is in memory. See [`Pulls::store_in_background`].
     fn store_in_background(self: Arc<Self>, task: TaskId, bytes: Bytes);
@@ -85,7 +85,7 @@ impl BlobProvider for Pulls {
         Self::open_unknown_length(&self, task, upstream_request)
     }
 
-    fn expect(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
+    fn expect_layers(self: Arc<Self>, client: ClientIdentity, layers: Vec<(TaskId, u64)>) {
         Self::expect_layers(&self, client, layers);
     }
 

@@ -85,11 +85,11 @@ impl RealmKeys {
     /// Returns the keys for a command that runs outside an agent, and thus lacks the node's own
     /// key.
     pub(crate) fn new<'a>(secrets: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        Self::on_node(secrets, FactStore::alone().into())
+        Self::with_node_key(secrets, FactStore::alone().into())
     }
 
     /// Returns the keys of an agent. `facts` has the node's own key.
-    pub(crate) fn on_node<'a>(
+    pub(crate) fn with_node_key<'a>(
         secrets: impl IntoIterator<Item = &'a [u8]>,
         facts: Arc<FactStore>,
     ) -> Self {
@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn a_url_outlasts_its_secret_for_its_own_client_and_target() {
         let before = keys_of(&["old"]);
-        let after = RealmKeys::on_node([&b"new"[..]], before.facts.clone());
+        let after = RealmKeys::with_node_key([&b"new"[..]], before.facts.clone());
         let [tenant, other] = ["a", "b"].map(|it| origin("https://r/", &[("x-tenant", it)]));
         let real = RealmTarget {
             client: before.client_signature(&tenant),

@@ -7,9 +7,8 @@
 //! challenges name. After a pull, `identity_grants`, `possession` and `background_checks` get the
 //! further grants and proofs that a new node would need in an outage.
 //!
-//! In these modules, a registry's *root* is its path `/v2/`. A request is *plain* if it has neither
-//! a range nor a condition. The *node identity* is the cloud role behind the passwords of the
-//! kubelet's credential providers.
+//! In these modules, a registry's *root* is its path `/v2/`. The *node identity* is the cloud role
+//! behind the passwords of the kubelet's credential providers.
 //!
 //! `MissReason::Unusual` is a request that only the registry can answer, and `MissReason::Unsuited`
 //! a response that cannot be shared.
@@ -87,7 +86,7 @@ impl Adapter for RegistryRequest<'_> {
                 // The client may have this digest from a stale response, and the tag may have moved
                 // since. The client would then delete another image than the one that it means.
                 (Resource::Manifest(digest), &Method::DELETE) if self.was_served_stale(*digest) => {
-                    return Err(Refusal::StaleTag.into());
+                    return Err(Refusal::DeleteAfterStaleTag.into());
                 }
                 // The cluster forgets a deleted or overwritten item only if the registry accepts
                 // the write. Otherwise any client could erase what the cluster knows of a
@@ -321,7 +320,7 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
                 let length = Some(length);
                 Ok(Grant { length, headers })
             }
-            AccessResult::PassThrough | AccessResult::UnknownLength { .. } => {
+            AccessResult::MustForward | AccessResult::UnknownLength { .. } => {
                 Err(MissReason::Unsuited)
             }
             AccessResult::Refused(response) => return Err(Failure::refused_by_upstream(response)),

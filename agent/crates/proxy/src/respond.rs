@@ -325,7 +325,7 @@ fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(Mis
             let detail = match &**error {
                 // The text of a failed connection already names the host, unless the agent has
                 // denied the address.
-                UpstreamError::Dial(error) if !error.is_refused() => cause,
+                UpstreamError::Dial(error) if !error.is_refused_by_agent() => cause,
                 _ => format!("{}: {cause}", summary(&requested.host, error)),
             };
             (reason, detail)
@@ -378,9 +378,9 @@ pub(crate) fn response(
 }
 
 /// Returns whether the agent itself has refused to connect, because `darter_upstream::dial` does
-/// not allow the address. That is what `DialError::is_refused` means.
+/// not allow the address.
 fn is_address_denied(error: &UpstreamError) -> bool {
-    matches!(error, UpstreamError::Dial(error) if error.is_refused())
+    matches!(error, UpstreamError::Dial(error) if error.is_refused_by_agent())
 }
 
 /// Redirects a runtime to a registry that the agent may not contact, such as one on a Kubernetes
@@ -470,7 +470,7 @@ fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<Respon
     let mut response = text_error(status, &summary(host, error));
     if let UpstreamError::Dial(error) = error {
         let cause = format!("{host}: {}", error.cause());
-        if !error.is_refused() {
+        if !error.is_refused_by_agent() {
             response = registry_error(status, "UNAVAILABLE", &cause);
         }
         // containerd 2.2 prints only the status line, and prefers it to the error of its own
@@ -530,8 +530,10 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
             StatusCode::RANGE_NOT_SATISFIABLE,
             Some((CONTENT_RANGE, format!("bytes */{length}"))),
         ),
-        Refusal::PullsOnly | Refusal::Unconfigured => (StatusCode::SERVICE_UNAVAILABLE, None),
-        Refusal::StaleTag => (StatusCode::CONFLICT, None),
+        Refusal::NoSubstituteToken | Refusal::Unconfigured => {
+            (StatusCode::SERVICE_UNAVAILABLE, None)
+        }
+        Refusal::DeleteAfterStaleTag => (StatusCode::CONFLICT, None),
         Refusal::DigestMismatch(_) => (StatusCode::BAD_GATEWAY, None),
         Refusal::UnsafeResume => (
             StatusCode::BAD_GATEWAY,

@@ -27,9 +27,9 @@ const EMPTY_CREDENTIALS: &[u8] = b"Basic Og==";
 pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
     let runtime = quirks::runtime(&head.headers)?;
     // `darter node configure` gives only CRI-O and podman a port that mirrors one further registry,
-    // which `inbound.remote` then names.
+    // which `inbound.port_registry` then names.
     let is_configured_port = match runtime {
-        Runtime::Containerd | Runtime::Docker => inbound.remote.is_none(),
+        Runtime::Containerd | Runtime::Docker => inbound.port_registry.is_none(),
         Runtime::Crio | Runtime::Podman => true,
     };
     (inbound.is_at_runtime_address && is_configured_port && !inbound.endpoints_only)
@@ -39,7 +39,10 @@ pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
 /// Records whether CRI-O signs in with credentials at a port on which the agent is its mirror.
 /// CRI-O sends a mirror no pull secret, so such credentials are the node's, and serve every pod.
 pub(crate) fn record_mirror_credentials(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
-    let Some(mirror) = inbound.address.filter(|_| inbound.is_own_origin(head)) else {
+    let Some(mirror) = inbound
+        .address
+        .filter(|_| inbound.is_addressed_to_agent(head))
+    else {
         return;
     };
     let authorization = head.headers.get(AUTHORIZATION);
@@ -109,7 +112,7 @@ mod tests {
         ] {
             let inbound = Inbound {
                 is_at_runtime_address,
-                remote: is_mirror_port.then(|| Server::https("r.example").unwrap()),
+                port_registry: is_mirror_port.then(|| Server::https("r.example").unwrap()),
                 ..Inbound::default()
             };
             let head = request(Method::GET, "/v2/", &[("user-agent", client)]);

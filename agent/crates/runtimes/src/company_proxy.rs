@@ -17,7 +17,7 @@ pub(super) fn find(setup: &RuntimeSetup<'_>) -> Option<Problem> {
             containerd::restart_command(setup).strip_prefix("systemctl restart ")?
         }
         RuntimeKind::Crio => CRIO_SERVICE,
-        // For docker, `proxy::refuse_other` already fails if another proxy is set.
+        // For docker, `proxy::refuse_other_proxy` already fails if another proxy is set.
         RuntimeKind::Docker => return None,
     };
     let unit = Unit::read(&setup.root, service).ok()?;

@@ -141,7 +141,7 @@ fn hosts_to_test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Vec<HostPort> 
     // Hub, unless it is `localhost`. So no image can name such a host.
     hosts.retain(|host| registry_name(host).contains(['.', ':']) || host.host == "localhost");
     // One made-up host stands for all registries that `setup.registries` does not list.
-    if setup.includes_unnamed_registries && !plan.skips_unnamed {
+    if setup.includes_unnamed_registries && !plan.skips_unnamed_registries {
         hosts.push(unnamed_test_host());
     }
     hosts

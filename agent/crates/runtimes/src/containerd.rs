@@ -78,7 +78,7 @@ pub(super) fn socket(setup: &RuntimeSetup<'_>) -> PathBuf {
 
 /// Returns the command that restarts containerd.
 pub(super) fn restart_command(setup: &RuntimeSetup<'_>) -> &'static str {
-    flavour(setup).restart(&setup.root)
+    flavour(setup).restart_command(&setup.root)
 }
 
 /// Plans the files that name the agent: `hosts.toml`, or `registries.yaml` on k3s and RKE2.

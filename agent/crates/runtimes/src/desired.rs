@@ -11,7 +11,7 @@ pub(super) struct DesiredFile {
     pub(super) text: String,
     /// Whether `text` preserves the existing content. If not, an existing file that this command
     /// did not write is a conflict.
-    pub(super) merged: bool,
+    pub(super) preserves_existing: bool,
     /// Whether this is a symlink whose target is `text`.
     pub(super) link: bool,
     /// The permissions for a new file.
@@ -29,7 +29,7 @@ impl DesiredFile {
         Self {
             path: path.into(),
             text,
-            merged: false,
+            preserves_existing: false,
             link: false,
             mode: atomic_file::PUBLIC_MODE,
             is_secret: false,
@@ -52,7 +52,7 @@ impl DesiredFile {
     /// A file that others may edit too. `text` must preserve its existing content.
     pub(super) fn merged(path: impl Into<PathBuf>, text: String, mode: u32) -> Self {
         Self {
-            merged: true,
+            preserves_existing: true,
             mode,
             ..Self::exclusive(path, text)
         }

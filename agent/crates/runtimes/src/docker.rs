@@ -61,7 +61,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     }
     let unit = Unit::read(root, SERVICE)?;
     let mut plan = RuntimePlan::default();
-    proxy::refuse_other(setup, daemon_proxy(&daemon, "https-proxy").as_ref())?;
+    proxy::refuse_other_proxy(setup, daemon_proxy(&daemon, "https-proxy").as_ref())?;
     if let Some(no_proxy) = daemon_proxy(&daemon, "no-proxy") {
         let cause = proxy::no_proxy_cause(setup, DAEMON, &no_proxy.value);
         plan.likely_causes.extend(cause);

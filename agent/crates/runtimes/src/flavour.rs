@@ -72,7 +72,7 @@ impl ContainerdFlavour {
     }
 
     /// Returns the command that restarts this node's service.
-    pub(super) fn restart(self, root: &FsRoot) -> &'static str {
+    pub(super) fn restart_command(self, root: &FsRoot) -> &'static str {
         match self.layout().other_role {
             Some((marker, restart)) if root.locate(Path::new(marker)).exists() => restart,
             _ => self.layout().restart,

@@ -104,7 +104,7 @@ impl<'a> RuntimeSetup<'a> {
 /// an I/O error, and if the probe or the pull of `--pull` fails. Some files may already be written;
 /// `--undo` restores them.
 pub async fn configure(args: &NodeConfigureArgs) -> anyhow::Result<()> {
-    let config = Config::load(&args.config, darter_config::variables());
+    let config = Config::load(&args.config, darter_config::env_variables());
     let lacks_root_rights =
         FsRoot::new(&args.root).is_host() && !rustix::process::geteuid().is_root();
     let result = match config {
@@ -159,7 +159,7 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     if args.pull.is_some() && !setup.root.is_host() {
         bail!("--pull uses this host's runtime, so it cannot be combined with --root");
     }
-    if let Some(problem) = setup.config.hijack.uncovered_problem() {
+    if let Some(problem) = setup.config.hijack.unsignable_hosts_problem() {
         print_error(&format!("WARNING: {problem}"));
     }
     setup.query_runtime_version().await;

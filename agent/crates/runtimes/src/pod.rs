@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum as _;
 use darter_config::Config;
-use darter_config::variables;
+use darter_config::env_variables;
 
 use crate::args::{ContainerdFlavour, NodeConfigureArgs, RegistryChoice, RuntimeKind};
 use crate::unattended;
@@ -50,7 +50,7 @@ pub async fn configure(args: &ContainerdArgs) -> String {
     match args
         .config
         .as_ref()
-        .map(|file| Config::load(file, variables()))
+        .map(|file| Config::load(file, env_variables()))
     {
         // `--config` is absent exactly if `--undo` is given.
         None => unattended::undo(&node),

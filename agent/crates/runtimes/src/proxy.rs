@@ -79,7 +79,7 @@ pub fn ca_copies(config: &Config) -> Vec<PathBuf> {
 
 /// Fails if a setting names another proxy than the agent. A runtime supports only one proxy, so the
 /// operator must move the existing one to the agent's environment.
-pub(super) fn refuse_other(
+pub(super) fn refuse_other_proxy(
     setup: &RuntimeSetup<'_>,
     proxy: Option<&Setting>,
 ) -> anyhow::Result<()> {
@@ -110,7 +110,7 @@ pub(super) fn add_drop_in(
     more: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    refuse_other(setup, unit.proxy_variable("HTTPS_PROXY"))?;
+    refuse_other_proxy(setup, unit.proxy_variable("HTTPS_PROXY"))?;
     let no_proxy = match unit.proxy_variable("NO_PROXY") {
         // This drop-in must not override the operator's list.
         Some(Setting { file, value }) => {

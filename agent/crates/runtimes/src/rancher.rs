@@ -31,7 +31,7 @@ use super::problem::{LikelyCause, Problem};
 use super::read::yaml;
 use super::setup::{RuntimePlan, RuntimeSetup};
 use super::upstream;
-use super::upstream::agent_host;
+use super::upstream::agent_entry;
 
 /// The key in `registries.yaml` that applies to all registries without an entry of their own.
 const WILDCARD: &str = "*";
@@ -57,7 +57,7 @@ pub(super) fn generated_folder(kind: ContainerdFlavour) -> PathBuf {
 /// which it always puts first. That mirror is on loopback, and requires the node's client
 /// certificate. k3s has had it since 1.26.13:
 /// <https://github.com/k3s-io/docs/blob/116507ceb37fcbd1812c8c12734390d186bbc134/docs/installation/registry-mirror.md>
-pub(super) fn check_embedded(hosts: &HostsConfig) -> Result<(), Problem> {
+pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Problem> {
     let has_generated =
         |kind: &ContainerdFlavour| hosts.folder.starts_with(generated_folder(*kind));
     let kinds = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2];
@@ -130,7 +130,7 @@ pub(super) fn plan(
     for host in registries {
         plan.add_or_refuse(setup, host, |plan| {
             if let Ok(hosts) = HostsConfig::find(&setup.root, &certs, &[], &registry_name(host)) {
-                check_embedded(&hosts)?;
+                check_no_embedded_mirror(&hosts)?;
             }
             if let Some(file) = plan_hosts_file(setup, kind, &existing, host)? {
                 plan.files.push(file);
@@ -156,7 +156,7 @@ pub(super) fn plan(
             name(&kind),
             path.display()
         ),
-        format!("run {}", kind.restart(&setup.root)),
+        format!("run {}", kind.restart_command(&setup.root)),
     );
     // The problem is reported only for those of these registries whose test pull then fails.
     plan.likely_causes
@@ -291,7 +291,7 @@ fn plan_hosts_file(
         "server",
         value(super::names::server_url(host, &setup.config)),
     );
-    let agent = agent_host(
+    let agent = agent_entry(
         &upstream::find(setup, &path, &document, host)?,
         setup.tls_cert(),
     );

@@ -132,7 +132,7 @@ impl ChangeRecord {
         }
         if let Some(text) = &current
             && *text != file.text
-            && !file.merged
+            && !file.preserves_existing
         {
             let is_recorded = |entry: &FileRecord| entry.path == file.path && entry.after == *text;
             if !self.files.iter().any(is_recorded) {

@@ -24,7 +24,7 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path])
         .find(|kind| files.contains(&&*rancher::file(*kind)));
     let step = match (runtime, k3s_or_rke2) {
         (RuntimeKind::Containerd, Some(kind)) => {
-            format!("run `{}` (pods keep running)", kind.restart(root))
+            format!("run `{}` (pods keep running)", kind.restart_command(root))
         }
         (RuntimeKind::Containerd, None) => {
             return "containerd reads hosts.toml at every pull: nothing has to be restarted"

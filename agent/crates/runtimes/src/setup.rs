@@ -61,7 +61,7 @@ pub(super) struct RuntimePlan {
     /// it differs from `connection::usual_cause`.
     pub(super) default_cause: Option<Problem>,
     /// Whether the registries that the configuration does not name are left out. `notes` says why.
-    pub(super) skips_unnamed: bool,
+    pub(super) skips_unnamed_registries: bool,
     /// The steps that make the files take effect, if they differ from `restart::instructions`.
     pub(super) next_steps: Option<String>,
 }

@@ -140,7 +140,7 @@ pub(super) fn find(
 
 /// Returns the first host that the `text` of a `hosts.toml` lists for pulls before the agent at
 /// `agent_url`. Returns `None` if there is none, or if the agent is not listed.
-pub(super) fn before_agent(text: &str, agent_url: &str) -> Option<String> {
+pub(super) fn host_before_agent(text: &str, agent_url: &str) -> Option<String> {
     let document = text.parse().ok()?;
     let hosts = hosts_in_order(&document);
     let is_agent = |url: &str| url.trim_end_matches("/v2") == agent_url;
@@ -225,7 +225,7 @@ fn same_base(a: &Uri, b: &Uri) -> bool {
 }
 
 /// Returns the agent's entry for the table `host` of a `hosts.toml`.
-pub(super) fn agent_host(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> Table {
+pub(super) fn agent_entry(upstream: &UpstreamHost, tls_cert: Option<&Path>) -> Table {
     let mut host = Table::new();
     host.insert(
         "capabilities",

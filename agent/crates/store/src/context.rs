@@ -90,7 +90,7 @@ pub struct Store {
     /// Such a file is not imported on request until it changes.
     pub(crate) mismatched: Mutex<BTreeMap<TaskId, SystemTime>>,
     /// The reason the cache is unwritable.
-    pub(crate) fault: Mutex<Option<String>>,
+    pub(crate) unwritable_reason: Mutex<Option<String>>,
     /// Whether the warning that other data has filled the disk was logged.
     pub(crate) disk_pressure_logged: AtomicBool,
     /// The free bytes on the file system after the last sweep, or `u64::MAX` before the first.

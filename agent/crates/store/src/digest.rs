@@ -118,7 +118,7 @@ fn hash_piece(
         Some(cached) => cached,
         // This hasher will compute midstates. Peers rely on those, so they must come from freshly
         // verified bytes.
-        None if hasher.has_midstates() => read_and_verify_piece(files, piece)?,
+        None if hasher.computes_midstates() => read_and_verify_piece(files, piece)?,
         // This skips the verification if the piece was verified recently (`is_checked`).
         None => read_piece(files, piece)?,
     };

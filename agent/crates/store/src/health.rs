@@ -80,7 +80,10 @@ impl Store {
             .disk_latency
             .hangs()
             .then(|| describe_fault(&self.context.hang_error()));
-        let fault = lock(&self.fault).clone().or(hanging).or(pressure);
+        let fault = lock(&self.unwritable_reason)
+            .clone()
+            .or(hanging)
+            .or(pressure);
         CacheHealth {
             fault,
             held_bytes,
@@ -131,7 +134,7 @@ impl Store {
     /// Logs once when other data fills the disk, and once when there is space again. A disk that
     /// hangs is logged like a full one.
     pub(super) fn log_disk_pressure(&self) {
-        if lock(&self.fault).is_some() {
+        if lock(&self.unwritable_reason).is_some() {
             return;
         }
         let pressure = self.health().fault;
@@ -151,7 +154,7 @@ impl Store {
     /// Sets the reason why the cache is unwritable, or clears it for `None`. Logs only changes.
     pub(super) fn set_fault(&self, error: Option<&StoreError>) {
         let new = error.map(describe_fault);
-        let mut fault = lock(&self.fault);
+        let mut fault = lock(&self.unwritable_reason);
         if *fault == new {
             return;
         }

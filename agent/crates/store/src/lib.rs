@@ -182,7 +182,7 @@ impl Store {
                 mismatched: Mutex::default(),
                 import_requests: broadcast::Sender::new(runtime_blobs::IMPORT_BACKLOG),
                 removed: broadcast::Sender::new(REMOVED_BACKLOG),
-                fault: Mutex::default(),
+                unwritable_reason: Mutex::default(),
                 free_after_sweep: AtomicU64::new(u64::MAX),
                 size_bound: AtomicU64::new(u64::MAX),
                 disk_pressure_logged: AtomicBool::new(false),

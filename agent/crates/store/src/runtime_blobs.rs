@@ -96,7 +96,7 @@ impl Store {
     pub async fn importable_runtime_blob(&self, task: TaskId) -> Option<RuntimeBlob> {
         let is_importable = self.has_runtime()
             && task.content() == Some(*task.digest())
-            && lock(&self.fault).is_none()
+            && lock(&self.unwritable_reason).is_none()
             && lock(&self.index).get(&task).is_none_or(is_abandoned);
         if !is_importable {
             return None;
@@ -129,7 +129,7 @@ impl Store {
         let Some(runtime) = self.context.directory.runtime() else {
             return (Vec::new(), None);
         };
-        if lock(&self.fault).is_some() {
+        if lock(&self.unwritable_reason).is_some() {
             return (Vec::new(), None);
         }
         let mut names = match listing::runtime_blobs(runtime) {

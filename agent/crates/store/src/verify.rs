@@ -441,7 +441,7 @@ impl BlobHasher {
     }
 
     /// Returns whether [`Self::record`] can return midstates.
-    pub(crate) fn has_midstates(&self) -> bool {
+    pub(crate) fn computes_midstates(&self) -> bool {
         matches!(self.0, Some(Algorithm::Sha256(_)))
     }
 

@@ -47,8 +47,8 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of addresses tried per name.
 const ADDRESSES_MAX: usize = 4;
 
-/// A failure to open a connection. [`DialError::is_refused`] separates the agent's refusals from
-/// network errors.
+/// A failure to open a connection. [`DialError::is_refused_by_agent`] separates the agent's
+/// refusals from network errors.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum DialError {
     /// The name does not resolve. May be retried.
@@ -163,7 +163,7 @@ pub enum DialError {
 
 impl DialError {
     /// Returns whether the agent itself refused to connect.
-    pub fn is_refused(&self) -> bool {
+    pub fn is_refused_by_agent(&self) -> bool {
         matches!(self, Self::Refused { .. })
     }
 
@@ -443,7 +443,7 @@ mod tests {
                 .dial(host, port)
                 .await
                 .unwrap_err();
-            assert!(error.is_refused(), "{host}: {error}");
+            assert!(error.is_refused_by_agent(), "{host}: {error}");
         }
         let stream = dialer(&[], &["127.0.0.1"])
             .dial("127.0.0.1", port)
@@ -461,7 +461,7 @@ mod tests {
                 .dial("127.0.0.1", port)
                 .await
                 .unwrap_err()
-                .is_refused()
+                .is_refused_by_agent()
         );
     }
 
@@ -493,7 +493,7 @@ mod tests {
                 "named.example.org",
             ] {
                 assert!(
-                    allowed(host, &[address]).unwrap_err().is_refused(),
+                    allowed(host, &[address]).unwrap_err().is_refused_by_agent(),
                     "{host} at {address}"
                 );
                 let kept = allowed(host, &[address, "192.0.2.1", address]).unwrap();
@@ -508,7 +508,7 @@ mod tests {
             assert!(
                 allowed("evil.example.org", &[address])
                     .unwrap_err()
-                    .is_refused(),
+                    .is_refused_by_agent(),
                 "{address}"
             );
             assert_eq!(
@@ -612,6 +612,6 @@ mod tests {
             .dial("127.0.0.1", port)
             .await
             .unwrap_err();
-        assert!(error.is_down() && !error.is_refused(), "{error}");
+        assert!(error.is_down() && !error.is_refused_by_agent(), "{error}");
     }
 }

@@ -138,7 +138,7 @@ impl UpstreamError {
             Self::NoRange => ErrorClass::WholeOnly,
             // `Unsuited` means that the agent cannot use the upstream, but that the client may be
             // able to.
-            Self::Dial(error) if error.is_refused() => ErrorClass::Unsuited,
+            Self::Dial(error) if error.is_refused_by_agent() => ErrorClass::Unsuited,
             Self::Target(_) | Self::OtherLength | Self::Changed | Self::Unprotected => {
                 ErrorClass::Unsuited
             }

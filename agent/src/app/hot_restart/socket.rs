@@ -34,13 +34,14 @@ impl HotRestartSocket {
         }
     }
 
-    /// Stops listening until [`Self::restore`]. The file stays, since it may be the successor's.
+    /// Stops listening until [`Self::rebind_if_needed`]. The file stays, since it may be the
+    /// successor's.
     pub(in crate::app) fn close(&mut self) {
         self.listener = None;
     }
 
     /// Binds again if the socket was closed, or its directory was emptied or unwritable.
-    pub(in crate::app) fn restore(&mut self) {
+    pub(in crate::app) fn rebind_if_needed(&mut self) {
         if let Some(directory) = &self.directory
             && (self.listener.is_none() || !directory.join(NAME).exists())
         {
@@ -48,8 +49,8 @@ impl HotRestartSocket {
         }
     }
 
-    /// Waits for a successor. After an error, it waits for ever, and [`Self::restore`] binds again.
-    /// Cancel safe.
+    /// Waits for a successor. After an error, it waits for ever, and [`Self::rebind_if_needed`]
+    /// binds again. Cancel safe.
     pub(in crate::app) async fn accept(&mut self) -> UnixStream {
         if let Some(listener) = &self.listener
             && let Ok((stream, _)) = listener.accept().await

@@ -123,7 +123,7 @@ impl<'a> WhyReport<'a> {
     }
 
     /// Returns whether no node has any trace of the name, or of a client that may have wanted it.
-    pub(super) fn is_unknown(&self) -> bool {
+    pub(super) fn is_name_unknown(&self) -> bool {
         self.view.nodes.iter().all(|node| {
             node.pulls.is_empty()
                 && node.misses.is_empty()

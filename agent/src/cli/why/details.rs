@@ -88,7 +88,7 @@ pub(super) fn notes(report: &WhyReport<'_>) -> Vec<String> {
     let mut notes = upstream_reasons(report);
     notes.extend(speed_advice(report));
     notes.extend(OutagesView::merged(view.nodes.iter().map(|node| &node.outages)).lines());
-    if report.is_unknown() && report.tunnel_to_queried_host().is_none() {
+    if report.is_name_unknown() && report.tunnel_to_queried_host().is_none() {
         notes.extend(tunnelled_hosts(view));
         notes.extend(advice_without_pulls(report));
     }

@@ -69,7 +69,8 @@ impl LeaseRequest<'_> {
         // every member with a waiting reader could start a long run. It is longer for a partial
         // read, for the last request of a member that has no lease yet, and in place of a stuck
         // fetcher, which delivers none of its run.
-        let takes_over = leases.covers(first, self.distrusted) && !leases.covers(first, &ignored);
+        let takes_over = leases.covers_excluding(first, self.distrusted)
+            && !leases.covers_excluding(first, &ignored);
         let is_only_request = self.is_last_request && !leases.has(self.from);
         let needs_more = takes_over || self.is_partial_read || is_only_request;
         let is_single_piece = self.is_deferring || self.banned.contains(&self.from) || !needs_more;
@@ -209,7 +210,7 @@ impl LeaseRequest<'_> {
         ignored_fetchers: &BTreeSet<NodeId>,
         ignored_holders: &BTreeSet<NodeId>,
     ) -> bool {
-        !self.swarm.leases.covers(piece, ignored_fetchers)
+        !self.swarm.leases.covers_excluding(piece, ignored_fetchers)
             && self.is_missing(piece, ignored_holders)
     }
 
@@ -282,7 +283,7 @@ impl Swarm {
         let is_free = |piece: &PieceIndex| {
             geometry.contains(*piece)
                 && !self.holds(from, *piece)
-                && !self.leases.covers(*piece, &BTreeSet::new())
+                && !self.leases.covers_excluding(*piece, &BTreeSet::new())
                 && self.fetched_at(*piece).is_none_or(|at| at < registered_at)
         };
         let count = run.iter().take_while(is_free).count() as u32;

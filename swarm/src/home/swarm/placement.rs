@@ -9,7 +9,7 @@ use crate::home::introductions::Zone;
 impl Swarm {
     /// Adds `node` to the members of `zone`, and ends its imports. Its pieces must not be in any
     /// zone's holder counts at this point.
-    pub(super) fn place(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
+    pub(super) fn add_to_zone(&mut self, node: NodeId, zone: Zone) -> &mut MemberState {
         let member = self.members.entry(node).or_default();
         self.zones.remove(node, member.zone);
         self.zones.insert(node, zone);
@@ -28,7 +28,7 @@ impl Swarm {
         for piece in &pieces {
             self.zones.remove_holder(earlier_zone, *piece);
         }
-        self.place(node, zone);
+        self.add_to_zone(node, zone);
         for piece in pieces {
             self.zones.add_holder(zone, piece);
         }

@@ -167,7 +167,7 @@ fn a_node_at_its_run_limit_fetches_awaited_pieces_first() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task.handle_reader_gone(ReaderId(1), rig.now);
     rig.task
-        .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, 1, rig.now);
+        .handle_runs_of_other_pulls(Tuning::DEFAULT.runs_per_node, 1, rig.now);
     rig.registered(HOME);
     let wait = || PullPieceResponse::Wait {
         retry_after: times::GONE,
@@ -183,7 +183,7 @@ fn a_node_at_its_run_limit_fetches_awaited_pieces_first() {
     rig.pass(times::GONE);
     assert_eq!(rig.count(can_fetch), 0);
     rig.task.handle_pulled(node(HOME), wait(), rig.now);
-    rig.task.handle_fetching_elsewhere(0, 1, rig.now);
+    rig.task.handle_runs_of_other_pulls(0, 1, rig.now);
     assert_eq!(rig.count(can_fetch), 1, "another run has ended");
     assert_eq!(
         rig.task.active_runs(),
@@ -191,7 +191,7 @@ fn a_node_at_its_run_limit_fetches_awaited_pieces_first() {
         "it counts before the answer comes"
     );
     rig.task
-        .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, 1, rig.now);
+        .handle_runs_of_other_pulls(Tuning::DEFAULT.runs_per_node, 1, rig.now);
     rig.task.handle_pulled(node(HOME), wait(), rig.now);
     rig.task.handle_reader(ReaderId(1), PieceIndex(0), rig.now);
     rig.pass(times::SILENCE + times::PULSE);
@@ -232,7 +232,7 @@ fn a_trial_ends_once_the_peers_would_have_been_faster() {
 fn a_node_without_neighbours_soon_fetches_awaited_pieces() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.task
-        .handle_fetching_elsewhere(Tuning::DEFAULT.runs_per_node, 1, rig.now);
+        .handle_runs_of_other_pulls(Tuning::DEFAULT.runs_per_node, 1, rig.now);
     rig.registered(HOME);
     let can_fetch =
         |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);

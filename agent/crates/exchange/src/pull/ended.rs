@@ -83,7 +83,7 @@ impl Pulls {
         // The pull of each part of a file has the counts of all parts, so one snapshot per file is
         // enough.
         let mut files = BTreeSet::new();
-        snapshots.retain(|pull| !pull.belongs_to_file || files.insert(pull.name.clone()));
+        snapshots.retain(|pull| !pull.is_slice_of_file || files.insert(pull.name.clone()));
         let record = |pull: PullSnapshot| EndedPull {
             task: pull.task,
             what: pull.what,
@@ -110,8 +110,8 @@ impl Pulls {
 
     /// Returns the length and the received bytes of a file that was recently read in parts.
     #[must_use]
-    pub fn large_file(&self, task: &TaskId) -> Option<(u64, ReceivedBytes)> {
-        self.reads.large_file(task)
+    pub fn recent_read_in_parts(&self, task: &TaskId) -> Option<(u64, ReceivedBytes)> {
+        self.reads.recent_read_in_parts(task)
     }
 
     /// Returns whether the cache has all of a blob or file. Waits for the running pulls of it or of

@@ -351,7 +351,8 @@ impl RequestedBlob {
         }
         // A node that has begun to read the file in parts goes on reading it in parts.
         let part = part_at(task, offset, self.sizes());
-        if pulls.reads.large_file(task).is_some() || pulls.find_complete(&part).is_some() {
+        if pulls.reads.recent_read_in_parts(task).is_some() || pulls.find_complete(&part).is_some()
+        {
             return false;
         }
         pulls.is_known_to_be_held(task) || self.home_knows_holder().await

@@ -45,7 +45,7 @@ pub struct PullSnapshot {
     /// Whether the task is one slice of a file: a part (see `parts`) or a segment (see `segments`).
     /// The byte counts and waits are then those of the whole file.
     #[serde(skip)]
-    pub(super) belongs_to_file: bool,
+    pub(super) is_slice_of_file: bool,
 }
 
 /// A member and its pieces.

@@ -54,7 +54,9 @@ pub(super) async fn find_or_pull(
     if length == 0 || range.is_empty() {
         return Err(PullError::unsuited("it is empty"));
     }
-    pulls.reads.record_use(task, request.client.as_ref());
+    pulls
+        .reads
+        .record_client_kind(task, request.client.as_ref());
     // The prefetcher counts the request as open for as long as this guard lives.
     let layer_request = prefetch::record_request(pulls, &request);
     if let Some(blob) = find_excerpt(pulls, &request) {

@@ -440,7 +440,7 @@ impl RangeReader {
             wrong_bytes::check_resumption(&self.pulls, request.task, request.length, intent, &rest)
                 .await?;
         }
-        let Ok(bytes) = uncached::open_unlimited(&self.pulls, request, rest).await else {
+        let Ok(bytes) = uncached::open_without_rate_limit(&self.pulls, request, rest).await else {
             return Ok(None);
         };
         if let Some(takeover) = &request.takeover {

@@ -256,7 +256,7 @@ impl Reads {
     }
 
     /// Returns the length and the received bytes of a file that was recently read in parts.
-    pub(super) fn large_file(&self, task: &TaskId) -> Option<(u64, ReceivedBytes)> {
+    pub(super) fn recent_read_in_parts(&self, task: &TaskId) -> Option<(u64, ReceivedBytes)> {
         let files = lock(&self.large_files);
         let file = files.iter().find(|file| file.task == *task)?;
         Some((file.length, file.download.account.received()))
@@ -280,7 +280,7 @@ impl Reads {
     /// Records whether a request for a blob with a digest comes from a container runtime. A request
     /// without a client, such as one of `darter preheat`, counts as one that is not from a
     /// container runtime.
-    pub(super) fn record_use(&self, task: TaskId, client: Option<&ClientIdentity>) {
+    pub(super) fn record_client_kind(&self, task: TaskId, client: Option<&ClientIdentity>) {
         if task.content().is_none() {
             return;
         }

@@ -10,14 +10,14 @@ impl Pulls {
     /// requests that.
     pub async fn announce_to_home(&self, task: TaskId) {
         if let Some(home) = self.context.tracker.home(&task) {
-            self.announce_stored(home, task, true).await;
+            self.register_stored(home, task, true).await;
         }
     }
 
     /// Registers what the store now has of a blob with `home`. Also announces it in gossip if
     /// `may_gossip` is set and the home requests it. Returns whether the home has accepted the
     /// registration.
-    pub async fn announce_stored(&self, home: NodeId, task: TaskId, may_gossip: bool) -> bool {
+    pub async fn register_stored(&self, home: NodeId, task: TaskId, may_gossip: bool) -> bool {
         let Some((geometry, have)) = self.context.store.peek(&task) else {
             return false;
         };

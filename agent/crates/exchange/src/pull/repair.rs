@@ -90,7 +90,7 @@ impl Pulls {
     ) -> Result<bool, PullError> {
         // A layer that only container runtimes have requested may be left out of the cache. A
         // request without a client rules that out.
-        self.reads.record_use(task, None);
+        self.reads.record_client_kind(task, None);
         let is_segment = file.is_some();
         if self.find_complete(&task).is_some() {
             return Ok(true);

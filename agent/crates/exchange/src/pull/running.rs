@@ -249,7 +249,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         rate_limited: Notify::new(),
         arriving: ArrivingPieces::default(),
         began_with_ranges: !demand.is_whole(),
-        belongs_to_file: demand.file.is_some(),
+        is_slice_of_file: demand.file.is_some(),
         verifies_first: context.store.verifies_before_stream(),
         download: demand
             .file
@@ -363,7 +363,7 @@ pub(super) struct PullHandle {
     began_with_ranges: bool,
     /// Whether the task is a segment or a part of a file. The file's reader then logs and records
     /// the outcome, in place of the pull.
-    pub(super) belongs_to_file: bool,
+    pub(super) is_slice_of_file: bool,
     /// Whether no byte is served before the whole blob is verified.
     verifies_first: bool,
     /// For each piece, the member that fetched it from the upstream, and the peers that this node

@@ -47,7 +47,7 @@ pub(super) async fn open(
 
 /// Opens `range` as the upstream sends it, like a request that bypasses the swarm: without a rate
 /// limit, and without counting towards a pull.
-pub(super) async fn open_unlimited(
+pub(super) async fn open_without_rate_limit(
     pulls: &Pulls,
     request: &BlobRequest,
     range: Range<u64>,

@@ -22,7 +22,7 @@ struct LateFact {
 
 impl FactStore {
     /// Returns a channel with every fact that this agent learns first-hand from now on, encoded for
-    /// [`Self::add_late`]. Only the channel of the first call gets any.
+    /// [`Self::add_from_retired`]. Only the channel of the first call gets any.
     pub fn late_facts(&self) -> mpsc::Receiver<Vec<u8>> {
         let (sender, facts) = mpsc::channel(QUEUE_MAX);
         self.successor.get_or_init(|| sender);
@@ -30,7 +30,7 @@ impl FactStore {
     }
 
     /// Records a fact that the previous agent has forwarded.
-    pub fn add_late(&self, encoded: &[u8]) {
+    pub fn add_from_retired(&self, encoded: &[u8]) {
         if let Ok(LateFact {
             scope,
             subject,

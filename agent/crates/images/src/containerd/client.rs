@@ -56,7 +56,7 @@ impl RuntimeClient {
     }
 
     /// Returns the directory of the snapshotter that the kubelet's pulls use.
-    pub(crate) async fn image_directory(&self) -> io::Result<PathBuf> {
+    pub(crate) async fn snapshotter_directory(&self) -> io::Result<PathBuf> {
         let method = "runtime.v1.ImageService/ImageFsInfo";
         let info: ImageFsInfo = self.channel.call(method, ()).await?;
         let first = info

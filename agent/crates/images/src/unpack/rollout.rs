@@ -94,7 +94,7 @@ impl Rollouts {
         if !self.repositories.unpacks_any() {
             return;
         }
-        let served = self.inventory.facts.served();
+        let served = self.inventory.facts.subscribe_to_served();
         let served = stream::unfold(served, |mut served| async move {
             loop {
                 match served.recv().await {

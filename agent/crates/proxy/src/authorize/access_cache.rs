@@ -80,16 +80,16 @@ impl AccessCache {
         // A result that cannot be cached still replaces the previous one, with a placeholder that
         // expires at once. `PassThrough`, which otherwise means that the client's own request must
         // go to the registry, serves as that placeholder.
-        let access_result = cacheable(access_result).unwrap_or(AccessResult::PassThrough);
+        let access_result = cacheable(access_result).unwrap_or(AccessResult::MustForward);
         let expires_at = match &access_result {
             AccessResult::Granted { .. } => requested_at + GRANT_TTL,
             // The registry objects to the form of this one request, which says nothing about the
             // client's access.
-            _ if access_result.is_about_request() => return,
+            _ if access_result.objects_to_request_form() => return,
             // This includes a missing blob. If the blob is pushed right afterwards, the grant from
             // a manifest that lists it replaces this refusal.
             AccessResult::Refused(_) => now + REFUSAL_TTL,
-            AccessResult::PassThrough
+            AccessResult::MustForward
             | AccessResult::UnknownLength { .. }
             | AccessResult::Unavailable(_) => now,
         };

@@ -58,7 +58,7 @@ impl BlobGrants {
         };
         // An identity that gets no lasting grants is anonymous, or is a token that the agent cannot
         // trace to any credentials. Neither has to prove its access to blobs.
-        if has_token || !client.identity.has_image_grants() {
+        if has_token || !client.identity.gets_lasting_grants() {
             return false;
         }
         let mut identities = self.0.lock();

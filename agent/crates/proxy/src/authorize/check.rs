@@ -81,10 +81,10 @@ pub(super) async fn item(
         // The registry may object only to the range. The client's own request is then forwarded,
         // and gets the real response.
         let may_be_about_range = !item.is_manifest
-            && (access_result.is_about_request()
+            && (access_result.objects_to_request_form()
                 || status == StatusCode::FORBIDDEN && head().await.is_some());
         return if may_be_about_range {
-            AccessResult::PassThrough
+            AccessResult::MustForward
         } else {
             access_result
         };
@@ -97,14 +97,14 @@ pub(super) async fn item(
     }
     let mut length = followed.blob_length().or(listed_length);
     if !is_content(upstream, request, followed, item, by_get).await {
-        return AccessResult::PassThrough;
+        return AccessResult::MustForward;
     }
     if length.is_none() && by_get {
         length = head().await.and_then(|followed| followed.blob_length());
     }
     match length {
         Some(length @ 1..) => AccessResult::Granted { length, headers },
-        _ => AccessResult::PassThrough,
+        _ => AccessResult::MustForward,
     }
 }
 
@@ -151,12 +151,12 @@ pub(crate) async fn file(
         &followed.url,
     );
     match length {
-        _ if is_encoded(&headers) => AccessResult::PassThrough,
+        _ if is_encoded(&headers) => AccessResult::MustForward,
         Some(length) if length > 0 => AccessResult::Granted { length, headers },
         None if followed.response.status() == StatusCode::OK => {
             AccessResult::UnknownLength { headers }
         }
-        _ => AccessResult::PassThrough,
+        _ => AccessResult::MustForward,
     }
 }
 
@@ -263,7 +263,7 @@ async fn result_of_refusal(followed: FollowedResponse) -> AccessResult {
         return AccessResult::Refused(redirect);
     }
     if !followed.by_requested_server && status == StatusCode::UNAUTHORIZED {
-        return AccessResult::PassThrough;
+        return AccessResult::MustForward;
     }
     match followed.into_error().await {
         UpstreamError::Refused { response, .. } => AccessResult::Refused(*response),
@@ -279,7 +279,7 @@ fn result_of_error(error: UpstreamError) -> AccessResult {
     if error.is_outage() {
         AccessResult::Unavailable(Arc::new(error))
     } else {
-        AccessResult::PassThrough
+        AccessResult::MustForward
     }
 }
 

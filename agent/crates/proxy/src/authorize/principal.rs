@@ -117,7 +117,7 @@ impl OutageIdentity {
 
     /// Returns whether this identity gets a grant of its own for each image that it pulls. By
     /// default, such a grant outlasts the one for the whole repository (see `facts::access`).
-    pub(crate) fn has_image_grants(self) -> bool {
+    pub(crate) fn gets_lasting_grants(self) -> bool {
         self == Self::Node || self.password().is_some()
     }
 

@@ -159,7 +159,7 @@ pub(crate) enum AccessResult {
     Refused(Response<Bytes>),
     /// The client's own request must go to the registry, for example because the blob is empty or
     /// of unknown length.
-    PassThrough,
+    MustForward,
     /// The registry is down, so the check has no result.
     Unavailable(Arc<UpstreamError>),
 }
@@ -171,7 +171,7 @@ impl AccessResult {
     }
 
     /// Returns whether the registry objects to the form of one request, and not to its credentials.
-    pub(super) fn is_about_request(&self) -> bool {
+    pub(super) fn objects_to_request_form(&self) -> bool {
         let Self::Refused(response) = self else {
             return false;
         };

@@ -367,7 +367,7 @@ async fn a_slow_check_gives_way_to_the_request_under_deny() {
         "timers are rounded up"
     );
     assert!(
-        matches!(access_result, AccessResult::PassThrough),
+        matches!(access_result, AccessResult::MustForward),
         "{access_result:?}"
     );
 }
@@ -572,7 +572,7 @@ async fn a_filtered_address_is_not_an_outage() {
         )
         .await;
     assert!(
-        matches!(&access_result, AccessResult::PassThrough),
+        matches!(&access_result, AccessResult::MustForward),
         "{access_result:?}"
     );
     assert_eq!(registry.connections(), 0);
@@ -589,7 +589,7 @@ async fn a_refused_range_leaves_the_client_to_the_registry() {
             .await;
         let access_result = fixture.ask(ALICE, "a", 'd').await;
         assert!(
-            matches!(access_result, AccessResult::PassThrough),
+            matches!(access_result, AccessResult::MustForward),
             "{status}"
         );
     }
@@ -605,7 +605,7 @@ async fn a_head_does_not_overrule_a_get() {
     .await;
     let access_result = fixture.ask(ALICE, "a", 'd').await;
     assert!(
-        matches!(access_result, AccessResult::PassThrough),
+        matches!(access_result, AccessResult::MustForward),
         "{access_result:?}"
     );
 }
@@ -675,7 +675,7 @@ async fn unknown_length_or_other_content_passes_through() {
         // The HTTP client already rejects a non-numeric length.
         let broken = headers[0].1 == "ten" && matches!(access_result, AccessResult::Unavailable(_));
         assert!(
-            broken || matches!(access_result, AccessResult::PassThrough),
+            broken || matches!(access_result, AccessResult::MustForward),
             "{headers:?} {access_result:?}"
         );
     }

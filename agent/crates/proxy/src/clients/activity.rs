@@ -82,7 +82,7 @@ impl Activity {
 
     /// Returns since when the connection has been an idle keep-alive connection: its last request
     /// has ended, and the client has read the whole response.
-    pub(crate) fn unused_since(&self) -> Option<Instant> {
+    pub(crate) fn between_requests_since(&self) -> Option<Instant> {
         let state = *lock(&self.state);
         (state.uses == Some(0) && self.stalled_since().is_none()).then_some(state.last_io)
     }

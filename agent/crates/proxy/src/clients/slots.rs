@@ -151,7 +151,7 @@ impl<C> ConnectionSlots<C> {
         let evictable_at = |slot: &ConnectionSlot| {
             let unused = slot
                 .activity
-                .unused_since()
+                .between_requests_since()
                 .map(|since| since + NEXT_REQUEST_MAX);
             let idle = (self.limits.idle_since)(&slot.activity)
                 .map(|since| since + self.limits.evictable_after);

@@ -33,7 +33,7 @@ pub(super) fn name(
     response: &HeaderMap,
     length: u64,
 ) -> Option<TaskId> {
-    if hints.digest.is_some() || !(hints.is_by_rule || hints.filter.is_empty()) {
+    if hints.digest.is_some() || !(hints.is_operator_filter || hints.filter.is_empty()) {
         return None;
     }
     // `false` leaves the parameters of a signature in the URL.

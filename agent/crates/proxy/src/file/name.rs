@@ -78,7 +78,7 @@ pub(crate) fn for_version(
     }
     // A client's own filter may hide a parameter that selects the file, so only clients with the
     // same filter share a task. An operator's filter is trusted.
-    if !hints.is_by_rule && !hints.filter.is_empty() {
+    if !hints.is_operator_filter && !hints.filter.is_empty() {
         let mut filter = hints.filter.clone();
         filter.sort_unstable();
         name.add_field(filter.join("&").as_bytes());
@@ -244,7 +244,7 @@ mod tests {
         response.entry("etag").or_insert("\"1\"".parse().unwrap());
         let hints = FileHints {
             filter: signed(),
-            is_by_rule: true,
+            is_operator_filter: true,
             ..FileHints::default()
         };
         task_for(&hints, url, client, &response)
@@ -332,11 +332,11 @@ mod tests {
     #[test]
     fn a_client_filter_is_part_of_the_task_name() {
         let response = headers(&[("etag", "\"1\"")]);
-        let hints = |filter: &[&str], is_by_rule| {
+        let hints = |filter: &[&str], is_operator_filter| {
             let filter = filter.iter().map(|name| (*name).to_owned()).collect();
             let hints = FileHints {
                 filter,
-                is_by_rule,
+                is_operator_filter,
                 ..FileHints::default()
             };
             task_for(

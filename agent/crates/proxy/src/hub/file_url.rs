@@ -106,7 +106,7 @@ pub(super) fn commit_location(
 /// download.
 pub(super) fn may_mix_commits(client_request: &ClientRequest) -> bool {
     let resumes =
-        client_request.has_any(&[RANGE]) || client_request.quirks.has(Quirk::ResumesInLaterRun);
+        client_request.has_any(&[RANGE]) || client_request.quirks.has(Quirk::ResumesInLaterProcess);
     resumes && client_request.is_get() && !is_at_commit(client_request.url())
 }
 

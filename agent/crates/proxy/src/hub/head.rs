@@ -103,7 +103,7 @@ impl HubRequest<'_> {
             AccessResult::Granted { length, .. } => length == file.length,
             AccessResult::UnknownLength { headers } => headers.get(ETAG) == file.headers.get(ETAG),
             AccessResult::Unavailable(error) => return Err(error.into()),
-            AccessResult::Refused(_) | AccessResult::PassThrough => false,
+            AccessResult::Refused(_) | AccessResult::MustForward => false,
         })
     }
 
@@ -117,7 +117,7 @@ impl HubRequest<'_> {
             .read(&Method::GET, upstream_request, follows_redirects)
             .await?;
         Ok(Reply::bypassed(
-            self.success(upstream_response)?,
+            self.require_success(upstream_response)?,
             MissReason::Unsuited,
         ))
     }
@@ -203,7 +203,7 @@ impl HubRequest<'_> {
             }
         }
         let failed = |failure| failure_of_head(failure, &client_request.method);
-        let response = self.success(head_response).map_err(failed)?;
+        let response = self.require_success(head_response).map_err(failed)?;
         Ok(Reply::new(response, ServedFrom::Other))
     }
 }

@@ -74,7 +74,7 @@ pub(crate) struct Inbound {
     pub(crate) is_confirmation: bool,
     /// The registry that this listener mirrors, if it is a port for that one registry. On any other
     /// port, the mirror's settings apply.
-    pub(crate) remote: Option<Server>,
+    pub(crate) port_registry: Option<Server>,
     /// Whether the listener is `endpoints.listen`, which serves only the endpoints and S3.
     pub(crate) endpoints_only: bool,
     /// Whether the agent has no usable configuration, and is only a plain proxy for local clients.
@@ -92,7 +92,7 @@ impl Inbound {
 
     /// Returns whether a request addresses the agent as a server, such as a mirror or an endpoint,
     /// and not as an HTTP proxy.
-    pub(crate) fn is_own_origin(&self, request: &Parts) -> bool {
+    pub(crate) fn is_addressed_to_agent(&self, request: &Parts) -> bool {
         self.intercepted_host.is_none() && request.uri.authority().is_none()
     }
 

@@ -45,11 +45,10 @@ impl Identifier {
             return Ok(if is_image { None } else { store });
         }
         // The links of a package index, and those of a mirrored server, may be presigned too. So a
-        // signature in the query does not override another meaning of the path. `inbound.remote` is
-        // set on a port that mirrors one registry, and `has_namespace` finds the parameter in which
-        // a mirror's client names its registry.
+        // signature in the query does not override another meaning of the path. `has_namespace`
+        // finds the parameter in which a mirror's client names its registry.
         let has_other_meaning = is_image
-            || has_registries && (inbound.remote.is_some() || has_namespace(uri))
+            || has_registries && (inbound.port_registry.is_some() || has_namespace(uri))
             || has_registries && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
             || self.endpoints.find(uri.path()).is_some();

@@ -17,7 +17,7 @@ use darter_tracker::Digest;
 use darter_upstream::{UpstreamRequest, strip_credentials};
 use http::{Method, Uri};
 
-use crate::client_request::{Item, LinkProof};
+use crate::client_request::{Item, RequiredLink};
 use crate::cookies;
 use crate::endpoint::parser::{EndpointKind, EndpointRequest, Target};
 use crate::endpoint::{Endpoint, unescape};
@@ -77,13 +77,13 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
     let mut page = UpstreamRequest::new(page_url, request.headers.clone());
     cookies::select_for_upstream(&mut page.headers, &index.server);
     // A client that is known to be on this machine may reach any host, and needs no check.
-    let proof = if request.is_trusted_client {
+    let required_link = if request.is_trusted_client {
         None
     } else {
         let server = package.server;
-        Some(Box::new(LinkProof { server, page }))
+        Some(Box::new(RequiredLink { server, page }))
     };
-    let item = Item::Index(index.clone(), proof);
+    let item = Item::Index(index.clone(), required_link);
     Ok(Target { item, url })
 }
 

@@ -58,7 +58,9 @@ pub(crate) async fn unmask(
         // gateway's HTML page in place of the blob or its token.
         Ok(Description::Content(content))
             if matches!(content.grant, Err(MissReason::Unsuited))
-                && route.needed().any(|upstream| monitor.has_gateway(upstream)) =>
+                && route
+                    .needed_upstreams()
+                    .any(|upstream| monitor.gateway_answered_last_probe(upstream)) =>
         {
             Err(bad_gateway())
         }

@@ -161,7 +161,7 @@ impl UpstreamMonitor {
     pub(crate) fn record_served(&self, route: &RouteInfo) {
         let target = route.upstream.clone();
         let now = clock::now();
-        let was_taken_for_gateway = self.has_gateway(&target);
+        let was_taken_for_gateway = self.gateway_answered_last_probe(&target);
         self.update(&target, |status| status.on_probe_result(Ok(()), now, now));
         self.end_limit(route);
         // If a working upstream was taken for a gateway, its baseline is out of date.
@@ -179,7 +179,7 @@ impl UpstreamMonitor {
     }
 
     /// Returns whether a gateway has responded to the last probe.
-    pub(crate) fn has_gateway(&self, target: &ProbeTarget) -> bool {
+    pub(crate) fn gateway_answered_last_probe(&self, target: &ProbeTarget) -> bool {
         matches!(self.status(target).error, Some(ProbeError::Gateway(_)))
     }
 
@@ -232,7 +232,7 @@ impl UpstreamMonitor {
         if !self.has_recent_extent.insert_new(host.clone()) {
             return;
         }
-        let requests = Vec::from_iter(route.needed().map(ProbeTarget::to_member_request));
+        let requests = Vec::from_iter(route.needed_upstreams().map(ProbeTarget::to_member_request));
         let peer_probes = self.peer_probes.get().cloned();
         let metrics = self.metrics.clone();
         self.extent_probes.spawn(async move {

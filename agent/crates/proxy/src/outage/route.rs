@@ -6,7 +6,7 @@
 //! `Limiting` means that the upstream *limits* this client: it fails its requests, or lets them
 //! hang, although it is not down.
 //!
-//! A route's `needed` upstreams are its server and, if the agent signs in, the token service. Its
+//! A route's `needed_upstreams` are its server and, if the agent signs in, the token service. Its
 //! `probed` upstreams include a known token service in either case. Its `tag_fallbacks` are the
 //! fallback's *root* (`/v2/`) and the requested tag there (`fallback_tag`), or nothing unless it
 //! has both. Its `mutable_ref` is the requested tag or branch.
@@ -136,7 +136,7 @@ impl Route {
     }
 
     pub(super) fn update_verdict(&mut self, upstreams: &impl UpstreamView, now: Instant) {
-        let health = health_of(self.config.info.needed(), upstreams);
+        let health = health_of(self.config.info.needed_upstreams(), upstreams);
         self.verdict = self.attempts.verdict(&health, now);
     }
 
@@ -176,7 +176,7 @@ impl Route {
         let info = &self.config.info;
         let is_suspect =
             |upstream: &ProbeTarget| upstreams.status(upstream).health.suspected_at().is_some();
-        if !info.needed().any(is_suspect) {
+        if !info.needed_upstreams().any(is_suspect) {
             return Vec::new();
         }
         let suspects = info.probed().filter(|upstream| is_suspect(upstream));
@@ -210,7 +210,7 @@ impl Route {
             // An upstream that sends 429 is up, and needs no probe.
             if !self.attempts.is_rate_limited() {
                 for upstream in info.probed() {
-                    let is_needed = info.needed().any(|needed| needed == upstream);
+                    let is_needed = info.needed_upstreams().any(|needed| needed == upstream);
                     suspicions.push(Suspicion {
                         upstream: upstream.clone(),
                         // The name of an untrusted upstream may be a typing mistake.
@@ -287,10 +287,13 @@ impl Route {
         // The members probe only the root of the fallback, and not the tag there.
         let fallback_root = info.tag_fallbacks().take(1);
         self.verdict == Verdict::Down
-            && info.needed().chain(fallback_root).any(|upstream| {
-                let status = upstreams.status(upstream);
-                self.is_down(&status, now) && status.awaits_members()
-            })
+            && info
+                .needed_upstreams()
+                .chain(fallback_root)
+                .any(|upstream| {
+                    let status = upstreams.status(upstream);
+                    self.is_down(&status, now) && status.awaits_members()
+                })
     }
 
     /// Returns whether the failures could be a limit on this client or node, and not an outage.
@@ -311,7 +314,7 @@ impl Route {
                 };
                 // For a tag or branch, a cache that is down does not count as an outage while the
                 // fallback may be up.
-                !info.needed().any(is_down_for_all_nodes)
+                !info.needed_upstreams().any(is_down_for_all_nodes)
                     || (info.mutable_ref.is_some() && info.fallback.iter().any(may_be_up))
             }
         }
@@ -390,7 +393,10 @@ impl Route {
     /// Returns the first time after `now` at which a retry is due or the verdict may change.
     pub(super) fn deadline(&self, upstreams: &impl UpstreamView, now: Instant) -> Option<Instant> {
         let info = &self.config.info;
-        let health = health_of(info.needed().chain(info.tag_fallbacks()), upstreams);
+        let health = health_of(
+            info.needed_upstreams().chain(info.tag_fallbacks()),
+            upstreams,
+        );
         self.attempts.deadline(&health, now)
     }
 

@@ -72,12 +72,12 @@ impl Adapters {
             Item::File => Box::new(FileAdapter { services }),
             Item::Hub(hub) => Box::new(HubRequest::new(services, &self.hub, hub, client_request)),
             // A client on another machine may only download from a server that the index links to.
-            // `link_proof` names the page of the index that must have that link.
-            Item::Index(index, link_proof) => Box::new(IndexRequest {
+            // `required_link` names the page of the index that must have that link.
+            Item::Index(index, required_link) => Box::new(IndexRequest {
                 services,
                 hosts: &self.index,
                 index,
-                proof: link_proof.as_deref(),
+                required_link: required_link.as_deref(),
             }),
             Item::S3 => Box::new(S3Request {
                 services,

@@ -58,7 +58,7 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
     // itself, at a limited rate.
     let applies = index.media_type.is_index()
         && client_request.method == Method::HEAD
-        && !client_request.is_no_cache()
+        && !client_request.needs_revalidation()
         && repository.allows_stale()
         && request.trusted_image_name().is_some()
         && authorizer
@@ -78,7 +78,7 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
         // A password or the node identity gets a lasting grant for each image that it pulls. It
         // needs that grant for each manifest, so another client's check is of no use to it. For any
         // other client, it is enough to know that the repository has the manifest.
-        let is_confirmed = if identity.has_image_grants() {
+        let is_confirmed = if identity.gets_lasting_grants() {
             state.confirmed_platforms.contains(&key)
         } else {
             authorizer.knows(repository, item)

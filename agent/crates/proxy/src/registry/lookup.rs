@@ -98,8 +98,9 @@ async fn find_in_order(
     };
     // The host name of an untrusted registry may lead to another server on each node, so its grants
     // are not shared.
-    let is_shareable =
-        client_request.is_trusted && client_request.is_plain() && !client_request.is_no_cache();
+    let is_shareable = client_request.is_trusted
+        && client_request.is_whole_and_unconditional()
+        && !client_request.needs_revalidation();
     let sharing = request.state.grants.as_ref();
     let Some(sharing) = sharing.filter(|_| is_shareable && !is_decided) else {
         return find_with_own_grant(request, &query, needs_get).await;
@@ -153,11 +154,11 @@ async fn find_with_own_grant(
 ) -> Result<ServedManifest, Failure> {
     let client_request = request.client_request;
     let cached = match request.item() {
-        Some(item) if client_request.is_get() && client_request.is_plain() => {
+        Some(item) if client_request.is_get() && client_request.is_whole_and_unconditional() => {
             find_by_digest(request, item.digest, needs_get).await?
         }
         // The request is for a tag. Its `age_max` is `tag_ttl`, which is off if it is zero.
-        None if !query.age_max.is_zero() && !client_request.is_no_cache() => {
+        None if !query.age_max.is_zero() && !client_request.needs_revalidation() => {
             find_by_tag(request, query, needs_get).await?
         }
         _ => None,

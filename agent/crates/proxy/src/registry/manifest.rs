@@ -101,8 +101,7 @@ pub(super) async fn fetch(
     let client_request = request.client_request;
     let repository = &request.repository;
     let requested_at = Instant::now();
-    // A *plain* request has neither a range nor a condition.
-    let needs_bytes = may_cache && client_request.is_plain();
+    let needs_bytes = may_cache && client_request.is_whole_and_unconditional();
     // The agent cannot read a compressed manifest, and its compressed length is not the manifest's
     // length.
     if needs_bytes && let Some(codings) = upstream_request.headers.get_mut(ACCEPT_ENCODING) {
@@ -199,7 +198,7 @@ fn prepare_layers(
         complete::fetch_missing(request, digest, manifest);
     }
     let task = |layer: Descriptor| Some((request.task(layer.digest)?, layer.size));
-    blobs.clone().expect(
+    blobs.clone().expect_layers(
         request.client_identity(),
         manifest.layers().filter_map(task).collect(),
     );

@@ -54,7 +54,11 @@ pub(super) async fn stale_response<'a>(
     let client_request = request.client_request;
     match request.path.resource {
         Resource::Blob(digest) => stale_blob(request, terms, digest).await,
-        _ if !client_request.is_plain() || client_request.is_no_cache() => None,
+        _ if !client_request.is_whole_and_unconditional()
+            || client_request.needs_revalidation() =>
+        {
+            None
+        }
         Resource::Referrers(digest) => stale_referrers(request, terms, digest).await,
         _ => {
             let response = stale_manifest(request, terms).await;
@@ -223,7 +227,7 @@ async fn stale_blob<'a>(
     }
     let headers = default_blob_headers(&digest);
     // No fact lists the empty blob, and no node has to store it.
-    if digest == sha256([]) && client_request.is_plain() {
+    if digest == sha256([]) && client_request.is_whole_and_unconditional() {
         permitted_fact(request, terms, None, digest).await?;
         // The body is empty, so the reply to a HEAD also answers this GET.
         return Some(StaleResponse::ready(Ok(Reply::head(headers, 0))));

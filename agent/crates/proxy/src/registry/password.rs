@@ -35,7 +35,7 @@ pub(super) struct PasswordTest {
     pub(super) headers: HeaderMap,
     /// Whether the server might serve the URL to anybody without checking the password, as some do
     /// for `/v2/`. A success would then prove nothing.
-    pub(super) may_be_open: bool,
+    pub(super) may_ignore_password: bool,
 }
 
 impl PasswordTest {
@@ -45,7 +45,7 @@ impl PasswordTest {
         Some(Self {
             url,
             headers: delegated.undelegated()?.headers,
-            may_be_open: false,
+            may_ignore_password: false,
         })
     }
 }
@@ -119,7 +119,7 @@ pub(super) async fn test_after_challenge(
     }
     // Without a token service, the password is tested at the registry's root (`/v2/`).
     let test = PasswordTest {
-        may_be_open: realm.is_none(),
+        may_ignore_password: realm.is_none(),
         url: realm.unwrap_or_else(|| route_info.upstream.url.clone()),
         headers,
     };
@@ -193,7 +193,7 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
         PasswordTest {
             url: contacted.url(&format!("{}/v2/", request.path.prefix))?,
             headers: client.headers.clone(),
-            may_be_open: true,
+            may_ignore_password: true,
         }
     } else {
         let realm = request.state.challenges.token_service(contacted)?;
@@ -245,7 +245,7 @@ async fn passes(
         }
     };
     keep_credentials(&mut test.headers);
-    if test.may_be_open && status(HeaderMap::new()).await != StatusCode::UNAUTHORIZED {
+    if test.may_ignore_password && status(HeaderMap::new()).await != StatusCode::UNAUTHORIZED {
         return None;
     }
     match status(test.headers).await {

@@ -23,8 +23,11 @@ pub(super) fn subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<S
     let is_safe_query =
         query.is_empty() || query.starts_with("artifactType=") && !query.contains('&');
     let allows_stale = client_request.bypass.is_none() && request.repository.allows_stale();
-    (is_safe_query && allows_stale && client_request.is_get() && client_request.is_plain())
-        .then(|| Subject::Document(format!("referrers/{digest}?{query}")))
+    (is_safe_query
+        && allows_stale
+        && client_request.is_get()
+        && client_request.is_whole_and_unconditional())
+    .then(|| Subject::Document(format!("referrers/{digest}?{query}")))
 }
 
 /// Asks the registry for the list, and saves it under `subject`.

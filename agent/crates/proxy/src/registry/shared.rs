@@ -118,7 +118,7 @@ fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageNa
             client_request.quirks,
             is_manifest,
         )
-        && !client_request.is_no_cache();
+        && !client_request.needs_revalidation();
     is_shared.then_some((images, name))
 }
 

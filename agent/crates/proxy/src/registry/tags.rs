@@ -120,13 +120,15 @@ impl TagResolver {
         let values = client_request.headers().get_all(ACCEPT).iter();
         let values = values.map(|value| value.to_str().ok().filter(|text| !text.contains('"')));
         let values: Vec<&str> = values.collect::<Option<_>>()?;
-        client_request.is_plain().then(|| TagQuery {
-            accepts: AcceptHash::new(values),
-            age_max: self
-                .ttls
-                .for_registry(&client_request.named, &client_request.contacted),
-            ..TagQuery::for_all_clients(repository, tag)
-        })
+        client_request
+            .is_whole_and_unconditional()
+            .then(|| TagQuery {
+                accepts: AcceptHash::new(values),
+                age_max: self
+                    .ttls
+                    .for_registry(&client_request.named, &client_request.contacted),
+                ..TagQuery::for_all_clients(repository, tag)
+            })
     }
 
     /// Asks the tag's home for a result that is fresh enough. After `None`, the home makes other

@@ -101,7 +101,9 @@ impl Adapter for TokenRequest<'_> {
                 Some(realm) => self.fetch(client_request, realm, &form).await?,
                 // The agent has generated the challenge itself in an outage, so the URL names no
                 // token service of the registry.
-                None => self.substitute_token(&form).ok_or(Refusal::PullsOnly)?,
+                None => self
+                    .substitute_token(&form)
+                    .ok_or(Refusal::NoSubstituteToken)?,
             };
             Ok(reply.into())
         })
@@ -292,7 +294,7 @@ impl TokenRequest<'_> {
         let test = probe_target.map(|probe_target| PasswordTest {
             url: probe_target.url,
             headers: form.client.headers.clone(),
-            may_be_open: false,
+            may_ignore_password: false,
         });
         let registry = self.repository(String::new());
         password::revoke_if_wrong(self.services, &registry, identity, reason, test).await;

@@ -107,7 +107,7 @@ impl Denial {
             403 | 451 => Some(Self::Forbidden),
             // A 412 is a normal response to a conditional request, so it counts only for one
             // without conditions or a range.
-            412 if client_request.is_plain() => Some(Self::Blocked),
+            412 if client_request.is_whole_and_unconditional() => Some(Self::Blocked),
             401 => Some(Self::Refused(match failure.challenge() {
                 Some(challenge) => principal.refused_by(challenge.headers()),
                 None => principal.identity.equivalents(),

@@ -402,7 +402,7 @@ impl BlobProvider for TestBlobs {
         stream::iter([Err(PullError::Stopping)]).boxed()
     }
 
-    fn expect(self: Arc<Self>, _: ClientIdentity, _: Vec<(TaskId, u64)>) {}
+    fn expect_layers(self: Arc<Self>, _: ClientIdentity, _: Vec<(TaskId, u64)>) {}
 
     fn store_in_background(self: Arc<Self>, _: TaskId, _: Bytes) {}
 

@@ -89,7 +89,7 @@ fn explain(
         let text = root.read(&file)?.unwrap_or_default();
         if text.contains(&url) {
             is_agent_named = true;
-            if let Some(first) = upstream::before_agent(&text, &url) {
+            if let Some(first) = upstream::host_before_agent(&text, &url) {
                 plan.add_preceded(registry(&folder).as_ref(), &file, &first);
             }
         } else if let Some(host) = registry(&folder) {

@@ -13,7 +13,7 @@ use crate::desired::DesiredFile;
 use crate::hosts::{DEFAULT_FOLDER, HOSTS_FILE, HostsConfig};
 use crate::names::{registry_name, server_url};
 use crate::setup::{RuntimePlan, RuntimeSetup};
-use crate::upstream::agent_host;
+use crate::upstream::agent_entry;
 use crate::{rancher, upstream};
 
 /// Adds the files of one registry to `plan`.
@@ -26,7 +26,7 @@ pub(super) fn add(
     // A registry that shares its settings with another through a symlink cannot use the agent.
     links::check(&setup.root, &lookup.folders, host)?;
     let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
-    rancher::check_embedded(&hosts)?;
+    rancher::check_no_embedded_mirror(&hosts)?;
     // `shadowed` names the directory, such as `_default`, from which the settings are copied into a
     // new one for this registry. An entry for the agent there may have been made for other
     // registries, so this registry gets a new entry.
@@ -72,7 +72,7 @@ fn with_agent(
     }
     // This is the registry or mirror from which containerd would pull without the agent.
     let upstream = upstream::find(setup, &path, &document, host)?;
-    let agent = agent_host(&upstream, setup.tls_cert());
+    let agent = agent_entry(&upstream, setup.tls_cert());
     let mut agent = insert(&path, &mut document, &url, agent)?;
     if let Some(agent) = &mut agent {
         // If the file never lets containerd resolve a tag at the registry itself, a header in the
@@ -94,7 +94,7 @@ fn with_agent(
         ));
     }
     let text = document.to_string();
-    if let Some(first) = upstream::before_agent(&text, &url) {
+    if let Some(first) = upstream::host_before_agent(&text, &url) {
         plan.add_preceded(Some(host), &path, &first);
     }
     plan.notes.extend(upstream.notes);

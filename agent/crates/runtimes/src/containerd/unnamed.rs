@@ -20,7 +20,7 @@ use crate::names::registry_name;
 use crate::problem::Problem;
 use crate::rancher;
 use crate::setup::{RuntimePlan, RuntimeSetup};
-use crate::upstream::{self, agent_host};
+use crate::upstream::{self, agent_entry};
 
 /// Paths that show that a host has dockerd.
 const DOCKER_PATHS: [&str; 2] = ["/run/docker.sock", "/var/lib/docker"];
@@ -43,7 +43,7 @@ pub(super) fn plan(
     let url = setup.agent_url();
     let mut hosts = default_hosts(setup, lookup)?;
     let path = hosts.folder.join(HOSTS_FILE);
-    rancher::check_embedded(&hosts)?;
+    rancher::check_no_embedded_mirror(&hosts)?;
     if let Some(problem) = default_problem(&hosts, &url) {
         // Without named registries, nothing at all would use the agent.
         if setup.registries.is_empty() {
@@ -51,7 +51,7 @@ pub(super) fn plan(
         }
         let note = format!("left out: unnamed registries. {}", problem.cause);
         plan.notes.push(note);
-        plan.skips_unnamed = true;
+        plan.skips_unnamed_registries = true;
         return Ok(());
     }
     let is_default_in_last_folder =
@@ -68,7 +68,7 @@ pub(super) fn plan(
             // `_default` could shadow the unreadable settings, so it must not be written.
             Err(error) => return Err(error),
         };
-        if let Err(problem) = rancher::check_embedded(&hosts) {
+        if let Err(problem) = rancher::check_no_embedded_mirror(&hosts) {
             plan.add_problem(problem);
             continue;
         }
@@ -93,7 +93,7 @@ pub(super) fn plan(
                 .push(DesiredFile::link(hosts.folder.clone(), from));
         }
     }
-    let agent = agent_host(
+    let agent = agent_entry(
         &upstream::for_default_folder(&hosts.document),
         setup.tls_cert(),
     );

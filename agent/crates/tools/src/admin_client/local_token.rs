@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::{env, fs};
 
-use darter_config::{CONFIG_FILE, Config, host, variables};
+use darter_config::{CONFIG_FILE, Config, env_variables, host};
 
 use crate::listening;
 
@@ -16,7 +16,7 @@ pub(super) fn token(admin: SocketAddr) -> Option<String> {
         env::var_os("DARTER_CONFIG").map_or_else(|| PathBuf::from(CONFIG_FILE), PathBuf::from);
     // `DARTER_ADMIN` sets the command's option `--admin`, and must not be read as a configuration
     // key.
-    let variables = variables().filter(|(name, _)| name != "DARTER_ADMIN");
+    let variables = env_variables().filter(|(name, _)| name != "DARTER_ADMIN");
     let config = Config::load(&file, variables).ok()?;
     let is_local = admin.port() == config.admin.listen.port() && host::has_address(admin.ip());
     // Another user could listen on the port while the agent is down, and must not get the token.

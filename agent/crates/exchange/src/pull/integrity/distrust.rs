@@ -60,7 +60,7 @@ async fn report_culprits(pulls: Arc<Pulls>, verified: Arc<Blob>, statements: Vec
     };
     // A home accepts complaints only from members that are registered for the task.
     let may_gossip = false;
-    pulls.announce_stored(home, task, may_gossip).await;
+    pulls.register_stored(home, task, may_gossip).await;
     for (peer, piece @ PieceIndex(index)) in culprits {
         tracing::warn!(%task, piece = index, %peer, "a member has signed for wrong bytes");
         let complaint = ClientErrorRequest {

@@ -292,7 +292,7 @@ impl SegmentedFile {
         for (segment, registered_with) in recent {
             if let Some(home) = pulls.context.tracker.home(&segment)
                 && registered_with != Some(home)
-                && pulls.announce_stored(home, segment, false).await
+                && pulls.register_stored(home, segment, false).await
             {
                 let mut recent = lock(&pulls.reads.upstream_reads().recent);
                 for (_, registered) in recent.iter_mut().filter(|(task, _)| *task == segment) {

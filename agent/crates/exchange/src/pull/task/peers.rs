@@ -86,7 +86,7 @@ impl PullIo {
                     self.turns.keep_stream(to, stream, step.now);
                 }
             }
-            NodeMessage::Leave => self.turns.cancel_request(to),
+            NodeMessage::WithdrawAsk => self.turns.cancel_request(to),
             NodeMessage::Cancel(first_piece) => self.turns.cancel_batch(to, first_piece),
             // Sessions end when the pull is closed.
             NodeMessage::SessionEnded { .. } => {}

@@ -28,7 +28,10 @@ impl PullIo {
                 .collect();
             // *Alone* means that no peer is likely to deliver, and that this node has no other
             // request at the upstream. The client would then meet the limit without the agent too.
-            if pull.downloader.is_rate_limited_alone(&awaited, clock::now()) {
+            if pull
+                .downloader
+                .is_rate_limited_alone(&awaited, clock::now())
+            {
                 self.pull_handle().rate_limited.notify_waiters();
             }
         }

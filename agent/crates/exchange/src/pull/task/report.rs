@@ -20,7 +20,7 @@ impl PullIo {
         // thousands.
         let gossip = self.context().gossip.as_ref();
         if let Some(gossip) = gossip
-            && !self.pull_handle().belongs_to_file
+            && !self.pull_handle().is_slice_of_file
         {
             gossip.announce(self.id().task, geometry, quarters);
         }
@@ -32,7 +32,7 @@ impl PullIo {
         // A stream-only blob is either *transient*, which frees each piece once it has been read,
         // or its readers continue in parts (see `slow_disk`).
         let continues_in_parts = blob.is_stream_only() && !blob.is_transient();
-        if self.pull_handle().belongs_to_file || continues_in_parts {
+        if self.pull_handle().is_slice_of_file || continues_in_parts {
             // The task is a slice of a file, or the download continues in parts because the disk is
             // too slow. The code that reads the segments or parts logs the summary of the whole.
             return;
@@ -74,7 +74,7 @@ impl PullIo {
             holders: std::iter::once(me).chain(others).collect(),
             error: error.map(ToString::to_string),
             waits: self.account().waits(),
-            belongs_to_file: self.pull_handle().belongs_to_file,
+            is_slice_of_file: self.pull_handle().is_slice_of_file,
         }
     }
 

@@ -30,7 +30,7 @@ impl PullIo {
         pulls.prefetch.release_unread();
         // `parts_probe` tests whether the upstream serves ranges, before the blob is truncated.
         let is_probing = self.parts_probe.iter().any(|probe| !probe.is_finished());
-        if is_probing || pull_handle.belongs_to_file || self.clients.is_empty() {
+        if is_probing || pull_handle.is_slice_of_file || self.clients.is_empty() {
             return;
         }
         let length = pull_handle.blob.geometry().length();

@@ -258,7 +258,7 @@ async fn a_sign_in_page_is_no_grant() {
             fixture.ask_manifest(BOB, 'e').await,
         ] {
             assert!(
-                matches!(access_result, AccessResult::PassThrough),
+                matches!(access_result, AccessResult::MustForward),
                 "{access_result:?}"
             );
         }

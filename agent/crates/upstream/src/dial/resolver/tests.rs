@@ -277,7 +277,7 @@ async fn a_service_cannot_lead_to_the_nodes_loopback_even_if_configured() {
     let port = listener.local_addr().unwrap().port();
     cluster.publish(MINIO, "127.0.0.1");
     let dialled = cluster.dialer.dial("minio.store.svc", port).await;
-    assert!(dialled.unwrap_err().is_refused());
+    assert!(dialled.unwrap_err().is_refused_by_agent());
 }
 
 #[tokio::test]
