@@ -178,6 +178,8 @@ fn manifest_path(image: &str) -> Option<String> {
         .split_once('@')
         .or_else(|| image.rsplit_once(':'))
         .unwrap_or((image, "latest"));
+    // In `REPOSITORY:TAG@DIGEST`, runtimes ignore the tag.
+    let repository = repository.split(':').next()?;
     let is_valid = |part: &str| {
         !part.is_empty()
             && part
@@ -286,4 +288,15 @@ async fn get_status(
     let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::try_from(accept_any_manifest())?)]);
     let response = client.request(Method::GET, path, headers).await;
     Ok(response.with_context(|| target.to_owned())?.status())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_overrides_a_tag() {
+        let path = manifest_path("/team/app:1@sha256:ab");
+        assert_eq!(path.as_deref(), Some("/v2/team/app/manifests/sha256:ab"));
+    }
 }
