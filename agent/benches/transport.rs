@@ -174,7 +174,8 @@ impl BenchNetwork {
             .split(' ')
             .map(|number| number.parse().unwrap())
             .collect();
-        let (client_cpu, elapsed) = (seconds[0], seconds[1]);
+        let client_cpu = seconds[0];
+        let elapsed = seconds[1];
         let per_gib = |seconds: f64| seconds / gib as f64;
         println!(
             "{way:<14} {:>8.2} {:>8.2} {:>8.2} {:>8.1}",

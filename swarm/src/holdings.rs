@@ -118,8 +118,9 @@ impl Holdings {
         self.tasks.peek(task)?.peek(&node)?.quarters()
     }
 
-    /// Returns the piece layout of `task` by majority vote, so a single liar is outvoted. Ties go
-    /// to the shorter length, then to the smaller piece size, so all members agree.
+    /// Returns the piece layout of `task` that has the most votes, including those of members that
+    /// are down. Two honest members thus outvote a liar. Ties go to the shorter length, then to the
+    /// smaller piece size, so all members agree.
     #[must_use]
     pub fn geometry(&self, task: &TaskId) -> Option<Geometry> {
         let mut votes: BTreeMap<(u64, u32), (usize, Geometry)> = BTreeMap::new();

@@ -488,7 +488,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Handles a completed upload to a neighbour.
+    /// Handles a completed upload to a neighbour. Fetched pieces that no neighbour has taken yet
+    /// hold back further runs, so an upload may let them continue.
     pub fn handle_uploaded(&mut self, pieces: PieceRange, now: Instant) {
         for piece in pieces.iter() {
             self.upstream.record_upload(piece);

@@ -132,7 +132,8 @@ impl PreheatClient {
     /// Sends a HEAD for a file of the hub, and returns the response whatever its status.
     pub(super) async fn head(&self, url: &Uri) -> Response<ResponseBody> {
         let headers = self.headers.clone();
-        let (keeps_copy, agent_signs_in) = (false, false);
+        let keeps_copy = false;
+        let agent_signs_in = false;
         let sent = self.proxy.fetch(
             Method::HEAD,
             url.clone(),

@@ -104,7 +104,7 @@ impl foca::Identity for SwimIdentity {
     type Addr = SocketAddr;
 
     /// Always `None`. [`super::Membership`] chooses the next epoch itself, because it tracks the
-    /// epochs seen and the recent changes.
+    /// epochs seen, and how often this member has recently changed its own.
     fn renew(&self) -> Option<Self> {
         None
     }

@@ -113,7 +113,8 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "node.kubernetes_node",
         "null",
         "The Kubernetes node that this agent runs on. Its label topology.kubernetes.io/zone is the \
-         default for `zone`. Needs permission to get nodes. The manifests set this key.",
+         default for `zone`. Needs permission to get nodes. darter's Kubernetes manifests set this \
+         key.",
     ),
     scalar(
         "node.startup_taint",
@@ -132,8 +133,9 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "node.cluster_resolv_conf",
         "null",
         "A copy of a pod's resolv.conf, with the Kubernetes cluster's DNS server and search list. \
-         The agent asks that server only for sources that are Services. The chart sets this key, \
-         through the variable CLUSTER_RESOLV_CONF. null: the node resolves all names.",
+         The agent asks that server only for upstreams whose host is a Kubernetes Service. The \
+         chart sets this key, through the variable CLUSTER_RESOLV_CONF. null: the node resolves \
+         all names.",
     ),
     scalar(
         "node.role",
@@ -248,9 +250,9 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "17%",
         "The disk space to leave free regardless of max_size, as a size or a share. By default the \
          kubelet deletes images when less than 16 % is free, so the cache gives way just before \
-         that. Raise it with a lower imageGCHighThresholdPercent. The limit only applies to blobs \
-         that are kept. New pulls are still served to peers until a minute after their last \
-         request, using up to 1 GiB or a tenth of the free space.",
+         that. Raise it with a lower imageGCHighThresholdPercent. New pulls are exempt until a \
+         minute after their last request, so that peers can fetch them. They may use 1 GiB or a \
+         tenth of the free space, whichever is more, and less on a nearly full disk.",
     ),
     scalar(
         "cache.idle",
@@ -269,16 +271,17 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "cache.write_buffer",
         "2GiB",
         "The most memory for new blobs that are not on disk yet. Pieces beyond it go to cache.dir. \
-         The agent takes at most an eighth of the machine's available memory, 512 MiB under a \
-         memory limit of 1 GiB, and none under 256 MiB. A crash loses these blobs. 0: no buffer.",
+         The agent takes at most an eighth of the machine's available memory. With a memory limit, \
+         it takes at most two thirds of what that has above 256 MiB, which is 512 MiB with a limit \
+         of 1 GiB. A crash loses these blobs. 0: no buffer.",
     ),
     scalar(
         "cache.write_delay",
         "30s",
         "How long no piece must have arrived before new blobs are written, so that clients have \
-         the disk first. A busy agent writes them after four times as long. A layer is not \
-         written if cache.runtime_blobs has it, or if a container runtime pulled it and three \
-         other nodes keep it. 0s: every blob is written and kept as it arrives.",
+         the disk first. A busy agent writes them after four times as long. A layer is not written \
+         if cache.runtime_blobs has it, or if a container runtime pulled it and three other nodes \
+         store it. 0s: every blob is written as it arrives.",
     ),
     scalar(
         "cache.folders",
@@ -290,9 +293,10 @@ pub(super) const KEYS: &[DefaultKey] = &[
     scalar(
         "cache.mount_table",
         "null",
-        "A file with the host's mounts, in the format of /proc/1/mountinfo. It tells the agent which \
-         revisions of a folder the pods use through their claims, so that it can delete the others. \
-         The chart sets it. null: old revisions stay until the node reboots, or for keep_old.",
+        "A file with the host's mounts, in the format of /proc/1/mountinfo. It tells the agent \
+         which revisions of a folder the pods use through their PersistentVolumeClaims, so that it \
+         can delete the others. The chart sets it. null: old revisions stay until the node \
+         reboots, or for keep_old.",
     ),
     scalar(
         "cache.runtime_blobs",
@@ -367,7 +371,8 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "[]",
         "Additional ports that each mirror one registry, for CRI-O, podman and other clients that \
          do not name the registry in their requests. The remote may also serve conda, npm, Go or \
-         Maven packages (docs/files.md). []: only one registry is mirrored, at proxy.listen.",
+         Maven packages (docs/files.md). []: such clients can only reach registry_mirror.remote, \
+         at proxy.listen.",
         &["- {listen: \"127.0.0.1:65002\", remote: \"https://quay.io\"}"],
     ),
     scalar(
@@ -440,8 +445,8 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "hijack.hosts",
         "[]",
         "The registries whose TLS the proxy terminates: host, host:port or *.suffix. Without a \
-         port, an entry covers 443 and the ports that registries names. []: none, because \
-         intercepting traffic must be opt-in.",
+         port, an entry covers 443 and the ports that the key `registries` lists for that host. \
+         []: none, because intercepting traffic must be opt-in.",
         &["[\"registry.example.org\", \"*.corp.example.org:5000\"]"],
     ),
     nested(
@@ -480,8 +485,9 @@ pub(super) const KEYS: &[DefaultKey] = &[
          login_file: a file with USER:PASSWORD, a token, or docker's config.json. folder: a model \
          or file appears in cache.folders. unpack: an image is unpacked. refresh: how often each \
          node looks for a new revision; 10m. keep_old: how long an old revision of a folder stays \
-         if it is not known to be mounted; 2m with cache.mount_table, and otherwise until the node \
-         reboots. namespaces: set by the chart, for its claims.",
+         if it is not known to be mounted; 2m with cache.mount_table and namespaces, and otherwise \
+         until the node reboots. namespaces: the Kubernetes namespaces whose \
+         PersistentVolumeClaims may mount the folder; the chart sets it.",
         &["llama: {source: \"hf://org/model\", nodes: gpu=a100, folder: true}"],
     ),
     scalar(
@@ -505,8 +511,9 @@ pub(super) const KEYS: &[DefaultKey] = &[
          while a registry, its token service or the model hub is down. seen: any client for a \
          public image, and otherwise clients whose login the registry has accepted for that \
          repository, on any node. Members then hold slow hashes of those logins \
-         (docs/security.md). deny stores none. For a client that a working registry limits, allow \
-         counts as seen.",
+         (docs/security.md). allow: any client, even without a login. deny: no client, and no \
+         hashes are stored. For a client that a working registry rate-limits, allow counts as \
+         seen.",
     ),
     scalar(
         "login_ttl",

@@ -97,7 +97,7 @@ pub(crate) struct RequestNotes {
     pub(crate) is_blocked: AtomicBool,
     /// The explanation of `is_stale_denied` or `is_blocked` for `darter why`, once the request has
     /// failed.
-    pub(crate) why_withheld: OnceLock<&'static str>,
+    pub(crate) why_stale_was_denied: OnceLock<&'static str>,
     /// Whether an attempt has ended with an error that indicates an outage. An attempt that is only
     /// slow does not count.
     pub(crate) has_failed: AtomicBool,

@@ -228,10 +228,10 @@ impl Identifier {
             &client_request.contacted,
         );
         // Two kinds of client fetch their tokens from the registry's token service (its *realm*),
-        // and not from the agent's. The first kind uses the agent as an HTTP proxy, so it has no
-        // `links`, and one of the operator's `rules` has sent this request to another registry.
-        // That rule may not cover the client's other requests. The second kind never gets a stale
-        // response.
+        // and not from the agent's. The first kind uses the agent as an HTTP proxy, so the URLs in
+        // its responses are not rewritten to the agent's paths (`links` is `None`), and one of the
+        // operator's `rules` has sent this request to another registry. That rule may not cover the
+        // client's other requests. The second kind never gets a stale response.
         let is_rewritten =
             client_request.links.is_none() && client_request.named != client_request.contacted;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
@@ -492,8 +492,8 @@ impl Identifier {
         inbound: &Inbound,
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
         let named = server_of(url)?;
-        // This is the URL at the pull-through cache, if the registry has one, with its map of
-        // links.
+        // This is the URL at the pull-through cache, if the registry has one, with the map that
+        // rewrites the URLs in that cache's responses.
         let cache = self.mirror.via(&named, url);
         let mut decision = self.rules.decide_proxied(url);
         if inbound.is_preheat {
@@ -612,8 +612,9 @@ impl Identifier {
             MissReason::Unruled
         };
         client_request.bypass = (!may_use_swarm).then_some(reason);
-        // The API's root (`/v2/`) is never requested with the credentials of `credentials_file`.
-        // Clients that pull a pull-through cache's own images must get its challenge there.
+        // A client that names the pull-through cache itself must get its challenge at the API's
+        // root (`/v2/`), so `credentials_file` does not apply there. `identify_mirrored` allows it
+        // for a root that `via` has redirected.
         if client_request
             .resource()
             .is_some_and(|resource| *resource != Resource::Root)

@@ -207,7 +207,7 @@ impl Pipeline {
         // The cluster has the content, but this client was not allowed a stale response. For that
         // case, `darter status` tells whether the upstream is down for other members too.
         if matches!(outcome, Err(Failure::Upstream(_)))
-            && client_request.notes.why_withheld.get().is_some()
+            && client_request.notes.why_stale_was_denied.get().is_some()
             && let Some(route) = self
                 .resolver
                 .adapters

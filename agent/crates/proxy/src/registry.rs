@@ -12,6 +12,9 @@
 //!
 //! `MissReason::Unusual` is a request that only the registry can answer, and `MissReason::Unsuited`
 //! a response that cannot be shared.
+//!
+//! `complete` fetches the blobs that the client has skipped, if the image is to be kept or
+//! unpacked.
 
 mod background_checks;
 mod challenges;
@@ -244,7 +247,7 @@ impl Adapter for RegistryRequest<'_> {
                 return Ok(reply);
             }
             if failure.is_outage() {
-                outage::explain_withheld(self);
+                outage::record_why_stale_was_denied(self);
             }
             Err(failure)
         })

@@ -54,8 +54,8 @@ pub(crate) fn record(
     let mut reply = match outcome {
         Ok(reply) => reply,
         Err(failure) => {
-            let why_withheld = client_request.notes.why_withheld.get();
-            match (&failure, why_withheld) {
+            let why_stale_was_denied = client_request.notes.why_stale_was_denied.get();
+            match (&failure, why_stale_was_denied) {
                 (_, Some(why)) if failure.is_outage() => {
                     record_stale_refused(requested, &failure, why, metrics);
                 }

@@ -13,8 +13,8 @@ use x509_parser::der_parser::oid::Oid;
 use x509_parser::oid_registry::OID_SIG_ED25519;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// The extension's OID, under the arc that RFC 5612 reserves for unregistered use. Only agents that
-/// speak darter's ALPN protocol ever see it.
+/// The extension's OID. darter has no enterprise number, so it borrows the one that RFC 5612
+/// reserves for documentation. Only agents that speak darter's ALPN protocol ever see it.
 const MEMBERSHIP_OID: [u64; 9] = [1, 3, 6, 1, 4, 1, 32473, 68, 1];
 
 /// The DER tag of an octet string, the type of the extension's content.

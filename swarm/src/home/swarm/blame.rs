@@ -217,7 +217,8 @@ mod tests {
             geometry,
             have: Bitmap::full(geometry.pieces()),
         };
-        let (zone, sort_key) = (0, 0);
+        let zone = 0;
+        let sort_key = 0;
         swarm.learn_holder(&holder, (zone, sort_key), now);
         for byte in 1..=200 {
             now += Duration::from_millis(1);

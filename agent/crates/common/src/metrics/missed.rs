@@ -38,7 +38,7 @@ pub enum MissReason {
     /// The file or range is so short that downloading it costs no more than asking the upstream
     /// whether the client may have it.
     Small,
-    /// No pull could start.
+    /// No pull could start, or the pull failed before the response began.
     Uncached,
     /// The upstream gave no usable response.
     Failed,

@@ -56,7 +56,7 @@ pub struct PullContext {
     pub limits: Arc<RateLimits>,
     /// Chooses the piece size of blobs that have no layout yet.
     pub piece_size: PieceSizeRule,
-    /// The sizes that decide how content is read.
+    /// The size thresholds, such as the length above which a file is shared in parts.
     pub sizes: Sizes,
     /// The node's metrics.
     pub metrics: Arc<Metrics>,
@@ -103,7 +103,7 @@ impl Pulls {
         })
     }
 
-    /// Returns the sizes that decide how content is read.
+    /// Returns the size thresholds, such as the length above which a file is shared in parts.
     #[must_use]
     pub fn sizes(&self) -> &Sizes {
         &self.context.sizes
@@ -192,7 +192,8 @@ impl Pulls {
         tracker.search.find(task, node.id())
     }
 
-    /// Returns whether the cache or gossip shows a piece of a task. Sends no request.
+    /// Returns whether the cache has a piece of a task, or a peer has announced that it holds or is
+    /// pulling the task. Sends no request.
     pub(super) fn is_known_to_be_held(&self, task: &TaskId) -> bool {
         let stored = self.context.store.peek(task);
         stored.is_some_and(|(_, held)| !held.is_empty()) || !self.announced_holders(task).is_empty()

@@ -71,7 +71,7 @@ pub(crate) enum StaleAccess {
     /// empty blob, the fact is empty.
     Granted(Fact),
     /// The outage policy (`when_registry_down`) does not give it to this client.
-    Withheld,
+    Denied,
     /// The registry has never confirmed it, or has deleted or blocked it.
     Unknown,
 }
@@ -319,7 +319,7 @@ impl OutageGrants {
     ) -> StaleAccess {
         // No fact can change the result under `deny`, so the members are not asked.
         if !repository.allows_stale() {
-            return StaleAccess::Withheld;
+            return StaleAccess::Denied;
         }
         let is_blob = matches!(subject, Some(Subject::Blob(_)));
         let needs = if is_blob {
@@ -351,7 +351,7 @@ impl OutageGrants {
         let content = subject.map(|subject| self.get(repository, &subject));
         match may_serve(&*self.facts, &request, content.as_ref(), WallTime::now()) {
             Ok(_) => StaleAccess::Granted(content.unwrap_or_default()),
-            Err(NotServed::Denied | NotServed::NoGrant) => StaleAccess::Withheld,
+            Err(NotServed::Denied | NotServed::NoGrant) => StaleAccess::Denied,
             Err(NotServed::Unconfirmed | NotServed::Withdrawn) => StaleAccess::Unknown,
         }
     }

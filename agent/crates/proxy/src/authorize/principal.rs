@@ -41,8 +41,8 @@ pub(crate) enum OutageIdentity {
     /// Any client with a token that the token service issues without credentials.
     AnonymousToken,
     /// The clients with this token, which the agent cannot trace to any credentials. The number is
-    /// the Unix time at which the token expires, or 0 if the agent does not rely on the token's
-    /// expiry.
+    /// the Unix time at which the token expires. It is 0 for a token that was fetched through the
+    /// agent for another repository, whose grant then has the shortest lifetime.
     Token(CredentialHash, u64),
     /// The clients with this password or other lasting secret, whatever token they have got for it.
     Credentials(CredentialHash),

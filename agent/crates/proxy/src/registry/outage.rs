@@ -111,7 +111,7 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
 
 /// Tells the log and `darter why` if the cluster knows the content, and has kept it from the client
 /// on purpose.
-pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
+pub(super) fn record_why_stale_was_denied(request: &RegistryRequest<'_>) {
     let Some(detail) = reason_for_withholding(request) else {
         return;
     };
@@ -121,7 +121,7 @@ pub(super) fn explain_withheld(request: &RegistryRequest<'_>) {
         .requested_item(services.blobs.names());
     tracing::info!(image = subject.name, "a client is not served: {detail}");
     let notes = &request.client_request.notes;
-    notes.why_withheld.get_or_init(|| detail);
+    notes.why_stale_was_denied.get_or_init(|| detail);
 }
 
 fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str> {
@@ -160,9 +160,9 @@ fn reason_for_withholding(request: &RegistryRequest<'_>) -> Option<&'static str>
     })
 }
 
-/// Notes for [`explain_withheld`] if the registry has blocked the requested manifest, or the one
-/// that the requested tag last pointed to. A *block* is the refusal of one manifest to a client
-/// that may read its repository.
+/// Notes for [`record_why_stale_was_denied`] if the registry has blocked the requested manifest, or
+/// the one that the requested tag last pointed to. A *block* is the refusal of one manifest to a
+/// client that may read its repository.
 async fn note_if_blocked(request: &RegistryRequest<'_>) {
     let last_manifest = |subject: &Subject| match request.fact(subject).last_value {
         Some(FactValue::Manifest(manifest)) => Some(manifest.digest),
@@ -199,13 +199,13 @@ async fn permitted_fact(
     let decision = grants.check_stale_access(&request.repository, terms, identity, subject, digest);
     match decision.await {
         StaleAccess::Granted(fact) => Some(fact),
-        StaleAccess::Withheld => withhold(request),
+        StaleAccess::Denied => deny_stale(request),
         StaleAccess::Unknown => None,
     }
 }
 
-/// Notes for [`explain_withheld`] that the outage policy has refused the client, and returns
-/// `None`.
+/// Notes for [`record_why_stale_was_denied`] that the outage policy has refused the client, and
+/// returns `None`.
 fn withhold<T>(request: &RegistryRequest<'_>) -> Option<T> {
     let notes = &request.client_request.notes;
     notes.is_stale_denied.store(true, Ordering::Relaxed);
@@ -317,7 +317,7 @@ async fn stale_manifest<'a>(
     // `tag_query` returns `None` for a request that only the registry may answer.
     tag_query(request)?;
     let (digest, tag_confirmed_at) = match request.item() {
-        _ if terms.policy == WhenRegistryDown::Deny => return withhold(request),
+        _ if terms.policy == WhenRegistryDown::Deny => return deny_stale(request),
         Some(item) => (item.digest, None),
         None => {
             let (resolved_tag, confirmed_at) = resolve_tag(request).await?;

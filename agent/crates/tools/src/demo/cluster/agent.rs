@@ -18,8 +18,8 @@ use tokio::process::{Child, Command};
 use super::Addresses;
 use crate::client::RegistryClient;
 
-/// The time allowed for an agent to exit after SIGTERM. It exceeds the `drain` of 4 s that a
-/// cluster's agents have by default.
+/// The time allowed for an agent to exit after SIGTERM. It exceeds the `drain` of 4 s that the
+/// demo's configuration sets.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How much of its log is shown when an agent fails.
