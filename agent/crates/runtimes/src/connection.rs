@@ -86,9 +86,9 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
         }
         Err(Untested::OnlyFiles) => {}
     }
-    // The agent counts a registry as connected after all once it sees this evidence. containerd's
-    // CRI plugin reads its settings only at its start, so a request before its next start proves
-    // nothing.
+    // A registry that has failed the test counts as connected once the agent sees this evidence.
+    // containerd's CRI plugin reads its settings only at its start. A request before the next start
+    // may come from `ctr` or nerdctl, so it proves nothing.
     let evidence = if connection.is_tested && runtime == Runtime::Containerd && !setup.is_in_pod {
         ConnectionEvidence::after_restart(containerd::socket(setup))
     } else {

@@ -594,7 +594,7 @@ mod tests {
             matches!(
                 error,
                 DialError::Refused {
-                    reason: RefusedAddress::Own,
+                    reason: RefusedAddress::ThisAgent,
                     ..
                 }
             ),

@@ -188,7 +188,7 @@ impl ByteAccount {
     }
 }
 
-/// The record of a finished pull.
+/// The record of a finished pull, or the record that a running pull would have if it ended now.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EndedPull {

@@ -2,8 +2,9 @@
 //!
 //! An upstream may fail for one user or repository and serve the next. A pull therefore keeps to
 //! one client until a request fails, and then turns to the client that has been ready for longest.
-//! A client is *ready* from its arrival or its last failure on, or from the end of its *pause*,
-//! which is a backoff that the upstream has asked for.
+//! A client is *ready* from its arrival or its last failure on, or from the end of its *pause*. A
+//! pause is a backoff that the upstream has asked for, or that a fetcher asks the home for while
+//! the upstream is slow to begin a response.
 //!
 //! A *probe* is an extra request with a client's URL and credentials. It tests whether the upstream
 //! responds to that client while one of the pull's requests gets no response.
@@ -130,8 +131,9 @@ struct QueuedClient {
     has_failed: bool,
     /// Whether a request is testing if the upstream answers this client.
     is_probed: bool,
-    /// The time at which the client last repeated its request to this agent, or at which the pull
-    /// did so for neighbours that wait. Sending a probe for the client clears this field.
+    /// The time at which the client last repeated its request to this agent. The pull also sets
+    /// this, to cause a probe, if neighbours wait for a run that gets no response. Sending a probe
+    /// for the client clears this field.
     asked_again_at: Option<Instant>,
 }
 
@@ -312,8 +314,8 @@ impl PullClients {
     }
 
     /// Returns the URL and headers with which the rest of the blob can be fetched much later, in
-    /// parts. Returns `None` if the credentials of any client expire, if any request is itself for
-    /// a part of a file, or if [`Self::may_be_last`] holds.
+    /// parts. Returns `None` if any client's credentials expire and cannot be refreshed, if any
+    /// request is itself for a part of a file, or if [`Self::may_be_last`] holds.
     pub(super) fn long_lived_request(&self, now: SystemTime) -> Option<&UpstreamRequest> {
         for known in &self.queue {
             let request = &known.client.request;
@@ -412,7 +414,7 @@ mod tests {
         assert_eq!(best(&clients), "alice");
         assert!(
             clients.may_be_last(SystemTime::now()),
-            "the next ones will end as well"
+            "after one refusal, the other credentials are expected to expire too"
         );
     }
 

@@ -1,9 +1,9 @@
-//! Fetches data from peers without a client request: pieces that are corrupt on disk, and tasks
-//! that an operator's command asks for. It also *scrubs* the cache, which means reading and
-//! verifying the stored blobs to find corrupt pieces.
+//! Fetches data from peers only: pieces that are corrupt on disk, the tasks of commands, kept
+//! images and seeds, and the segments of a file that another member has fetched. It also *scrubs*
+//! the cache, which means reading and verifying the stored blobs to find corrupt pieces.
 //!
-//! The upstream is not used, because no client has supplied credentials. Pieces that no peer has
-//! are fetched when the next client requests the blob.
+//! A repair does not use the upstream, because no client has supplied credentials. Pieces that no
+//! peer has are fetched when the next client requests the blob.
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -105,7 +105,8 @@ impl Pulls {
             ranges: from_ref(whole),
             client: None,
             file,
-            // Like a prefetch, this leaves some of the node's pulls to the requests of clients.
+            // Like a prefetch, this starts only while fewer than half of the allowed pulls are
+            // running. The rest is reserved for clients' requests.
             pulls_max: PULLS_AHEAD_MAX,
         };
         let handle = running::join(self, demand).await?;

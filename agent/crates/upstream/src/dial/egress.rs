@@ -83,9 +83,9 @@ impl Egress {
         };
         let mut link = connecting.await.map_err(|error| match error {
             DialError::Refused {
-                reason: RefusedAddress::Own,
+                reason: RefusedAddress::ThisAgent,
                 ..
-            } => failed(TunnelError::Own),
+            } => failed(TunnelError::ThisAgent),
             error => failed(TunnelError::Unreachable(Box::new(error))),
         })?;
         if !is_raw {

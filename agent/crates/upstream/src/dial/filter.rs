@@ -32,7 +32,7 @@ pub enum RefusedAddress {
     Unclear,
     /// An address and port that this agent listens on. Refused even if configured.
     #[error("this agent itself")]
-    Own,
+    ThisAgent,
 }
 
 /// Metadata and credential services of clouds: EC2 and GCP (same address), ECS, EKS, Alibaba,
@@ -99,7 +99,7 @@ pub fn check_address(
                 || listener.ip().is_unspecified() && is_on_this_host(address.ip()))
     };
     if listeners.iter().any(listens) {
-        Err(RefusedAddress::Own)
+        Err(RefusedAddress::ThisAgent)
     } else {
         Ok(())
     }
@@ -261,7 +261,7 @@ mod tests {
             "127.0.0.1:65002",
             "127.0.0.2:65002",
         ] {
-            assert_eq!(at(own), Err(RefusedAddress::Own), "{own}");
+            assert_eq!(at(own), Err(RefusedAddress::ThisAgent), "{own}");
         }
         // No host has an address in 192.0.2.0/24.
         for other in [

@@ -37,7 +37,7 @@ enum UnusableProxy {
         "it is this agent itself; the variable is for the agent's clients, so remove it from the \
          agent's own environment"
     )]
-    Own,
+    ThisAgent,
     #[error("it is not the URL of an http or https proxy")]
     Url,
 }
@@ -164,7 +164,7 @@ fn parse_proxy(value: &str, listeners: &[SocketAddr]) -> Result<Option<Intercept
     match address.map(|address| {
         filter::check_address(SocketAddr::new(address, port), may_be_local, listeners)
     }) {
-        Some(Err(RefusedAddress::Own)) => Err(UnusableProxy::Own),
+        Some(Err(RefusedAddress::ThisAgent)) => Err(UnusableProxy::ThisAgent),
         _ => Ok(Some(proxy)),
     }
 }
@@ -266,9 +266,9 @@ mod tests {
     #[test]
     fn any_loopback_proxy_but_the_agent_is_usable() {
         for (value, expected) in [
-            ("http://127.0.0.1:65001", Err(UnusableProxy::Own)),
-            ("localhost:65001", Err(UnusableProxy::Own)),
-            ("https://[::1]:65001/", Err(UnusableProxy::Own)),
+            ("http://127.0.0.1:65001", Err(UnusableProxy::ThisAgent)),
+            ("localhost:65001", Err(UnusableProxy::ThisAgent)),
+            ("https://[::1]:65001/", Err(UnusableProxy::ThisAgent)),
             ("http://127.0.0.1:3128", Ok(())),
             ("http://192.0.2.1:65001", Ok(())),
         ] {

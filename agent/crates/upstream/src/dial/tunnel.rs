@@ -17,7 +17,7 @@ const HEADERS_MAX: usize = 64;
 pub enum TunnelError {
     /// The proxy is this agent.
     #[error("it is this agent itself; remove it from the agent's own environment")]
-    Own,
+    ThisAgent,
     /// The proxy is unreachable.
     #[error("it cannot be reached")]
     Unreachable(#[source] Box<DialError>),
