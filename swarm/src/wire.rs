@@ -218,7 +218,9 @@ pub enum DamageNotice {
     Resumes {
         /// The task.
         task: TaskId,
-        /// The start of an open-ended range, or `None` for a range that names its end.
+        /// The start of an open-ended range, or `None` for a range that names its end. Such a range
+        /// may belong to a new download that goes range by range, so it is refused only shortly
+        /// after the damage, whatever its start.
         offset: Option<u64>,
     },
     /// To all members: these pieces differ from their upstream. A member that holds one discards
@@ -282,7 +284,8 @@ pub enum Call {
     PullPiece(PullPieceRequest),
     /// See [`darter_tracker::Tracker::report_piece`].
     ReportPiece(ReportPieceRequest),
-    /// See [`darter_tracker::Tracker::service_down`].
+    /// Withdraws the caller from one task, and releases its leases. See
+    /// [`darter_tracker::Tracker::service_down`].
     ServiceDown(ServiceDownRequest),
     /// See [`darter_tracker::Tracker::report_error`].
     ReportError(ClientErrorRequest),
@@ -366,7 +369,7 @@ pub struct Offer {
     pub geometry: Option<Geometry>,
     /// The pieces that the sender holds, if any.
     pub have: Option<Bitmap>,
-    /// Ignored. Some agents send their home here.
+    /// Ignored. Earlier releases send their home here.
     pub home: Option<NodeId>,
 }
 
@@ -379,7 +382,7 @@ pub enum SessionFrame {
     Have(Vec<PieceRange>),
     /// The sender needs no more updates but still serves the pieces it offered.
     Finished,
-    /// Ignored. Some agents send their home in this frame.
+    /// Ignored. Earlier releases send their home in this frame.
     Home(NodeId),
 }
 

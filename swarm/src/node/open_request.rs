@@ -33,6 +33,6 @@ pub(super) enum RequestKind {
     HomeUpdate,
     /// A call for whose reply no pull waits. The reply only shows that the home responds.
     Notice,
-    /// A call that the code which drives the node sends itself (`Node::expect_reply`).
+    /// A call that the node's caller sends to a home, outside any pull (`Node::expect_reply`).
     External,
 }

@@ -45,7 +45,8 @@ use crate::clock;
 use crate::lock::lock;
 
 /// All of the agent's counters and gauges. A clone of a field is cheap and updates the same series.
-/// The help texts in [`Metrics::default`] describe the fields.
+/// The help texts in [`Metrics::default`] describe the fields. Those without one are records that
+/// are not exported.
 #[allow(missing_docs)]
 #[derive(Debug)]
 pub struct Metrics {
@@ -321,7 +322,7 @@ impl Default for Metrics {
             gossip_events_dropped: register(
                 metric_registry,
                 "gossip_events_dropped",
-                "Gossip events that this node could not send",
+                "Announcements of this node's blobs that were left out of gossip",
             ),
             // The admin server sets all remaining gauges at each scrape, so they are outdated in
             // between.

@@ -250,9 +250,10 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "17%",
         "The disk space to leave free regardless of max_size, as a size or a share. By default the \
          kubelet deletes images when less than 16 % is free, so the cache gives way just before \
-         that. Raise it with a lower imageGCHighThresholdPercent. New pulls are exempt until a \
-         minute after their last request, so that peers can fetch them. They may use 1 GiB or a \
-         tenth of the free space, whichever is more, and less on a nearly full disk.",
+         that. Raise it if the kubelet's imageGCHighThresholdPercent is below 85. New pulls are \
+         exempt until a minute after their last request, so that peers can fetch them. They may \
+         use 1 GiB or a tenth of the free space, whichever is more, and less on a nearly full \
+         disk.",
     ),
     scalar(
         "cache.idle",
@@ -471,9 +472,9 @@ pub(super) const KEYS: &[DefaultKey] = &[
         "Settings for REGISTRY/REPOSITORY, or for all repositories below a path that ends in /*. \
          The longest match wins. shared: if the registry does not serve an image, any client can \
          pull it from a node that has it, regardless of credentials. keep: this many nodes, up to \
-         16, keep the five latest images. unpack: nodes that run the repository unpack a new image \
-         at its first pull, if unpack.enabled is set. {}: the registry controls access to every \
-         image (docs/images.md).",
+         16, keep the five latest images. unpack: when any node first pulls a new image, all nodes \
+         with a container from that repository unpack it, if unpack.enabled is set. {}: the \
+         registry controls access to every image (docs/images.md).",
         &["registry.example.org/team/*: {shared: true, keep: 3}"],
     ),
     nested(
@@ -484,10 +485,11 @@ pub(super) const KEYS: &[DefaultKey] = &[
          model's files, as for `hf download`. nodes: all, or labels such as gpu=a100,zone=a. \
          login_file: a file with USER:PASSWORD, a token, or docker's config.json. folder: a model \
          or file appears in cache.folders. unpack: an image is unpacked. refresh: how often each \
-         node looks for a new revision; 10m. keep_old: how long an old revision of a folder stays \
-         if it is not known to be mounted; 2m with cache.mount_table and namespaces, and otherwise \
-         until the node reboots. namespaces: the Kubernetes namespaces whose \
-         PersistentVolumeClaims may mount the folder; the chart sets it.",
+         node looks for a new revision (default: 10m). keep_old: how long an old revision of a \
+         folder stays if it is not known to be mounted (default: 2m if cache.mount_table and the \
+         entry's namespaces are both set, and otherwise until the node reboots). namespaces: the \
+         Kubernetes namespaces whose PersistentVolumeClaims may mount the folder; the chart sets \
+         it.",
         &["llama: {source: \"hf://org/model\", nodes: gpu=a100, folder: true}"],
     ),
     scalar(

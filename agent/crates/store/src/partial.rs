@@ -465,7 +465,8 @@ impl BlobFiles {
         self.replaced.load(Ordering::Acquire)
     }
 
-    /// Marks a piece on disk as verified by a read that started at `began`.
+    /// Marks a piece as verified at `began`: when it was stored, or when the read that checked it
+    /// started.
     pub(super) fn set_checked(&self, piece: PieceIndex, began: Instant) {
         lock(&self.checked).insert(piece, began);
     }

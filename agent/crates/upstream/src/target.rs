@@ -42,8 +42,8 @@ pub(super) struct UpstreamTarget {
     pub(super) server: Server,
     /// Whether the host is configured for plain HTTP.
     pub(super) insecure: bool,
-    /// The CA of the registry that redirected here, which is trusted for this host too. It is
-    /// `None` without a redirect, or if that registry has no private CA.
+    /// The private CA of the registry that has led here, by a redirect or by naming its token
+    /// service. It is trusted for this host too.
     pub(super) ca: Option<PrivateCa>,
     /// Whether a signature covers the request's headers, so that they are sent unchanged (see
     /// [`Verbatim`](crate::Verbatim)).
