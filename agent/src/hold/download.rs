@@ -40,7 +40,7 @@ pub(super) struct Download<'a> {
     pub(super) progress: &'a PreheatProgress,
     /// Computes the tasks of a model's small files. It is `None` for an entry that is a single URL,
     /// and if the cluster saves no small files of the hub.
-    pub(super) document_names: Option<&'a HubDocuments>,
+    pub(super) document_tasks: Option<&'a HubDocuments>,
     /// The files of the entry's last revision, by their paths.
     previous: BTreeMap<&'a str, &'a HeldFile>,
     /// The keys of the node's files, by the hashes of their contents.
@@ -140,7 +140,7 @@ impl Destination for Download<'_> {
         let digest = writer.sha256.take().map(DigestHasher::finish);
         listed.verify(Some(writer.written), digest)?;
         held.length = writer.written;
-        if let (true, Some(names), Some(digest)) = (is_small, self.document_names, digest) {
+        if let (true, Some(names), Some(digest)) = (is_small, self.document_tasks, digest) {
             held.task = names.task(digest, held.length);
         }
         self.finish(held, writer, known_key.filter(|_| has_lasting_task))
@@ -160,7 +160,7 @@ impl<'a> Download<'a> {
             name,
             client,
             progress,
-            document_names: None,
+            document_tasks: None,
             previous: BTreeMap::new(),
             keys_by_hash: context.on_disk(|disk| Ok(disk.keys_by_hash()?)).await?,
         })

@@ -45,7 +45,7 @@ impl ModelFetch<'_> {
         let mut download = Download::new(context, name, client, progress).await?;
         // This lets the download compute the task of each file that is too short for the swarm. The
         // cluster saves such files as documents.
-        download.document_names = self.model.document_names();
+        download.document_tasks = self.model.document_tasks();
         download.set_previous(previous, record);
         record.files = folder::fetch(&download, revision, &resumption).await?;
         record.documents =
@@ -99,7 +99,7 @@ impl Destination for ModelFetch<'_> {
         let is_cached = |task| pulls.cached_tasks(task, file.length).is_some();
         // The cache keeps nothing of a file without a task, such as an empty one, so such a file
         // cannot have been evicted.
-        Ok(!file.is_outside_cache() && file.task.is_none_or(is_cached))
+        Ok(!file.is_stored_for_folder() && file.task.is_none_or(is_cached))
     }
 
     async fn fetch(&self, file: &RevisionFile) -> Result<HeldFile, HoldError> {

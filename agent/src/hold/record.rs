@@ -49,7 +49,7 @@ impl HoldRecord {
         self.files
             .iter()
             .chain(&self.documents)
-            .filter(|file| file.is_outside_cache())
+            .filter(|file| file.is_stored_for_folder())
     }
 
     /// Returns whether the entry has a file that is too large to download again at each refresh,
@@ -80,7 +80,7 @@ pub(super) struct HeldFile {
 
 impl HeldFile {
     /// Returns whether the file lies in `.darter/files`, and not in the cache.
-    pub(super) fn is_outside_cache(&self) -> bool {
+    pub(super) fn is_stored_for_folder(&self) -> bool {
         !self.key.is_empty()
     }
 }

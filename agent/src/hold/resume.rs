@@ -82,7 +82,8 @@ impl<'a> Resumption<'a> {
 
     /// Returns whether a file was complete in a folder before this attempt.
     pub(super) fn was_complete_in_folder(&self, file: &RevisionFile) -> bool {
-        self.earlier(file).is_some_and(HeldFile::is_outside_cache)
+        self.earlier(file)
+            .is_some_and(HeldFile::is_stored_for_folder)
     }
 
     /// Brings all files of `revision` to `destination`, and returns them in the order of their

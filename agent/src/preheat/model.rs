@@ -40,7 +40,7 @@ const USUAL_FILE: &str = ".gitattributes";
 pub(crate) struct HubModel<'a> {
     api: SharedApi<'a>,
     /// `None` if the cluster saves no documents of this hub.
-    document_names: Option<HubDocuments>,
+    document_tasks: Option<HubDocuments>,
     hub: String,
     model: &'a Model,
     patterns: &'a FilePatterns,
@@ -55,12 +55,12 @@ impl<'a> HubModel<'a> {
         patterns: &'a FilePatterns,
     ) -> Self {
         let hub = hub.to_string();
-        let document_names = model
+        let document_tasks = model
             .refs_url(&hub)
             .and_then(|url| client.hub_documents(url));
         Self {
             api: SharedApi::new(client, pulls),
-            document_names,
+            document_tasks,
             hub,
             model,
             patterns,
@@ -77,8 +77,8 @@ impl<'a> HubModel<'a> {
 
     /// Returns the means to compute the task of each of the repository's documents, if the cluster
     /// saves those documents.
-    pub(crate) fn document_names(&self) -> Option<&HubDocuments> {
-        self.document_names.as_ref()
+    pub(crate) fn document_tasks(&self) -> Option<&HubDocuments> {
+        self.document_tasks.as_ref()
     }
 
     /// Returns the commit that the model's branch or tag has now, or `None` if the hub names no
@@ -203,7 +203,7 @@ impl<'a> HubModel<'a> {
     /// Reads the documents that the hub's own clients ask for, and that listing the files has not
     /// needed. A third-party copy of the hub may not have them all, so a failure is no error.
     async fn read_other_documents(&self, commit: &str) {
-        if self.document_names.is_none() {
+        if self.document_tasks.is_none() {
             return;
         }
         for with_sizes in [false, true] {
@@ -272,7 +272,7 @@ impl<'a> HubModel<'a> {
         let digest = sha256(&bytes);
         file.verify(Some(length), Some(digest))?;
         let Some(task) = self
-            .document_names()
+            .document_tasks()
             .and_then(|names| names.task(digest, length))
         else {
             return Ok(None);

@@ -91,7 +91,8 @@ impl Confirmer {
         if content.stored_at(index).await.is_none() {
             return Vec::new();
         }
-        // The filter accepts every entry, without checking that it belongs to the repository.
+        // An index may list manifests of another repository. They are not filtered out here,
+        // because the caller checks each with the registry.
         let contents = content
             .complete_contents(index, |_| true)
             .await

@@ -273,7 +273,8 @@ fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeR
     Ok((plan, record))
 }
 
-/// Writes the files of `plan`, and returns the outcome for each file that was written or removed.
+/// Writes the files of `plan`, and returns the outcome for each of them, and for each file that was
+/// removed.
 fn write(
     setup: &RuntimeSetup<'_>,
     plan: &mut RuntimePlan,

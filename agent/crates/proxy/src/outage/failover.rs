@@ -440,9 +440,10 @@ impl Failover {
     }
 
     /// Returns whether the attempts that are under way, if any, are not worth waiting for. A route
-    /// is *abandoned* if it is down and its client, a mirror's, does better to try the registry by
-    /// itself. It is *exhausted* once an attempt on it has failed. A route through a pull-through
-    /// cache that the client does not know of is exhausted only once it is down.
+    /// is *abandoned* if it is down and its client uses the agent as a mirror and does better to
+    /// try the registry by itself. It is *exhausted* once an attempt on it has failed. A route
+    /// through a pull-through cache that the client does not know of is exhausted only once it is
+    /// down.
     fn is_drained(&self, upstreams: &impl UpstreamView) -> bool {
         let is_abandoned = |route: &Route| route.reason_to_abandon(upstreams).is_some();
         self.attempts_under_way == 0
