@@ -72,7 +72,12 @@ fn entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
             in_macro = !line.is_empty();
             continue;
         }
-        for word in words(line).ok_or(UnclosedQuote(index + 1))? {
+        let mut rest = line.trim_start();
+        // A value may begin with `#`. If it were dropped as a comment, the next entry's `machine`
+        // would become the value, and that entry's password would count for this host.
+        while !rest.is_empty() && !(matches!(next, ExpectedToken::Key) && rest.starts_with('#')) {
+            let (word, after) = first_word(rest).ok_or(UnclosedQuote(index + 1))?;
+            rest = after.trim_start();
             // Taking the state resets it, so a key follows each value.
             match (mem::take(&mut next), entries.last_mut()) {
                 (ExpectedToken::Key, _) => match word.to_ascii_lowercase().as_str() {
@@ -100,23 +105,14 @@ fn entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
     Ok(entries)
 }
 
-/// Splits a line into words, up to a comment. Quoted words may contain spaces, `\"`, `\n`, `\r` and
-/// `\t`. Returns `None` for an unterminated quote.
-fn words(line: &str) -> Option<Vec<String>> {
-    let mut words = Vec::new();
-    let mut rest = line.trim_start();
-    while !rest.is_empty() && !rest.starts_with('#') {
-        let (word, after) = match rest.strip_prefix('"') {
-            Some(quoted) => quoted_word(quoted)?,
-            None => {
-                let end = rest.find(char::is_whitespace).unwrap_or(rest.len());
-                (rest[..end].to_owned(), &rest[end..])
-            }
-        };
-        words.push(word);
-        rest = after.trim_start();
+/// Returns the first word of `text`, and the remaining text. A quoted word may contain spaces,
+/// `\"`, `\n`, `\r` and `\t`. Returns `None` for an unterminated quote.
+fn first_word(text: &str) -> Option<(String, &str)> {
+    if let Some(quoted) = text.strip_prefix('"') {
+        return quoted_word(quoted);
     }
-    Some(words)
+    let end = text.find(char::is_whitespace).unwrap_or(text.len());
+    Some((text[..end].to_owned(), &text[end..]))
 }
 
 /// Parses a quoted word after its opening quote, and returns it with the remaining text.
@@ -181,5 +177,12 @@ mod tests {
             find("machine h\nlogin \"a password b", "h", None),
             Err(UnclosedQuote(2))
         );
+    }
+
+    #[test]
+    fn a_password_that_looks_like_a_comment_stays_with_its_host() {
+        let file = "machine a login u password #abc\nmachine b login v password w # a comment";
+        assert_eq!(found(file, "a", None), pair("u", "#abc"));
+        assert_eq!(found(file, "b", None), pair("v", "w"));
     }
 }
