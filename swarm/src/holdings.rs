@@ -3,7 +3,7 @@
 //! An event's *author* is the member that published it. Progress is counted in *quarters* of a
 //! task's pieces. Each author has two *registers* per task, each of which stores one value: its
 //! progress (Start, Progress, Remove) and the piece layout (Length). In both, the event with the
-//! highest (epoch, sequence) wins. The *epoch* grows with each start of the author, and the
+//! highest (epoch, sequence) wins. The *epoch* identifies one start of an agent, and the
 //! *sequence* counts its events since that start. Reordered or repeated events therefore yield the
 //! same state, as long as no limit is reached. A member that is down is hidden rather than removed,
 //! because it may have been declared dead by mistake.

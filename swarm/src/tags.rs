@@ -186,8 +186,7 @@ pub enum TagUpdate {
 pub struct TagCache {
     tags: LruMap<TagId, TagEntry>,
     /// When each tag was last invalidated. Results of registry requests before that time may be
-    /// outdated. These times are kept apart from `tags`, so that requests for invented tags evict
-    /// no real one.
+    /// outdated. These times are kept apart from `tags`, so that invalidating an unknown tag evicts no cached one.
     invalidated: LruMap<TagId, Instant>,
 }
 

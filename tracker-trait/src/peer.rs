@@ -23,7 +23,7 @@ impl NodeId {
         Self(id)
     }
 
-    /// An id from its raw bytes, for tests and simulations.
+    /// An id from its raw bytes. It need not belong to any key.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         Self(bytes)

@@ -20,13 +20,13 @@ pub struct ListArgs {
 }
 
 /// Fetches the requests that failed or bypassed the swarm. Returns `null` after any error, as when
-/// an older agent lacks the route.
+/// an older agent does not serve this path.
 pub(super) async fn missed(agent: &AdminArgs) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
 }
 
 /// Fetches the upstreams that are down, and the stale responses. Returns an empty view after any
-/// error, as when an older agent lacks the route.
+/// error, as when an older agent does not serve this path.
 pub(super) async fn outages(agent: &AdminArgs) -> OutagesView {
     parse_or_default(&agent.get("/api/v1/outages").await.unwrap_or_default())
 }
@@ -38,7 +38,7 @@ pub(super) fn parse<T: DeserializeOwned>(response: &Value) -> anyhow::Result<T> 
 }
 
 /// Like [`parse`], but returns the default if the response cannot be read, as when an older agent
-/// lacks the route.
+/// does not serve this path.
 pub(super) fn parse_or_default<T: DeserializeOwned + Default>(response: &Value) -> T {
     parse(response).unwrap_or_default()
 }

@@ -122,7 +122,7 @@ fn parse(text: &str, source: &HoldSource) -> Result<Vec<String>, String> {
                     Ok(texts.map(str::to_owned).collect())
                 }
                 Err(PullSecretError::NoPassword) => {
-                    Err(format!("it has none for {}", name.repository()))
+                    Err(format!("it has no password for {}", name.repository()))
                 }
                 Err(error) => Err(error.to_string()),
             }
