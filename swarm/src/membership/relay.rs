@@ -253,7 +253,10 @@ mod tests {
         );
         let mut version = start.clone();
         version[0] = 2;
-        assert!(relay.receive(&version, false).is_none(), "an unknown format");
+        assert!(
+            relay.receive(&version, false).is_none(),
+            "an unknown format"
+        );
         for at in 0..start.len() {
             let mut damaged = start.clone();
             damaged[at] ^= 1;

@@ -324,11 +324,9 @@ impl FactStore {
             // `filled` is notified when the table exceeds its size limit.
             let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.filled.notified()).await;
             let held = held().await;
-            let mut table = lock(&self.exchange.table);
-            table.expire_absent_images(|digest| held.contains(digest), WallTime::now());
-            if table.is_full() {
-                table.evict(|digest| held.contains(digest));
-            }
+            let is_held = |digest: &Digest| held.contains(digest);
+            lock(&self.exchange.table).expire_absent_images(is_held, WallTime::now());
+            self.exchange.evict_if_full(is_held);
             self.exchange.changed.notify_one();
         }
     }

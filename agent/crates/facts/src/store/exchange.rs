@@ -10,7 +10,7 @@
 //! An *empty* fact says that nothing is known about its subject. Any other fact without a value is
 //! a withdrawal.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
 use darter_exchange::gossip::{Member, Roster};
-use darter_tracker::NodeId;
+use darter_tracker::{Digest, NodeId};
 use futures_util::future::join_all;
 use lru::LruCache;
 use tokio::sync::Notify;
@@ -50,6 +50,9 @@ const JOINING_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long such a home lets a survey wait for the members that the requester knows.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The number of fetches whose facts are evicted last. Each is protected for [`SURVEY_TIMEOUT`].
+const PROTECTED_FETCHES_MAX: usize = 256;
 
 /// The number of scopes whose surveys are remembered. Any other scope is surveyed again.
 const SURVEYED_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
@@ -87,6 +90,8 @@ pub(super) struct FactExchange {
     pub(super) filled: Notify,
     pub(super) members: MemberClient,
     surveys: Mutex<LruCache<Scope, Arc<ScopeSurveys>>>,
+    /// The subjects of the latest fetches and surveys, oldest first.
+    recent_fetches: Mutex<VecDeque<(Instant, Scope, Vec<Subject>)>>,
     started_at: Instant,
 }
 
@@ -98,6 +103,7 @@ impl FactExchange {
             filled: Notify::new(),
             members,
             surveys: Mutex::new(LruCache::new(SURVEYED_MAX)),
+            recent_fetches: Mutex::default(),
             started_at: Instant::now(),
         }
     }
@@ -116,6 +122,36 @@ impl FactExchange {
         }
     }
 
+    /// Evicts facts if the table is full. `is_held` says whether this node has the content with a
+    /// digest.
+    ///
+    /// A request decides by the facts that it has just fetched, for example whether a hub's 404
+    /// revokes a grant. Those facts must still be there when it reads them.
+    pub(super) fn evict_if_full(&self, is_held: impl Fn(&Digest) -> bool) {
+        let mut table = lock(&self.table);
+        if !table.is_full() {
+            return;
+        }
+        let fetches = lock(&self.recent_fetches);
+        let mut in_use = BTreeSet::new();
+        for (at, scope, subjects) in fetches.iter() {
+            if at.elapsed() < SURVEY_TIMEOUT {
+                in_use.extend(subjects.iter().map(|subject| (scope, subject)));
+            }
+        }
+        table.evict(is_held, |scope, subject| in_use.contains(&(scope, subject)));
+        // A survey is reused only because its facts are in the table.
+        lock(&self.surveys).clear();
+    }
+
+    fn protect_from_eviction(&self, scope: &Scope, subjects: &[Subject]) {
+        let mut fetches = lock(&self.recent_fetches);
+        if fetches.len() == PROTECTED_FETCHES_MAX {
+            fetches.pop_front();
+        }
+        fetches.push_back((Instant::now(), scope.clone(), subjects.to_vec()));
+    }
+
     pub(super) fn local_facts(&self, scope: &Scope, subjects: Vec<Subject>) -> Facts {
         lock(&self.table).facts(scope, subjects)
     }
@@ -128,6 +164,7 @@ impl FactExchange {
             let own = self.local_facts(scope, subjects.clone());
             let reply = self.send(*home, FactPurpose::Survey, scope, &own);
             if let Ok(Some(facts)) = timeout(SURVEY_TIMEOUT, reply).await {
+                self.protect_from_eviction(scope, &subjects);
                 self.merge(scope, facts);
                 return;
             }
@@ -264,6 +301,7 @@ impl FactExchange {
     /// Asks all members about the subjects that no recent survey has covered. Returns whether all
     /// members have replied.
     async fn survey(&self, scope: &Scope, subjects: &[Subject]) -> bool {
+        self.protect_from_eviction(scope, subjects);
         let surveys = lock(&self.surveys)
             .get_or_insert_ref(scope, Arc::default)
             .clone();

@@ -178,8 +178,12 @@ impl FactTable {
     ///
     /// Facts about content that this node does not hold go first, and those that this node's images
     /// need go last. Among facts of equal importance, the largest repositories lose their oldest
-    /// facts first.
-    pub(super) fn evict(&mut self, is_held: impl Fn(&Digest) -> bool) {
+    /// facts first. A fact that a request is about to read (`is_in_use`) goes after all others.
+    pub(super) fn evict(
+        &mut self,
+        is_held: impl Fn(&Digest) -> bool,
+        is_in_use: impl Fn(&Scope, &Subject) -> bool,
+    ) {
         tracing::debug!(target: LOG_TARGET, "the table of facts is full");
         let digest = |(subject, fact): (&Subject, &Fact)| {
             let named = fact.last_value.as_ref().and_then(FactValue::digest);
@@ -209,7 +213,11 @@ impl FactTable {
                 // later, because the facts about content are of no use without them.
                 let is_general = digest.is_none() && fact.response().is_none();
                 let rank = (is_needed, is_for_image, size, is_general, fact.changed_at());
-                ranked.push((rank, scope.clone(), subject.clone()));
+                ranked.push((
+                    (is_in_use(scope, subject), rank),
+                    scope.clone(),
+                    subject.clone(),
+                ));
             }
         }
         ranked.sort_unstable_by_key(|(rank, ..)| *rank);
@@ -479,7 +487,7 @@ mod tests {
             put(&mut table, &long, subject, Fact::confirmed(value, at(2)));
         }
         assert!(table.is_full() && table.bytes < 2 * BYTES_MAX + 4000);
-        table.evict(|digest| *digest == Digest::Sha256(bytes(0)));
+        table.evict(|digest| *digest == Digest::Sha256(bytes(0)), |_, _| false);
         assert!(!table.is_full());
         assert!(
             held.iter()
@@ -555,7 +563,7 @@ mod tests {
                 put(&mut table, "b", flood(format!("{number:3000}")), held(2));
             }
             assert!(table.is_full());
-            table.evict(|_| true);
+            table.evict(|_| true, |_, _| false);
             assert!(!table.is_full());
             assert_eq!(table.scopes()[&scope("a")].len(), 3);
         }
@@ -576,9 +584,21 @@ mod tests {
             );
             put(&mut table, "a", older, resolves_to(1));
             table.sizes.facts_bytes_max = table.bytes - 1;
-            table.evict(|candidate| *candidate == digest(1));
+            table.evict(|candidate| *candidate == digest(1), |_, _| false);
             assert!(table.scopes().is_empty());
         }
+    }
+
+    #[test]
+    fn a_fact_that_is_about_to_be_read_is_evicted_last() {
+        let mut table = FactTable::default();
+        for number in 0..10 {
+            put(&mut table, "a", access(number), yes(1 + number as u64));
+        }
+        table.sizes.facts_bytes_max = table.bytes / 2;
+        table.evict(|_| false, |_, subject| *subject == access(0));
+        assert!(table.get(&scope("a"), &access(0)).is_some());
+        assert!(table.get(&scope("a"), &access(1)).is_none());
     }
 
     #[test]
