@@ -3,10 +3,11 @@
 //! An event's *author* is the member that published it. Progress is counted in *quarters* of a
 //! task's pieces. Each author has two *registers* per task, each of which stores one value: its
 //! progress (Start, Progress, Remove) and the piece layout (Length). In both, the event with the
-//! highest (epoch, sequence) wins. The *epoch* identifies one start of an agent, and the
-//! *sequence* counts its events since that start. Reordered or repeated events therefore yield the
-//! same state, as long as no limit is reached. A member that is down is hidden rather than removed,
-//! because it may have been declared dead by mistake.
+//! highest (epoch, sequence) wins. The *epoch* identifies one start of an agent, and the *sequence*
+//! counts its events since that start. A restarted agent has a new ID, and so is a new author.
+//! Reordered or repeated events therefore yield the same state, as long as no limit is reached. A
+//! member that is down is hidden rather than removed, because it may have been declared dead by
+//! mistake.
 //!
 //! Signatures are verified before an event gets here. Neighbours exchange piece availability
 //! directly, and the store tracks this node's own blobs.
@@ -23,7 +24,7 @@ use crate::lru::LruMap;
 pub const TASKS_MAX: usize = 16_384;
 /// Limit on authors per task. The home chooses 3 members to announce a task, and replaces those
 /// that leave. At the limit, the least recently updated author is evicted, starting with those that
-/// hold nothing.
+/// neither hold nor pull the task.
 pub const AUTHORS_PER_TASK_MAX: usize = 32;
 /// Limit on down members whose records are kept in case they return. The oldest are evicted first.
 pub const DOWN_MAX: usize = 1024;
@@ -167,8 +168,8 @@ impl Holdings {
     fn forget(&mut self, node: NodeId) {
         let tasks: Vec<TaskId> = self.tasks.iter().map(|(task, _)| *task).collect();
         for task in tasks {
-            // This marks the task as recently used although it is not. The order hardly matters,
-            // since this happens only while more than `DOWN_MAX` members are down.
+            // This marks the task as recently used although it is not. That happens at each
+            // departure once `DOWN_MAX` members have left, and only affects which task is evicted.
             let emptied = self.tasks.get_mut(&task).is_some_and(|authors| {
                 authors.remove(&node);
                 authors.len() == 0

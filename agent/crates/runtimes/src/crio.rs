@@ -137,6 +137,8 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     }
                 }
             }
+            // A *rule* is an entry of the operator's that covers several registries, such as one
+            // with the prefix `*.example.org`.
             match rules::find(&files, &name) {
                 _ if has_entry_with_agent => {}
                 None => {

@@ -47,8 +47,8 @@ impl FollowedResponse {
         redirect_to_registry(&self.url, self.by_requested_server)
     }
 
-    /// Returns whether the response is successful and has the version of the file that `request`
-    /// requires, if it requires one.
+    /// Returns whether the response is successful and has the version and the destination that
+    /// `request` requires, if any.
     #[must_use]
     pub fn has_version(&self, request: &UpstreamRequest) -> bool {
         let version = request.version.as_ref();
@@ -146,7 +146,7 @@ impl Upstream {
         } else {
             set_range(&mut headers, ranges);
         }
-        let has_digest = is_named_by_digest(request);
+        let has_digest = may_redirect_to_plain_http(request);
         let followed = self
             .follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
             .await?;
@@ -212,7 +212,7 @@ impl Upstream {
         let mut headers = headers::for_cross_origin(&headers::for_blob(&request.headers));
         set_range(&mut headers, ranges);
         let start = Hop::to_other_host(target);
-        let has_digest = is_named_by_digest(request);
+        let has_digest = may_redirect_to_plain_http(request);
         self.follow_redirects(Purpose::Blob, has_digest, &Method::GET, start, headers)
             .await
     }
@@ -220,9 +220,9 @@ impl Upstream {
     /// Requests a blob with the client's headers and `extra_headers`, following redirects.
     ///
     /// Like other clients, this follows a redirect to plain HTTP, but only if a digest protects the
-    /// bytes, or the host is configured for plain HTTP. [`crate::dial::filter`] checks the address
-    /// of every hop. The client's headers go only to the registry's own server, and are not
-    /// restored if a redirect leads back there.
+    /// bytes, the request is a file's access check, or the host is configured for plain HTTP.
+    /// [`crate::dial::filter`] checks the address of every hop. The client's headers go only to the
+    /// registry's own server, and are not restored if a redirect leads back there.
     ///
     /// # Errors
     /// If there is no response, or a redirect cannot be followed. An error status is returned as a
@@ -239,7 +239,7 @@ impl Upstream {
         let mut headers = headers::for_blob(&request.headers);
         headers.extend(extra_headers.unwrap_or_default());
         let start = self.first_hop(&request.sent_url(), &request.auth)?;
-        let has_digest = is_named_by_digest(request);
+        let has_digest = may_redirect_to_plain_http(request);
         self.follow_redirects(Purpose::Blob, has_digest, method, start, headers)
             .await
     }
@@ -437,10 +437,10 @@ pub(super) fn set_range(headers: &mut HeaderMap, ranges: &[Range<u64>]) {
     }
 }
 
-/// Returns whether the request counts as one whose bytes a digest protects. Only other content has
-/// a required version. The access check of a file counts too, since it has yet to learn the
-/// version.
-fn is_named_by_digest(request: &UpstreamRequest) -> bool {
+/// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no
+/// version. Such a request is for content that its digest verifies, or it is a file's access check,
+/// which has yet to learn the version.
+fn may_redirect_to_plain_http(request: &UpstreamRequest) -> bool {
     request.version.is_none()
 }
 
