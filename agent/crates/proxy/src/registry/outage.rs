@@ -206,7 +206,7 @@ async fn permitted_fact(
 
 /// Notes for [`record_why_stale_was_denied`] that the outage policy has refused the client, and
 /// returns `None`.
-fn withhold<T>(request: &RegistryRequest<'_>) -> Option<T> {
+fn deny_stale<T>(request: &RegistryRequest<'_>) -> Option<T> {
     let notes = &request.client_request.notes;
     notes.is_stale_denied.store(true, Ordering::Relaxed);
     None
