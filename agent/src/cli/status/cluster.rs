@@ -98,7 +98,7 @@ async fn image_summary(agent: &AdminArgs) -> Option<String> {
 /// Adds each problem to its node. A node that the agents do not know gets a row of its own.
 fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodProblem>) {
     for (name, problem) in problems {
-        // The agents know a node that does not answer only by its address.
+        // A node that has never sent its name is known only by its address.
         let is_its_node = |node: &NodeView| match node.gossip {
             Some(gossip) if node.report.name.is_empty() => Some(gossip.ip()) == problem.host_ip,
             _ => node.report.name == *name,

@@ -66,9 +66,9 @@ pub async fn open(pulls: Arc<Pulls>, mut request: BlobRequest) -> Result<BlobStr
     let range = PlannedRange::new(blob, range, scanned_bytes).await;
     // The range is the rest of a blob that the cache has stopped storing, because its disk was too
     // slow. The client's first bytes came from that discarded copy. If a newly fetched copy matched
-    // the digest, that would say nothing about those bytes. So a client that may not verify the
-    // result (`may_resume`) is left to the upstream. Other clients get the rest only if it can be
-    // read in parts.
+    // the digest, that would say nothing about those bytes. So a client that might append this
+    // range to its earlier bytes without verifying the result (`may_resume`) is left to the
+    // upstream. Other clients get the rest only if it can be read in parts.
     if range.known.is_start_discarded && (range.read.intent.may_resume || range.form != Form::Parts)
     {
         return Err(PullError::unsuited("the cache's disk was too slow"));

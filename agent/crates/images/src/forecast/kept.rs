@@ -104,8 +104,9 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
             .collect(),
         name: image.name,
         is_in_inventory: true,
-        // On the route to a trusted registry, an image in the inventory counts as complete without
-        // an entry here.
+        // `complete` lists the manifests whose blobs the nodes have. It can stay empty, because
+        // `is_in_inventory` already says that clients of trusted registries can read all of this
+        // image's blobs.
         complete: BTreeSet::new(),
         may_be_elsewhere: false,
         is_found_by_digest: true,

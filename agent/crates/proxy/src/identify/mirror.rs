@@ -29,7 +29,8 @@ pub struct MirrorSettings {
     /// Pull-through caches: the URL of each, with a pattern for the registry behind it. A registry
     /// with several names has an entry for each. The URL's path replaces `/v2`.
     pub via: Vec<(HostPattern, Uri)>,
-    /// The host names that loopback clients may use for this machine.
+    /// The names that a loopback client may send in `Host`. Others are refused, to prevent DNS
+    /// rebinding.
     pub names: HostNames,
 }
 

@@ -54,7 +54,7 @@ const CHECKS_MAX: usize = 64;
 /// The number of manifests that `identity_grants`, and likewise `possession`, works on at one time.
 /// A node that starts may pull a hundred images, with three requests each. A further manifest is
 /// skipped until its next pull.
-const PULLS_MAX: usize = 512;
+const MANIFEST_CHECKS_MAX: usize = 512;
 
 /// How many results of `background_checks` are remembered, and for how long. A forgotten check is
 /// repeated. `attempted_proofs` has the same limits, and `started_identity_checks` the same size.
@@ -93,8 +93,8 @@ pub(crate) struct RegistryState {
     /// The tokio tasks of `identity_grants` that follow a refusal. They may end grants, so they
     /// have their own limit, which the checks after pulls cannot use up.
     pub(super) identity_rechecks: BackgroundTasks,
-    /// The tokio tasks of `possession`. Each has a repository of an untrusted registry prove that
-    /// it has the layers that a client has skipped.
+    /// The tokio tasks of `possession`. Each asks a repository of an untrusted registry to prove
+    /// that it has the layers that a client has skipped.
     pub(super) proofs: BackgroundTasks,
     /// The blobs whose proof `possession` is working on, or has recently settled: it has got the
     /// proof, or the repository has served wrong bytes.
@@ -106,8 +106,8 @@ pub(crate) struct RegistryState {
     /// For each password, the token service that it was sent to, and the sealed password. The
     /// sealed form is that of a token which the agent issues itself (see `crate::realm`).
     pub(super) sealed_passwords: Expiring<(Server, OutageIdentity), (Uri, String)>,
-    /// The manifests that were recently the stale response for a tag. Their client may try to
-    /// delete them next.
+    /// The manifests that were recently the stale response for a tag. A `DELETE` of one is refused,
+    /// because its tag may have moved.
     served_stale: Expiring<(Repository, Digest)>,
 }
 
@@ -121,10 +121,10 @@ impl RegistryState {
             challenges: Challenges::default(),
             images: None,
             completions: BackgroundTasks::new(COMPLETIONS_MAX),
-            identity_checks: BackgroundTasks::new(PULLS_MAX),
+            identity_checks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             started_identity_checks: Expiring::new(CONFIRMED_MAX, REFUSED_CHECK_INTERVAL),
-            identity_rechecks: BackgroundTasks::new(PULLS_MAX),
-            proofs: BackgroundTasks::new(PULLS_MAX),
+            identity_rechecks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
+            proofs: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             quotas: Quotas::new(),
             manifest_gets: SingleFlight::default(),

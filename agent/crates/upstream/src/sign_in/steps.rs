@@ -200,8 +200,8 @@ fn after_response(signer: Signer, sent: Sent, status: StatusCode) -> Next {
             owner,
             has_password,
         } if sent == Sent::Nothing => {
-            // The node's password is configured for containerd, which does not send it if an
-            // anonymous request succeeds. The agent does the same.
+            // containerd does not send the node's password, whether configured or from a credential
+            // provider, if an anonymous request succeeds. The agent does the same.
             has_password && !(owner.is_node() && status.is_success())
         }
         _ => false,
