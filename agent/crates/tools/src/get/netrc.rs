@@ -73,9 +73,13 @@ fn entries(text: &str) -> Result<Vec<NetrcEntry>, UnclosedQuote> {
             continue;
         }
         let mut rest = line.trim_start();
-        // A value may begin with `#`. If it were dropped as a comment, the next entry's `machine`
-        // would become the value, and that entry's password would count for this host.
-        while !rest.is_empty() && !(matches!(next, ExpectedToken::Key) && rest.starts_with('#')) {
+        while !rest.is_empty() {
+            // A value may begin with `#`. If it were dropped as a comment, the next entry's
+            // `machine` would become the value, and that entry's password would count for this
+            // host.
+            if matches!(next, ExpectedToken::Key) && rest.starts_with('#') {
+                break;
+            }
             let (word, after) = first_word(rest).ok_or(UnclosedQuote(index + 1))?;
             rest = after.trim_start();
             // Taking the state resets it, so a key follows each value.
