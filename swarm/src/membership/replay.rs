@@ -30,6 +30,11 @@ impl ReplayWindow {
         window
     }
 
+    /// Refuses every counter up to the highest one from now on.
+    pub fn refuse_earlier_counters(&mut self) {
+        self.seen = [u64::MAX; WORDS];
+    }
+
     /// Whether `counter` may still be accepted. This is read-only, because a forged datagram must
     /// not move the window.
     #[must_use]

@@ -393,8 +393,7 @@ impl Opener {
     }
 
     /// Accepts a salt that has sealed our nonce. The answer's counter becomes the highest of the
-    /// replay window. Earlier datagrams, held or replayed, are accepted once if they are within
-    /// that window.
+    /// replay window. The held datagrams are delivered if they are within that window.
     fn prove(&mut self, now: Instant, header: &DatagramHeader, plaintext: &[u8]) -> OpenOutcome {
         let expected = self.pending.peek(&header.sender).is_some_and(|pending| {
             pending.nonce.as_slice() == plaintext
@@ -409,6 +408,8 @@ impl Opener {
         let mut window = ReplayWindow::starting_at(header.counter);
         held.sort_by_key(|(counter, _)| *counter);
         held.retain(|(counter, _)| window.mark(*counter));
+        // This node may have accepted any earlier datagram before its own restart.
+        window.refuse_earlier_counters();
         self.known
             .insert(header.sender, VerifiedSender { key, window });
         OpenOutcome::Deliver(held.into_iter().map(|(_, plaintext)| plaintext).collect())

@@ -189,6 +189,27 @@ fn old_datagrams_of_a_live_sender_stay_outside_the_window() {
 }
 
 #[test]
+fn a_restarted_receiver_refuses_the_datagrams_from_before_its_challenge() {
+    let (mut a, mut b) = pair();
+    introduce(&mut a, &mut b);
+    let recorded = a.seal(b"somebody is dead");
+    assert_eq!(b.open(&recorded), delivered(&[b"somebody is dead"]));
+
+    let mut restarted = SealEndpoint::new(&ring("lab", &[1]), 3);
+    introduce(&mut a, &mut restarted);
+    assert_eq!(
+        restarted.open(&recorded),
+        OpenOutcome::Drop(DropReason::Replayed)
+    );
+
+    // Later datagrams may still arrive out of order.
+    let first = a.seal(b"first");
+    let second = a.seal(b"second");
+    assert_eq!(restarted.open(&second), delivered(&[b"second"]));
+    assert_eq!(restarted.open(&first), delivered(&[b"first"]));
+}
+
+#[test]
 fn other_clusters_and_forgeries_are_told_apart() {
     let (mut a, mut b) = pair();
     let other = ring("other", &[1]);
