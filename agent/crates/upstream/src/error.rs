@@ -151,9 +151,9 @@ impl UpstreamError {
     /// Returns whether the error counts as an outage, in which the upstream has neither served nor
     /// refused the request.
     ///
-    /// A certificate that has expired or is another host's counts as an outage, because no client
-    /// would accept it. An unknown CA does not count, because the client may trust a CA that the
-    /// agent lacks.
+    /// A certificate that has expired, is not valid yet or is another host's counts as an outage,
+    /// because no client would accept it. An unknown CA does not count, because the client may
+    /// trust a CA that the agent lacks.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         let is_invalid = |error: &std::io::Error| {
@@ -164,6 +164,7 @@ impl UpstreamError {
                         | CertificateError::NotValidYetContext { .. }
                         | CertificateError::NotValidForNameContext { .. }
                         | CertificateError::Expired
+                        | CertificateError::NotValidYet
                 ))
             )
         };

@@ -64,7 +64,8 @@ const PULL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The kind of a request, which decides the timeouts of its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
-    /// A forwarded `GET` or `HEAD` of any other kind than [`Self::Manifest`].
+    /// A `GET` or `HEAD` that is forwarded or that a command sends, of any other kind than
+    /// [`Self::Manifest`].
     Pass,
     /// A forwarded request for a manifest, a token or the API root. The cluster can answer these
     /// during an outage, so the agent must notice the outage before the client gives up; containerd

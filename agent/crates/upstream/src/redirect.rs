@@ -179,8 +179,8 @@ impl Upstream {
 
     /// Requests ranges from the request's destination, after the upstream has redirected to `other`
     /// instead. A server that rotates among mirrors does so, and nothing shows that two mirrors
-    /// have the same file. Returns `None` if the destination is on the requested server, or does
-    /// not serve the required version.
+    /// have the same file. Returns `None` if the destination is on the requested server, would lose
+    /// TLS, or does not serve the required version.
     async fn get_ranges_from_destination(
         &self,
         request: &UpstreamRequest,
@@ -196,8 +196,13 @@ impl Upstream {
         if url.authority() == request.url.authority() {
             return None;
         }
+        let requested = self.target(&request.url).ok()?;
         let mut target = self.target(&url).ok()?;
-        target.ca = self.private_ca(&self.target(&request.url).ok()?);
+        // The scheme is that of `other`, which alone may be configured for plain HTTP.
+        if loses_tls(&requested, &target) {
+            return None;
+        }
+        target.ca = self.private_ca(&requested);
         let followed = self.get_ranges_from_target(request, target, ranges).await;
         followed.ok().filter(|direct| direct.has_version(request))
     }
@@ -295,9 +300,7 @@ impl Upstream {
         let mut target = target::resolve(&hop.target.uri, location)
             .and_then(|url| self.target(&url))
             .map_err(|_| UpstreamError::Broken("it redirected to an invalid or non-HTTP URL"))?;
-        let loses_tls = hop.target.server.is_https() && !target.server.is_https();
-        // `insecure` means that the host is configured for plain HTTP.
-        if !has_digest && loses_tls && !target.insecure {
+        if !has_digest && loses_tls(&hop.target, &target) {
             return Err(UpstreamError::Unprotected);
         }
         if hop.by_requested_server && target.server == hop.target.server {
@@ -435,6 +438,11 @@ pub(super) fn set_range(headers: &mut HeaderMap, ranges: &[Range<u64>]) {
     {
         headers.insert(RANGE, value);
     }
+}
+
+/// Returns whether a step leads from HTTPS to plain HTTP, at a host that is not configured for it.
+fn loses_tls(from: &UpstreamTarget, to: &UpstreamTarget) -> bool {
+    from.server.is_https() && !to.server.is_https() && !to.insecure
 }
 
 /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no

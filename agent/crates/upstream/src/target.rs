@@ -64,7 +64,10 @@ impl UpstreamTarget {
         };
         let host = canonical(authority.host());
         let explicit_port = authority.port_u16();
-        if host.is_empty() || (authority.port().is_some() && explicit_port.is_none()) {
+        // `port_u16` also returns `None` for an invalid port, which must not become the default.
+        let after_host = authority.as_str().strip_prefix(authority.host());
+        let has_port = !matches!(after_host, Some("" | ":"));
+        if host.is_empty() || (has_port && explicit_port.is_none()) {
             return Err(TargetError::NoHost);
         }
         let requested_port = explicit_port.unwrap_or(if https { 443 } else { 80 });
@@ -208,6 +211,7 @@ mod tests {
         }
         for (url, error) in [
             ("/v2/", TargetError::NoHost),
+            ("https://a:70000/", TargetError::NoHost),
             ("ftp://a/", TargetError::Scheme),
             ("https://user:secret@a/", TargetError::UserInfo),
         ] {

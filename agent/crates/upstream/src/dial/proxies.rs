@@ -3,7 +3,8 @@
 //! The variables follow curl: `https_proxy`, `http_proxy`, `all_proxy` as the fallback, and
 //! `no_proxy`. All but `http_proxy` may also be in upper case. Two details follow Docker and
 //! containerd, which usually run with the same proxy variables as the agent: a proxy's default port
-//! is 80 or 443, and `no_proxy` may include ports.
+//! is 80 or 443, and `no_proxy` may include ports. A variable that is set but empty means no proxy,
+//! and does not fall back to `all_proxy`.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -96,6 +97,8 @@ impl Proxies {
                         matches_subdomains,
                     }));
                 }
+                // The matcher compares `*` only with names, so all addresses are added.
+                _ if name == "*" => without_port.extend(["*", "0.0.0.0/0", "::/0"]),
                 _ => without_port.push(name),
             }
         }
@@ -233,6 +236,8 @@ mod tests {
         for (exceptions, host, port, proxied) in [
             ("", "registry.example.org", 443, true),
             ("*", "registry.example.org", 443, false),
+            ("*", "10.1.2.3", 443, false),
+            ("*", "fd00::1", 443, false),
             ("registry.example.org", "registry.example.org", 5000, false),
             ("a, example.org", "registry.example.org", 443, false),
             (".example.org", "registry.example.org", 443, false),
