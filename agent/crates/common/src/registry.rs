@@ -63,8 +63,11 @@ impl RegistryPath {
         // If the path has no `/v2/`, `rest` is the placeholder `?`, which matches no kind of
         // resource. An empty `rest` would mean the root.
         let (prefix, rest) = path.split_once(API_FOLDER).unwrap_or((path, "?"));
-        let (name, resource) = match (rest.rsplit_once("/blobs/"), rest.rsplit_once("/manifests/"))
-        {
+        // `blobs` may also be a component of a repository's name, so only the last but one segment
+        // marks a blob.
+        let blob = rest.rsplit_once("/blobs/");
+        let blob = blob.filter(|(_, digest)| !digest.contains('/'));
+        let (name, resource) = match (blob, rest.rsplit_once("/manifests/")) {
             _ if rest.is_empty() => ("", Resource::Root),
             (Some((name, digest)), _) if is_name(name) && !digest.starts_with(UPLOADS) => {
                 (name, parse_blob(digest))
@@ -191,7 +194,7 @@ fn parse_referrers(rest: &str) -> Option<(&str, Resource)> {
 /// Classifies the text after `/blobs/`.
 fn parse_blob(text: &str) -> Resource {
     // The registry could parse such a path differently.
-    if text.contains(['/', '%']) {
+    if text.contains('%') {
         return Resource::Other;
     }
     match text.parse() {
@@ -291,6 +294,8 @@ mod tests {
             ("/v2/a/blobs/uploads/", Some(Resource::Listing)),
             ("/v2/a/blobs/uploads/0a1b", Some(Resource::Listing)),
             ("/v2/a/tags/list", Some(Resource::Listing)),
+            ("/v2/a/blobs/tags/list", Some(Resource::Listing)),
+            ("/v2/a/blobs/manifests/v1", Some(Resource::Tag("v1".into()))),
             ("/api/docker/v2/", Some(Resource::Root)),
             ("/api/v2/files/a.bin", None),
             ("/v2x", None),
