@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ pub struct SingleFlight<K, T> {
 /// A pending request. The caller that holds the lock on `state` sends it and stores the result.
 struct SharedRequest<T> {
     started_at: Instant,
+    /// The number of its [`JoinGuard`]s. It changes only under the lock of the map of requests.
+    callers: AtomicUsize,
     state: tokio::sync::Mutex<SharedState<T>>,
 }
 
@@ -110,7 +113,7 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         }
         let outcome = send.await;
         // Later arrivals send a new request.
-        guard.finish();
+        guard.remove_from(&mut lock(&self.requests));
         *state = match &outcome {
             JoinOutcome::Shared(response) => SharedState::Shared(response.clone()),
             JoinOutcome::Private(_) => SharedState::Private,
@@ -127,9 +130,11 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
             }
             _ => Arc::new(SharedRequest {
                 started_at: Instant::now(),
+                callers: AtomicUsize::new(0),
                 state: Default::default(),
             }),
         };
+        shared.callers.fetch_add(1, Ordering::Relaxed);
         requests.insert(key.clone(), shared.clone());
         JoinGuard {
             flights: self,
@@ -148,18 +153,10 @@ struct JoinGuard<'a, K: Eq + Hash, T> {
 }
 
 impl<K: Eq + Hash, T> JoinGuard<'_, K, T> {
-    fn finish(&self) {
-        self.remove_if(|_| true);
-    }
-
-    /// Removes this request from the map if `condition` holds. A newer request for the same key
-    /// stays.
-    fn remove_if(&self, condition: impl Fn(&Arc<SharedRequest<T>>) -> bool) {
-        let mut requests = lock(&self.flights.requests);
-        if requests
-            .get(&self.key)
-            .is_some_and(|shared| Arc::ptr_eq(shared, &self.shared) && condition(shared))
-        {
+    /// Removes this request from `requests`. A newer request for the same key stays.
+    fn remove_from(&self, requests: &mut HashMap<K, Arc<SharedRequest<T>>>) {
+        let listed = requests.get(&self.key);
+        if listed.is_some_and(|shared| Arc::ptr_eq(shared, &self.shared)) {
             requests.remove(&self.key);
         }
     }
@@ -167,16 +164,17 @@ impl<K: Eq + Hash, T> JoinGuard<'_, K, T> {
 
 impl<K: Eq + Hash, T> Drop for JoinGuard<'_, K, T> {
     fn drop(&mut self) {
-        // The two references are the map's and this one. The map's lock prevents new ones.
-        self.remove_if(|shared| Arc::strong_count(shared) == 2);
+        let mut requests = lock(&self.flights.requests);
+        let was_last_caller = self.shared.callers.fetch_sub(1, Ordering::Relaxed) == 1;
+        if was_last_caller {
+            self.remove_from(&mut requests);
+        }
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::panic)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
     use futures_util::future::join_all;
     use tokio::sync::Notify;
 
