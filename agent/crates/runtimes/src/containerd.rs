@@ -158,11 +158,9 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
 /// Without a `config_path`, the files go where the documentation of k0s puts them, and the operator
 /// is told to set it.
 fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
-    let mut files = setup.root.list(Path::new(K0S_DROP_INS), "toml")?;
-    // `ContainerdSettings::read` lets later files take precedence. So any drop-in overrides the
-    // main file, and the drop-in whose name sorts first overrides the others.
-    files.push(K0S.into());
-    files.reverse();
+    // k0s merges the drop-ins in the order of their names, so the last one takes precedence.
+    let mut files = vec![K0S.into()];
+    files.extend(setup.root.list(Path::new(K0S_DROP_INS), "toml")?);
     let settings = ContainerdSettings::read(&setup.root, &files)?;
     if settings.config_path().is_some() {
         return Ok((HostsLookup::from_settings(&settings)?, settings));

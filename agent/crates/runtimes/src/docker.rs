@@ -5,6 +5,7 @@
 //! credentials. See `lookupV2Endpoints` in
 //! <https://github.com/moby/moby/blob/0173da3f6fbfc0205a94ca89b32ea9e860f6fec1/registry/service_v2.go>
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, bail};
@@ -112,19 +113,23 @@ pub(super) fn plain_http_registries(
         }
     }
     plain.retain(|entry| {
-        let is_local = entry.starts_with("127.")
-            || entry.starts_with("localhost")
-            || entry.starts_with("::1")
-            || entry.starts_with("[::1]");
         let is_excluded = |host: HostPort| {
             is_intercepted(config, &host)
                 || no_proxy
                     .iter()
                     .any(|bypassed| same_registry(bypassed, &host))
         };
-        !is_local && !entry.parse().is_ok_and(is_excluded)
+        !is_loopback(entry) && !entry.parse().is_ok_and(is_excluded)
     });
     Ok(plain)
+}
+
+/// Returns whether an entry of `insecure-registries`, a host or a network, is on loopback.
+fn is_loopback(entry: &str) -> bool {
+    let host = entry.split_once('/').map_or(entry, |(network, _)| network);
+    host.parse().is_ok_and(|HostPort { host, .. }| {
+        host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    })
 }
 
 /// Returns whether a list of registries and networks names `host`.

@@ -2,7 +2,7 @@
 //! `config_path`.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use toml_edit::{Document, Item, TableLike};
 
@@ -80,7 +80,7 @@ impl ContainerdSettings {
                 let import = path
                     .with_file_name("")
                     .join(import.as_str().unwrap_or_default());
-                pending.extend(root.matching(&import)?);
+                pending.extend(root.matching(&without_parent_components(&import))?);
             }
             read.push(ConfigFile {
                 path,
@@ -344,6 +344,19 @@ impl ContainerdSettings {
             .iter()
             .filter_map(|file| Some((file.path.as_path(), file.registry()?)))
     }
+}
+
+/// Lets each `..` cancel the component before it, as containerd does for the path of an import.
+fn without_parent_components(path: &Path) -> PathBuf {
+    let mut cleaned = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            cleaned.pop();
+        } else {
+            cleaned.push(component);
+        }
+    }
+    cleaned
 }
 
 /// An edit of a file: its instructions and its result.

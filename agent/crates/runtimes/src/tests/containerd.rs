@@ -100,6 +100,11 @@ fn the_configured_directory_is_used() {
             "/imported",
         ),
         (
+            "version = 3\nimports = ['../containerd/conf.d/*.toml']\n".to_owned(),
+            "config_path = '/imported'",
+            "/imported",
+        ),
+        (
             "version = 3\nimports = ['/etc/containerd/conf.d/a.toml']\n".to_owned(),
             "config_path = '/imported'",
             "/imported",
@@ -442,6 +447,10 @@ fn the_installed_containerd_is_detected() {
         plan.next_steps
             .unwrap()
             .contains("config_path = \"/etc/k0s/containerd.d/certs.d\"")
+    );
+    stage.write(
+        "/etc/k0s/containerd.d/overridden.toml",
+        "version = 3\n[plugins.'io.containerd.cri.v1.images'.registry]\nconfig_path = '/o'",
     );
     stage.write(
         "/etc/k0s/containerd.d/r.toml",

@@ -282,6 +282,12 @@ fn registries_without_tls_go_through_the_agent_as_well() {
             .locate(Path::new("/etc/docker/certs.d/10.77.0.1:5000"))
             .exists()
     );
+    // A name is not on loopback only because it begins like one.
+    let stage = NodeFixture::new();
+    let remote = r#"{"insecure-registries": ["localhost-cache.example.org:5000"]}"#;
+    stage.write("/etc/docker/daemon.json", remote);
+    stage.run(RuntimeKind::Docker, CONFIG, &[]).unwrap();
+    assert!(stage.read(drop_in).contains(plain));
     // They need no CA.
     let stage = NodeFixture::new();
     let start = "[Service]\nExecStart=/usr/sbin/dockerd -H fd:// \\\n  --insecure-registry \
