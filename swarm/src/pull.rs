@@ -110,7 +110,8 @@ impl Pull {
         }
     }
 
-    /// Handles a membership change. `homes` is the new list of homes.
+    /// Handles a membership change. `homes` lists the members to try as this task's home, best
+    /// first.
     pub(crate) fn handle_members(
         &mut self,
         homes: Vec<NodeId>,

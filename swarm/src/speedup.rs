@@ -11,9 +11,9 @@ use std::time::Duration;
 /// From this *speedup* on, the upstream counts as limiting each connection. The speedup is the rate
 /// of all runs together, divided by that of fewer runs.
 ///
-/// If the link is the limit, the speedup stays below this. The first runs have the link to
-/// themselves while the next ones wait for their responses, so those first runs reach at least half
-/// of the link's rate.
+/// If the link is the limit, the speedup stays below this. The fewer runs are measured while the
+/// others still wait for their responses. They then have the link to themselves, so more runs
+/// cannot double the rate.
 const SIGNIFICANT: f64 = 2.0;
 
 /// The shortest time over which a rate is computed, which keeps the rate finite.

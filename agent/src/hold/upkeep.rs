@@ -27,7 +27,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 /// The bytes that the scrub reads at a time.
 const READ_BYTES: u64 = 1 << 20;
 
-/// Deletes the old revisions that are due, and updates the space in the node's status.
+/// Deletes the old revisions that are due, and updates the held folders' disk usage in the node's
+/// status.
 pub(super) async fn sweep(context: &HoldContext) {
     let space = match context.on_disk(|disk| Ok(disk.sweep()?)).await {
         Ok(space) => space,
@@ -38,7 +39,7 @@ pub(super) async fn sweep(context: &HoldContext) {
         // The cache forgets the blobs that it served from the deleted files.
         context.preheats.store.sweep().await;
     }
-    // The space is logged only when the entries whose old revisions must stay have changed. Such a
+    // The usage is logged only when the entries whose old revisions must stay have changed. Such a
     // revision is `mounted`, or it is `unknown` whether it is in use.
     if (&space.mounted, &space.unknown) != (&before.mounted, &before.unknown) {
         tracing::info!("{space}");

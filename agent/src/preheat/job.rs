@@ -391,7 +391,11 @@ impl PreheatJob {
         let (Some(name), PreheatSource::Image(url, _)) = (&self.unpack, &self.source) else {
             return fetched.map(|()| tasks);
         };
-        let plans = unpack::plan(&self.client, name, url, &manifests, &tasks).await?;
+        let plans = match unpack::plan(&self.client, name, url, &manifests, &tasks).await {
+            Ok(plans) => plans,
+            // A failure to fetch is reported first, because it names the nodes.
+            Err(error) => return fetched.and(Err(error)),
+        };
         let nodes =
             unpack::list_nodes(context.names.as_deref(), &context.name, members, progress).await;
         let queues = &queues.unpack;

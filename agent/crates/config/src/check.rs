@@ -246,8 +246,11 @@ fn default_advertise(
         return None;
     };
     if ip.is_loopback() && !listeners.all_loopback()? {
+        let loopback_key = member_listeners
+            .into_iter()
+            .find_map(|(key, listen)| (listen.ip() == ip).then_some(key));
         reader.problem(
-            "peer.listen",
+            loopback_key.unwrap_or("peer.listen"),
             "is loopback, so no peer can reach it, but other listeners are not",
         );
     } else if let Some((key, listen)) = member_listeners

@@ -638,7 +638,7 @@ fn raw_file_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
     }
 }
 
-/// Returns a call of the API that the agent makes with the client's credentials.
+/// Returns a request to the hub that the agent makes with the client's credentials.
 fn agent_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
     let mut request = raw_file_request(client, url);
     for name in CONDITIONS.into_iter().chain([RANGE]) {

@@ -133,7 +133,7 @@ fn speed_advice(report: &WhyReport<'_>) -> Option<String> {
         // The remedy is then to remove the reason for using the upstream.
         Wait::Upstream if slowest.reason.is_some() => return None,
         Wait::Upstream | Wait::OtherDownloads => {
-            format!("`darter preheat` takes the download from {upstream} out of a rollout")
+            format!("run `darter preheat` first, so that a rollout does not wait for {upstream}")
         }
         Wait::UpstreamRetry => format!("the agent's log on {node} has the errors of {upstream}"),
         Wait::Peers => {

@@ -36,8 +36,8 @@ impl Downloader {
         self.advance(now);
     }
 
-    /// Records that the registry has not started to respond to a run's request. Call this again
-    /// within [`super::FIRST_BYTE_TIMEOUT`].
+    /// Records that the registry has not started to respond to a run's request. While that lasts,
+    /// call this again within [`super::FIRST_BYTE_TIMEOUT`], or the run times out.
     pub fn handle_upstream_preparing(&mut self, run: RunId, now: Instant) {
         self.upstream.record_preparing(run, now);
         self.advance(now);

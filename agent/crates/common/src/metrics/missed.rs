@@ -246,7 +246,7 @@ impl MissRecord {
     }
 }
 
-/// All misses since startup.
+/// The latest misses, and the totals since startup.
 #[derive(Debug, Default)]
 pub struct MissLog {
     records: Mutex<VecDeque<MissRecord>>,

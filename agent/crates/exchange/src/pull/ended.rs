@@ -78,6 +78,7 @@ impl Pulls {
     }
 
     /// Returns the records that the running pulls would have if they ended now. Their `bytes` is 0.
+    /// Only pulls that `snapshots` reports are included.
     pub async fn unfinished(&self) -> Vec<EndedPull> {
         let mut snapshots = self.running.snapshots().await;
         // The pull of each part of a file has the counts of all parts, so one snapshot per file is

@@ -5,8 +5,9 @@ use std::time::Duration;
 use crate::clients::activity::Activity;
 use crate::clients::slots::ConnectionLimits;
 
-/// Maximum number of connections, including tunnels, and also of concurrent HTTP/2 requests. The
-/// memory budget covers a thousand clients. Further clients wait and see a slow response.
+/// Maximum number of connections, including tunnels, and also of concurrent HTTP/2 requests. It
+/// bounds the memory that clients can make the agent use. Further clients wait and see a slow
+/// response.
 pub(super) const CONNECTIONS_MAX: usize = 1024;
 
 /// The proxy's connection limits. Runtimes pause one layer while they unpack others, sometimes for

@@ -59,7 +59,8 @@ impl PullIo {
             // The neighbours download the blob too, and none of them has the piece yet.
             Wait::OtherDownloads
         } else {
-            // The home has named holders, and this node is still connecting to them.
+            // The home has replied. Usually this node is still connecting to the holders that it
+            // has named.
             Wait::Peers
         }
     }
