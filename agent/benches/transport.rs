@@ -297,12 +297,12 @@ fn store(dir: &Path, end: &str) -> Arc<Store> {
         runtime_blobs: None,
         max_size: DiskSpace::Bytes(u64::MAX),
         min_free: DiskSpace::Bytes(0),
-        relay_bytes: 0,
-        idle: Duration::MAX,
+        relay_allowance_bytes: 0,
+        idle_timeout: Duration::MAX,
         verify_before_stream: false,
         memory_bytes: MEMORY_BYTES,
         write_buffer: 0,
-        buffered_bytes_min: 1 << 20,
+        buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     };
     Store::open(settings, Arc::new(Metrics::default())).unwrap()

@@ -36,7 +36,7 @@ pub(crate) use self::cluster::{NodeCondition, NodeView};
 pub use self::degradations::{Degradation, Degradations};
 #[cfg(test)]
 pub(crate) use self::health::tests::example_report;
-pub(crate) use self::health::{CLIENTS_NOTE, TUNNELS_NOTE};
+pub(crate) use self::health::{NOT_CONNECTED_PREFIX, UNSHARED_DOWNLOADS_PREFIX};
 pub use self::history::History;
 pub(crate) use self::members::MemberView;
 pub(crate) use self::missed::MissView;

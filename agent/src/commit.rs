@@ -8,7 +8,7 @@ const ABBREVIATED_LENGTH: usize = 12;
 static COMMIT: [u8; ABBREVIATED_LENGTH] = last_commit(include_bytes!(env!("COMMITS_FILE")));
 
 /// Returns the abbreviated commit ID, if known.
-pub(crate) fn checked_out() -> Option<&'static str> {
+pub(crate) fn abbreviated_id() -> Option<&'static str> {
     std::str::from_utf8(&COMMIT)
         .ok()
         .map(str::trim_end)

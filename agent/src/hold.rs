@@ -69,7 +69,7 @@ pub fn run(
     preheats: PreheatContext,
     jobs: TaskTracker,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let root = config.cache.folders.clone();
+    let root = config.cache.held_folders_dir.clone();
     let root = root.unwrap_or_else(|| config.cache.dir.join("folders"));
     let store = preheats.store.clone();
     let evict_for = move |directory: &Path, bytes| store.evict_for_directory(directory, bytes);
@@ -80,7 +80,7 @@ pub fn run(
         Box::new(evict_for),
         mount_table,
     );
-    let scrub_interval = config.cache.scrub;
+    let scrub_interval = config.cache.scrub_interval;
     let context = Arc::new(HoldContext::new(preheats, status, disk, jobs));
     // `wanted` has the newest list, and `entries` returns the entries of the applied one.
     let mut wanted = context.status.wanted.subscribe();
@@ -112,7 +112,7 @@ struct RunningEntry {
 
 /// Restores the entries' states from the disk, and creates their futures. Blocking.
 fn start(context: &Arc<HoldContext>, entries: &[HoldEntry]) -> Vec<RunningEntry> {
-    list::prepare(context, entries);
+    list::prepare_disk(context, entries);
     let start = |entry: &HoldEntry| RunningEntry {
         entry: entry.clone(),
         future: Box::pin(HeldEntry::restore(context.clone(), entry.clone()).maintain()),
@@ -129,7 +129,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     starting.retain(|entry| running.iter().all(|current| current.entry != *entry));
     for name in &stopped {
         // `None` removes the state of the entry.
-        context.status.set(name, None);
+        context.status.set_entry_state(name, None);
     }
     context.status.set_applied(list);
     if !stopped.is_empty() || !starting.is_empty() {
@@ -154,7 +154,7 @@ async fn apply_list(context: &Arc<HoldContext>, running: &mut Vec<RunningEntry>,
     for name in &stopped {
         if running.iter().all(|current| current.entry.name != *name) {
             // The empty list replaces the entry's pins.
-            cached::pin(context, name, &[]);
+            cached::replace_pins(context, name, &[]);
         }
     }
 }

@@ -12,5 +12,5 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    darter_agent::program::main(commit::checked_out())
+    darter_agent::program::main(commit::abbreviated_id())
 }

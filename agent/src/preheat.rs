@@ -60,11 +60,11 @@ pub(crate) const PREHEAT_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
 /// The error of a preheat that has ended because its agent stopped. `darter preheat` recognises
 /// this text, which is the same in every release.
-pub const STOPPED: &str = "it was stopped";
+pub const AGENT_STOPPED_MESSAGE: &str = "it was stopped";
 
 /// The end of the message for a preheat that a user has cancelled. It tells `darter preheat` that
 /// the preheat was not lost in a restart.
-pub const CANCELLED: &str = "it was cancelled";
+pub const CANCELLED_MESSAGE_SUFFIX: &str = "it was cancelled";
 
 /// The reason that a preheat was not started.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -97,13 +97,13 @@ pub enum PreheatOutcome {
     /// The preheat is running.
     Started(String),
     /// The same preheat has succeeded recently.
-    Done(String),
+    RecentlySucceeded(String),
 }
 
 /// A running or finished preheat.
 struct PreheatRecord {
     /// The ID of the content. It is equal for preheats that differ only in their headers.
-    content: String,
+    content_id: String,
     /// The queues for its commands to other nodes, which it shares with running preheats of the
     /// same content.
     queues: Weak<PreheatQueues>,
@@ -179,15 +179,19 @@ impl Preheats {
                 Some((at, Ok(())))
                     if job.keep.is_none() && at.elapsed().is_ok_and(|ago| ago < REPEAT_AFTER) =>
                 {
-                    return Ok(PreheatOutcome::Done(id));
+                    return Ok(PreheatOutcome::RecentlySucceeded(id));
                 }
                 Some(_) => {}
             }
         }
         let running = records.iter().filter(|(_, record)| record.ended.is_none());
         // `progress.unpack` is empty until a preheat begins to unpack.
-        let running = running
-            .map(|(_, record)| (&*record.content, !lock(&record.progress.unpack).is_empty()));
+        let running = running.map(|(_, record)| {
+            (
+                &*record.content_id,
+                !lock(&record.progress.unpack).is_empty(),
+            )
+        });
         if !has_room(running.collect(), &content) {
             return Err(PreheatError::Busy);
         }
@@ -195,11 +199,11 @@ impl Preheats {
         let stop = self.stopping.child_token();
         let mut siblings = records
             .iter()
-            .filter(|(_, record)| record.content == content);
+            .filter(|(_, record)| record.content_id == content);
         let queues = siblings.find_map(|(_, record)| record.queues.upgrade());
         let queues = queues.unwrap_or_default();
         let record = PreheatRecord {
-            content,
+            content_id: content,
             queues: Arc::downgrade(&queues),
             started: SystemTime::now(),
             ended: None,
@@ -216,18 +220,18 @@ impl Preheats {
             let work = tokio::time::timeout(PREHEAT_TIMEOUT, work);
             let ended = match stop.run_until_cancelled(work).await {
                 // A failure during a stop is reported as the stop, which may have caused it.
-                Some(Ok(Err(_))) if stop.is_cancelled() => Err(STOPPED.to_owned()),
+                Some(Ok(Err(_))) if stop.is_cancelled() => Err(AGENT_STOPPED_MESSAGE.to_owned()),
                 Some(Ok(ended)) => ended.map(drop).map_err(|failure| failure.to_string()),
                 Some(Err(_)) => Err(format!(
                     "timed out after {} h",
                     PREHEAT_TIMEOUT.as_secs() / 3600
                 )),
-                None => Err(STOPPED.to_owned()),
+                None => Err(AGENT_STOPPED_MESSAGE.to_owned()),
             };
             match &ended {
                 Ok(()) => tracing::info!(
                     preheat = name,
-                    bytes = progress.done.load(Ordering::Relaxed),
+                    bytes = progress.received_bytes.load(Ordering::Relaxed),
                     "preheated"
                 ),
                 Err(error) => tracing::warn!(preheat = name, error, "a preheat failed"),
@@ -265,8 +269,8 @@ impl Preheats {
             finish_time: ended.as_ref().map(|(at, _)| time(*at)),
             status,
             error_msg: error.to_owned(),
-            bytes: progress.total.load(Ordering::Relaxed),
-            done: progress.done.load(Ordering::Relaxed),
+            bytes: progress.total_bytes.load(Ordering::Relaxed),
+            done: progress.received_bytes.load(Ordering::Relaxed),
             nodes: progress.nodes.load(Ordering::Relaxed),
             nodes_done: progress.nodes_done.load(Ordering::Relaxed),
             unpack: lock(&progress.unpack).clone(),
@@ -277,7 +281,7 @@ impl Preheats {
     /// Returns the full ID of a preheat whose ID has this prefix. Of several, it is the most
     /// recently used.
     #[must_use]
-    pub fn find(&self, prefix: &str) -> Option<String> {
+    pub fn find_full_id(&self, prefix: &str) -> Option<String> {
         lock(&self.records)
             .iter()
             .map(|(id, _)| id)
@@ -287,7 +291,7 @@ impl Preheats {
 
     /// Cancels and forgets a preheat, and returns whether it existed. Downloaded data stays in the
     /// cache.
-    pub fn forget(&self, id: &str) -> bool {
+    pub fn cancel_and_forget(&self, id: &str) -> bool {
         let mut records = lock(&self.records);
         let record = records.pop(id);
         if let Some(record) = record.as_ref().filter(|record| record.ended.is_none()) {
@@ -297,7 +301,7 @@ impl Preheats {
         record.is_some()
     }
 
-    /// Returns whether [`Self::forget`] has ended this preheat.
+    /// Returns whether [`Self::cancel_and_forget`] has ended this preheat.
     #[must_use]
     pub fn was_cancelled(&self, id: &str) -> bool {
         lock(&self.cancelled).contains(id)

@@ -42,7 +42,7 @@ pub fn main(commit: Option<&'static str>) -> ExitCode {
         CliCommand::Get(args) => run(get::run(&args)),
         CliCommand::Demo(args) => run_demo(&args),
         CliCommand::GenCa(args) => exit_code(darter_tools::keys::gen_ca(&args)),
-        CliCommand::Secret => match darter_tools::keys::secret() {
+        CliCommand::Secret => match darter_tools::keys::generate_cluster_secret() {
             Ok(secret) => cli::print(&secret),
             Err(error) => exit_code(Err(error)),
         },
@@ -126,7 +126,7 @@ fn run_demo(args: &cli::DemoArgs) -> ExitCode {
         agents: usize::from(args.agents),
         size_bytes: args.size_bytes.unwrap_or(demo::SIZE_BYTES),
         json: args.json,
-        stay: args.stay,
+        leaves_agents_running: args.stay,
     };
     match block_on(async { Ok(demo::run(options).await?) }) {
         Ok(true) => ExitCode::SUCCESS,

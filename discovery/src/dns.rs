@@ -122,7 +122,7 @@ pub(crate) async fn run(source: SourceId, query: DnsQuery, updates: mpsc::Sender
                     );
                 }
                 // The host's resolvers may have changed, or a socket may be broken.
-                client.reset();
+                client.drop_resolver();
                 backoff.failed(rand::random())
             }
         };

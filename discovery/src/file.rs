@@ -99,7 +99,7 @@ pub(crate) async fn run(path: PathBuf, mut list: SeedList) {
             }
             previous = Some(current);
         }
-        if !list.sleep(POLL_INTERVAL).await {
+        if !list.resolve_names_for(POLL_INTERVAL).await {
             return;
         }
     }

@@ -35,7 +35,7 @@ use kube::core::{ObjectList, Request};
 use kube::{Client, Resource as _};
 use tokio::sync::{mpsc, watch};
 
-use self::api::{RequestError, body, connect, send};
+use self::api::{RequestError, connect, read_json_body, send};
 use crate::index::SourceId;
 use crate::update::SourceUpdate;
 pub use namespace::{ApiError, config_map_value, pods, secret_value, warn};
@@ -193,7 +193,7 @@ impl<K: SeedObject> ApiServer<K> {
     /// Fetches one page of the list. `token` is the previous page's `continue` token, or `None` for
     /// the first page.
     async fn page(&mut self, token: Option<String>) -> Result<ObjectList<K>, RequestError> {
-        let (client, request, label_selector) = self.request().await?;
+        let (client, request, label_selector) = self.prepare_request().await?;
         // The request names no resource version, so that it gets the latest state. A response from
         // the API server's cache would not honour the page limit.
         let list = ListParams {
@@ -202,12 +202,12 @@ impl<K: SeedObject> ApiServer<K> {
             ..Default::default()
         }
         .limit(PAGE_OBJECTS);
-        body(send(&client, request.list(&list)).await?, PAGE_BYTES_MAX).await
+        read_json_body(send(&client, request.list(&list)).await?, PAGE_BYTES_MAX).await
     }
 
     /// Starts a watch from the resource version `version`. The server ends it after `duration`.
     async fn watch(&mut self, version: &str, duration: Duration) -> Result<Body, RequestError> {
-        let (client, request, label_selector) = self.request().await?;
+        let (client, request, label_selector) = self.prepare_request().await?;
         let seconds = u32::try_from(duration.as_secs()).unwrap_or(u32::MAX);
         let watch = WatchParams {
             label_selector,
@@ -218,7 +218,7 @@ impl<K: SeedObject> ApiServer<K> {
     }
 
     /// Returns the client, the resource path and the label selector for a list or watch.
-    async fn request(&mut self) -> Result<(Client, Request, Option<String>), RequestError> {
+    async fn prepare_request(&mut self) -> Result<(Client, Request, Option<String>), RequestError> {
         let client = match &self.client {
             Some(client) => client.clone(),
             None => self

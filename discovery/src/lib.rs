@@ -291,9 +291,9 @@ impl SeedCollector {
             } else {
                 results.empty_sources.remove(&update.source)
             };
-            let own_before = results.own.len();
-            results.own.extend(own);
-            let own_changed = results.own.len() != own_before;
+            let own_before = results.own_addresses.len();
+            results.own_addresses.extend(own);
+            let own_changed = results.own_addresses.len() != own_before;
             let found_changed = results.found != found;
             results.found = found;
             found_changed || empty_changed || own_changed

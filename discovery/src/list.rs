@@ -58,7 +58,7 @@ impl SeedList {
     /// Maintains a fixed list until the receiver of the updates is dropped.
     pub(crate) async fn run_fixed(mut self, addresses: Vec<SeedAddress>) {
         self.replace(addresses).await;
-        while self.sleep(REFRESH).await {}
+        while self.resolve_names_for(REFRESH).await {}
     }
 
     /// Replaces the list and sends it to the `SeedCollector` immediately, so literal addresses do
@@ -81,7 +81,7 @@ impl SeedList {
 
     /// Waits for `duration`, resolving names as they come due. Returns false once the receiver of
     /// the updates is dropped.
-    pub(crate) async fn sleep(&mut self, duration: Duration) -> bool {
+    pub(crate) async fn resolve_names_for(&mut self, duration: Duration) -> bool {
         let end = Instant::now() + duration;
         loop {
             if !self.names.is_empty() && self.next_lookup_at <= Instant::now() {
@@ -118,7 +118,7 @@ impl SeedList {
             seeds: self.seeds(),
             complete,
         };
-        // `sleep` detects a dropped receiver.
+        // `resolve_names_for` detects a dropped receiver.
         let _ = self.updates.send(update).await;
     }
 

@@ -32,7 +32,7 @@ pub(crate) struct SourceResults {
     pub(crate) empty_sources: BTreeSet<SourceId>,
     /// The returned addresses that point at this agent because it listens on all of the host's
     /// addresses.
-    pub(crate) own: BTreeSet<SocketAddr>,
+    pub(crate) own_addresses: BTreeSet<SocketAddr>,
     /// The time of each source's last result.
     pub(crate) answered_at: BTreeMap<SourceId, Instant>,
 }
@@ -74,7 +74,7 @@ impl Seeds {
         let own = self
             .results
             .as_ref()
-            .map(|results| results.borrow().own.clone());
+            .map(|results| results.borrow().own_addresses.clone());
         own.into_iter().flatten().chain(self.addresses()).collect()
     }
 

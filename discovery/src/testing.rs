@@ -48,7 +48,7 @@ pub(crate) async fn first_round(discovery: &Discovery) {
 }
 
 /// Waits for a condition on a server's requests.
-pub(crate) async fn asked(condition: impl Fn() -> bool) {
+pub(crate) async fn wait_until(condition: impl Fn() -> bool) {
     let waited = async {
         while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;

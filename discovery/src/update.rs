@@ -21,7 +21,7 @@ pub(crate) struct SourceUpdate {
 }
 
 /// Formats an error with its causes, skipping those that a library has already included.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for cause in
         std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string)

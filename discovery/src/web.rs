@@ -23,7 +23,7 @@ use hyper_util::rt::TokioExecutor;
 use crate::backoff::Backoff;
 use crate::file::{FILE_BYTES_MAX, decode, parse_and_log};
 use crate::list::{REFRESH, SeedList};
-use crate::update::chain;
+use crate::update::format_error_chain;
 
 /// Timeout for the whole response. The request is retried later.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ pub(crate) async fn run(url: Uri, mut list: SeedList) {
             }
             previous = Some(current);
         }
-        if !list.sleep(wait).await {
+        if !list.resolve_names_for(wait).await {
             return;
         }
     }
@@ -74,7 +74,7 @@ async fn fetch(url: &Uri) -> Result<String, String> {
         let response = client()?
             .request(request)
             .await
-            .map_err(|error| chain(&error))?;
+            .map_err(|error| format_error_chain(&error))?;
         if response.status() != StatusCode::OK {
             return Err(format!("the server returned {}", response.status()));
         }

@@ -10,7 +10,7 @@ use darter_swarm::node::{
 use darter_swarm::tags::{AcceptHash, TagId, TagUpdate};
 use darter_swarm::tuning::Tuning;
 use darter_swarm::wire::{
-    Call, Command, CommandReply, HomeUpdate, Offer, Open, PieceReply, Reply, SessionFrame,
+    Call, Command, CommandReply, HomeUpdate, Offer, OpeningFrame, PieceReply, Reply, SessionFrame,
     TurnFrame, TurnReply,
 };
 use darter_tracker::{
@@ -106,17 +106,36 @@ impl Listener {
         let asked = self.asked;
         let message = match kind % 16 {
             0 => match read(body) {
-                Some(Open::Call(call)) => Some(NodeMessage::Call(asked, Box::new(call))),
-                Some(Open::Session(offer)) => Some(NodeMessage::Offer(asked, Box::new(offer))),
-                Some(Open::Ask { holds, .. }) => Some(NodeMessage::Ask(holds)),
-                Some(Open::Piece { .. } | Open::Command(_) | Open::Name | Open::Images)
-                | Some(Open::Damage(_) | Open::Batch { .. } | Open::Search { .. } | Open::Report)
-                | Some(Open::Note(..) | Open::Hold(_) | Open::Why(_) | Open::CrossZoneBytes)
+                Some(OpeningFrame::Call(call)) => Some(NodeMessage::Call(asked, Box::new(call))),
+                Some(OpeningFrame::Session(offer)) => {
+                    Some(NodeMessage::OfferSession(asked, Box::new(offer)))
+                }
+                Some(OpeningFrame::RequestTurn { holds, .. }) => {
+                    Some(NodeMessage::RequestTurn(holds))
+                }
+                Some(
+                    OpeningFrame::Piece { .. }
+                    | OpeningFrame::Command(_)
+                    | OpeningFrame::Name
+                    | OpeningFrame::Images,
+                )
+                | Some(
+                    OpeningFrame::WrongBytesNotice(_)
+                    | OpeningFrame::Batch { .. }
+                    | OpeningFrame::Search { .. }
+                    | OpeningFrame::Report,
+                )
+                | Some(
+                    OpeningFrame::Note(..)
+                    | OpeningFrame::Hold(_)
+                    | OpeningFrame::Why(_)
+                    | OpeningFrame::CrossZoneBytes,
+                )
                 | None => None,
             },
             1 => read(body).map(|reply| NodeMessage::Reply(asked, Box::new(reply))),
             2 => match read(body) {
-                Some(SessionFrame::Offer(offer)) => Some(NodeMessage::Offered(
+                Some(SessionFrame::Offer(offer)) => Some(NodeMessage::OfferAnswer(
                     asked,
                     Box::new(SessionAnswer::Open(offer)),
                 )),
@@ -164,15 +183,15 @@ impl Listener {
             let NodeOutput::Send { message, .. } = output else {
                 continue;
             };
-            if let NodeMessage::Call(number, _) | NodeMessage::Offer(number, _) = message {
+            if let NodeMessage::Call(number, _) | NodeMessage::OfferSession(number, _) = message {
                 self.asked = number;
             }
             let fits = match message {
-                NodeMessage::Call(_, call) => framed(&Open::Call(*call)),
+                NodeMessage::Call(_, call) => framed(&OpeningFrame::Call(*call)),
                 NodeMessage::Reply(_, reply) => framed(&*reply),
-                NodeMessage::Offer(_, offer) => framed(&Open::Session(*offer)),
-                NodeMessage::Offered(_, answer) => match *answer {
-                    SessionAnswer::Open(offer) | SessionAnswer::Final(offer) => {
+                NodeMessage::OfferSession(_, offer) => framed(&OpeningFrame::Session(*offer)),
+                NodeMessage::OfferAnswer(_, answer) => match *answer {
+                    SessionAnswer::Open(offer) | SessionAnswer::StoredPiecesOnly(offer) => {
                         framed(&SessionFrame::Offer(offer))
                     }
                     SessionAnswer::Declined => continue,
@@ -227,7 +246,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         held: Bitmap::full(geometry.pieces()),
         leased: vec![run],
         members: vec![peer(2)],
-        others: vec![(peer(3), Bitmap::new(geometry.pieces()))],
+        other_homes: vec![(peer(3), Bitmap::new(geometry.pieces()))],
     };
     let register = RegisterRequest {
         moved: true,
@@ -262,7 +281,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Call::ReportPiece(report),
         Call::ReportError(blame),
         Call::ServiceDown(ServiceDownRequest { task }),
-        Call::Compare(news.clone()),
+        Call::ExchangeHomeState(news.clone()),
         Call::AskTag {
             tag,
             accepts: AcceptHash::new(["c/d"]),
@@ -283,22 +302,22 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     };
     let replies = [
         Reply::Registered(registered),
-        Reply::Pulled(PullPieceResponse::Lease(lease)),
-        Reply::Pulled(PullPieceResponse::Pieces(vec![PieceSource {
+        Reply::PullPiece(PullPieceResponse::Lease(lease)),
+        Reply::PullPiece(PullPieceResponse::Pieces(vec![PieceSource {
             node: peer(2),
             pieces: run,
         }])),
-        Reply::Pulled(PullPieceResponse::Wait {
+        Reply::PullPiece(PullPieceResponse::Wait {
             retry_after: lapse,
             neighbours,
             paused: pause,
         }),
-        Reply::Pulled(PullPieceResponse::Finish { geometry }),
+        Reply::PullPiece(PullPieceResponse::Finish { geometry }),
         Reply::Reported(ReportPieceResponse {
             lease: LeaseState::Held,
             advertise: false,
         }),
-        Reply::Compared(Some(news)),
+        Reply::HomeState(Some(news)),
     ];
     let offer = Offer {
         task,
@@ -319,21 +338,24 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 
     let mut seeds: Vec<Vec<u8>> = calls
         .into_iter()
-        .map(|call| said(0, &Open::Call(call)))
+        .map(|call| said(0, &OpeningFrame::Call(call)))
         .collect();
     seeds.extend(replies.iter().map(|reply| said(1, reply)));
     seeds.extend([
-        said(0, &Open::Session(offer.clone())),
-        said(0, &Open::Ask { task, holds: 3 }),
+        said(0, &OpeningFrame::Session(offer.clone())),
+        said(0, &OpeningFrame::RequestTurn { task, holds: 3 }),
         said(
             0,
-            &Open::Piece {
+            &OpeningFrame::Piece {
                 task,
                 piece: PieceIndex(3),
                 ticket: 7,
             },
         ),
-        said(0, &Open::Command(Command::Fetch { task, length: 5 })),
+        said(
+            0,
+            &OpeningFrame::Command(Command::Fetch { task, length: 5 }),
+        ),
         said(2, &SessionFrame::Offer(offer)),
         said(2, &SessionFrame::Have(vec![run])),
         said(3, &turn),
@@ -342,13 +364,13 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             &PieceReply::Piece {
                 proof,
                 length: 5,
-                shortcuts: Added(Some(darter_swarm::wire::Shortcuts {
+                shortcuts: Added(Some(darter_swarm::wire::VerificationShortcuts {
                     midstates: Some(Box::default()),
                     vouchers: Vec::new(),
                 })),
             },
         ),
-        said(5, &TurnFrame::Again { holds: 4 }),
+        said(5, &TurnFrame::RequestNextTurn { holds: 4 }),
         said(6, &CommandReply::Working),
         said(0x1f, &()),
     ]);

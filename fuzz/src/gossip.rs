@@ -91,11 +91,11 @@ fn address(number: u8) -> SocketAddr {
 fn member(number: u8) -> Membership {
     let node = Arc::new(NodeKey::new(&keys(), &[number; 32], 1_000_000).unwrap());
     let gossip = address(number);
-    let peer = SocketAddr::from(([10, 0, 0, number], 15001));
+    let peer_address = SocketAddr::from(([10, 0, 0, number], 15001));
     let me = Member {
         id: node.id(),
         gossip,
-        peer,
+        peer_address,
         epoch: 1_000_000,
         role: Role::Node,
         zone: 0,

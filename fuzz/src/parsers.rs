@@ -51,7 +51,7 @@ pub(crate) fn admits<B: Body>(request: &Request<B>) -> bool {
 /// Wraps a client stream. The closure returns whether a head had both a length and a transfer
 /// coding.
 pub(crate) fn watch<I: AsyncRead>(io: I) -> (impl AsyncRead, impl Fn() -> bool) {
-    Proxy::watch(io)
+    Proxy::detect_ambiguous_framing(io)
 }
 
 /// Resolves a `Range` header against a length. Returns `None` if it is rejected or left to the
@@ -81,7 +81,7 @@ pub(crate) fn links(index: &Url, html: &str) -> Vec<(Url, PathBuf)> {
 pub(crate) fn journal(task: &TaskId, geometry: &Geometry, pieces: &[PieceProof]) -> Vec<u8> {
     let records = (0..)
         .zip(pieces)
-        .map(|(piece, proof)| journal::record(task, geometry, PieceIndex(piece), proof));
+        .map(|(piece, proof)| journal::encode_record(task, geometry, PieceIndex(piece), proof));
     [journal::header(task, geometry)]
         .into_iter()
         .chain(records)

@@ -109,12 +109,12 @@ impl Announcer {
     }
 
     /// Sets the number of live members.
-    pub fn set_members(&mut self, members: usize) {
+    pub fn set_member_count(&mut self, members: usize) {
         self.members = members;
     }
 
     /// Charges another member's event to the cluster's budget.
-    pub fn handle_event(&mut self, now: Instant) {
+    pub fn charge_peer_event(&mut self, now: Instant) {
         self.cluster.spend(1.0, now);
     }
 
@@ -177,7 +177,7 @@ impl Announcer {
     }
 
     /// Returns the number of announcements that were dropped since the last call.
-    pub fn take_dropped(&mut self) -> u64 {
+    pub fn take_dropped_count(&mut self) -> u64 {
         std::mem::take(&mut self.dropped)
     }
 
@@ -267,7 +267,7 @@ mod tests {
         let now = Instant::now();
         let mut rng = StdRng::seed_from_u64(1);
         let mut announcer = Announcer::new(now);
-        (0..CLUSTER_BURST as u32).for_each(|_| announcer.handle_event(now));
+        (0..CLUSTER_BURST as u32).for_each(|_| announcer.charge_peer_event(now));
         announcer.announce(held(1, 4), None, &mut rng, now);
         announcer.announce(held(2, 2), Some(0), &mut rng, now);
         announcer.announce(held(3, 4), Some(0), &mut rng, now);
@@ -280,7 +280,7 @@ mod tests {
             sent(&mut announcer, now),
             [EventBody::Progress { task, quarters }, removed]
         );
-        assert_eq!(announcer.take_dropped(), 2);
+        assert_eq!(announcer.take_dropped_count(), 2);
     }
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
         let now = Instant::now();
         let mut rng = StdRng::seed_from_u64(1);
         let mut announcer = Announcer::new(now);
-        announcer.set_members(1000);
+        announcer.set_member_count(1000);
         (0..200).for_each(|number| announcer.announce(held(number, 4), None, &mut rng, now));
         assert!((2..=6).contains(&sent(&mut announcer, now).len()));
     }

@@ -39,7 +39,7 @@ pub fn single(piece: PieceIndex) -> PieceRange {
 
 /// Returns the length of a batch in bytes. The batch must be within this module's limits.
 #[must_use]
-pub fn length(geometry: &Geometry, batch: PieceRange) -> u32 {
+pub fn length_in_bytes(geometry: &Geometry, batch: PieceRange) -> u32 {
     batch.iter().map(|piece| geometry.piece_length(piece)).sum()
 }
 
@@ -58,12 +58,12 @@ pub fn count_max(geometry: &Geometry) -> u32 {
 /// are therefore as large as the pieces that the whole file would have.
 pub(crate) fn count_min(geometry: &Geometry, file_length: u64) -> u32 {
     let file_piece_bytes = PieceSizeRule::Auto.piece_size(file_length).bytes();
-    size(geometry, file_piece_bytes / geometry.piece_size().bytes())
+    allowed_piece_count(geometry, file_piece_bytes / geometry.piece_size().bytes())
 }
 
 /// Returns the most pieces that a run of this blob may read as one batch.
-pub(crate) fn run_count_max(geometry: &Geometry) -> u32 {
-    size(
+pub(crate) fn count_max_within_run(geometry: &Geometry) -> u32 {
+    allowed_piece_count(
         geometry,
         RUN_BATCH_BYTES_MAX / geometry.piece_size().bytes(),
     )
@@ -71,7 +71,7 @@ pub(crate) fn run_count_max(geometry: &Geometry) -> u32 {
 
 /// Returns the size of a batch in pieces: the largest power of two that is at most `count` and
 /// within the limits for this blob.
-pub(crate) fn size(geometry: &Geometry, count: u32) -> u32 {
+pub(crate) fn allowed_piece_count(geometry: &Geometry, count: u32) -> u32 {
     1 << count.clamp(1, count_max(geometry)).ilog2()
 }
 
@@ -92,7 +92,12 @@ pub(crate) fn trim(
 
 /// Returns the size of the next batch from a peer that has delivered `count` pieces in `duration`.
 /// The batch should take `target`. It is at most twice the `previous` size.
-pub(crate) fn next_size(previous: u32, count: u32, duration: Duration, target: Duration) -> u32 {
+pub(crate) fn next_piece_count(
+    previous: u32,
+    count: u32,
+    duration: Duration,
+    target: Duration,
+) -> u32 {
     let fit = (target * count).as_micros() / duration.as_micros().max(1);
     let size_max = (2 * previous).min(PIECES_MAX);
     u32::try_from(fit).map_or(size_max, |fit| fit.clamp(1, size_max))
@@ -146,12 +151,16 @@ mod tests {
         let settled = |piece_micros: u32| {
             (0..8).fold(1, |size, _| {
                 let duration = Duration::from_micros(1) * piece_micros * size;
-                next_size(size, size, duration, Duration::from_millis(25))
+                next_piece_count(size, size, duration, Duration::from_millis(25))
             })
         };
         assert_eq!([21_000, 8_400, 210, 0].map(settled), [1, 2, 16, 16]);
         let second = Duration::from_secs(1);
-        assert_eq!(next_size(16, 16, second, second / 40), 1, "and shrink");
-        assert_eq!(next_size(1, 1, Duration::ZERO, second), 2);
+        assert_eq!(
+            next_piece_count(16, 16, second, second / 40),
+            1,
+            "and shrink"
+        );
+        assert_eq!(next_piece_count(1, 1, Duration::ZERO, second), 2);
     }
 }

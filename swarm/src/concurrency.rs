@@ -8,7 +8,7 @@ mod probe;
 
 use std::time::{Duration, Instant};
 
-use self::probe::Probe;
+use self::probe::SpeedupProbe;
 use crate::retry::ErrorClass;
 use crate::times;
 
@@ -45,14 +45,14 @@ pub(crate) struct UpstreamAdvice {
     pub(crate) run_bytes: u64,
     /// Whether rate limits have brought the number of runs down to one. The node then acts like a
     /// direct client: its runs are long and do not overlap, and it prefetches nothing.
-    pub(crate) is_limiting: bool,
+    pub(crate) is_limited_to_one_run: bool,
 }
 
 /// The controller of the number of runs at one upstream.
 #[derive(Debug)]
 pub(crate) struct Concurrency {
     /// Measures whether more runs raise the total rate, and so knows how many are useful.
-    probe: Probe,
+    probe: SpeedupProbe,
     /// The latest estimate of the run length that amortises the time to first byte.
     run_bytes: u64,
     /// The number of runs to which rate limits have reduced this node, and the earliest time at
@@ -70,7 +70,7 @@ pub(crate) struct Concurrency {
 impl Concurrency {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            probe: Probe::Due(now),
+            probe: SpeedupProbe::Due(now),
             run_bytes: 0,
             reduced: None,
             halved_at: None,
@@ -81,8 +81,8 @@ impl Concurrency {
     }
 
     /// The number of runs allowed.
-    pub(crate) fn runs(&self, now: Instant) -> usize {
-        let useful = self.probe.runs();
+    pub(crate) fn allowed_runs(&self, now: Instant) -> usize {
+        let useful = self.probe.useful_runs();
         let Some((runs, until)) = self.reduced else {
             return useful;
         };
@@ -99,7 +99,7 @@ impl Concurrency {
         let is_limited = self.limited_until.is_some_and(|until| now < until);
         UpstreamAdvice {
             run_bytes: self.run_bytes,
-            is_limiting: is_limited && self.runs(now) == 1,
+            is_limited_to_one_run: is_limited && self.allowed_runs(now) == 1,
         }
     }
 
@@ -139,7 +139,7 @@ impl Concurrency {
     fn back_off(&mut self, pause: Duration, open: usize, now: Instant) {
         // Many runs may be refused at once, so refusals within `times::BACKOFF` halve only once.
         let is_new = self.halved_at.is_none_or(|at| now >= at + times::BACKOFF);
-        let mut runs = self.runs(now);
+        let mut runs = self.allowed_runs(now);
         if is_new {
             self.halved_at = Some(now);
             runs = runs.div_ceil(2);
@@ -185,9 +185,10 @@ mod tests {
         let mut concurrency = at_full_speed(begin);
         for (millis, runs) in [(0, 32), (10, 32), (1000, 16), (2500, 8)] {
             concurrency.record(REFUSAL, &[1.0; RUNS_MAX], at(millis));
-            assert_eq!(concurrency.runs(at(millis)), runs, "{millis}");
+            assert_eq!(concurrency.allowed_runs(at(millis)), runs, "{millis}");
         }
-        let later = [12_000, 13_000, 18_000, 100_000].map(|millis| concurrency.runs(at(millis)));
+        let later =
+            [12_000, 13_000, 18_000, 100_000].map(|millis| concurrency.allowed_runs(at(millis)));
         assert_eq!(later, [8, 16, 32, RUNS_MAX]);
     }
 
@@ -198,9 +199,9 @@ mod tests {
         for open in (4..RUNS_MAX).rev() {
             concurrency.record(REFUSAL, &vec![1.0; open], now);
         }
-        assert_eq!(concurrency.runs(now), 4);
-        assert!(!concurrency.advice(now).is_limiting);
+        assert_eq!(concurrency.allowed_runs(now), 4);
+        assert!(!concurrency.advice(now).is_limited_to_one_run);
         concurrency.record(REFUSAL, &[1.0], now);
-        assert!(concurrency.advice(now).is_limiting);
+        assert!(concurrency.advice(now).is_limited_to_one_run);
     }
 }

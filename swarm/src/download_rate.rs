@@ -49,7 +49,11 @@ impl DownloadRate {
     /// slow if the node's link probably carries far more than they send. Call this every
     /// `times::PULSE`. `in_flight` is the number of requested bytes, or `None` if the node is not
     /// waiting for peers.
-    pub(crate) fn poll(&mut self, in_flight: Option<u64>, now: Instant) -> Option<u64> {
+    pub(crate) fn poll_slow_peers_rate(
+        &mut self,
+        in_flight: Option<u64>,
+        now: Instant,
+    ) -> Option<u64> {
         let elapsed = now.saturating_duration_since(self.since);
         let was_busy = std::mem::replace(&mut self.is_busy, in_flight.is_some());
         if !was_busy || elapsed >= WINDOW {
@@ -106,7 +110,8 @@ mod tests {
                 download_rate.from_peers += peers_mb * 100_000;
                 download_rate.from_upstreams += upstreams_mb * 100_000;
                 now += times::PULSE;
-                rate = download_rate.poll((in_flight > 0).then_some(in_flight), now);
+                rate =
+                    download_rate.poll_slow_peers_rate((in_flight > 0).then_some(in_flight), now);
             }
             assert_eq!(rate.is_some(), is_slow, "{peers_mb} MB/s for {seconds} s");
         }
@@ -119,7 +124,10 @@ mod tests {
             let mut download_rate = DownloadRate::new(now);
             for _ in 0..4 {
                 now += window;
-                assert_eq!(download_rate.poll(Some(in_flight), now), None);
+                assert_eq!(
+                    download_rate.poll_slow_peers_rate(Some(in_flight), now),
+                    None
+                );
             }
         }
     }

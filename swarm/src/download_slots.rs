@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::tuning::{SAMPLES, Tuning};
+use crate::tuning::{SAMPLES_PER_ESTIMATE, Tuning};
 use crate::{batch, latency, times};
 
 /// The limit on bytes in flight, unless the link is very fast. The current limit is called the
@@ -36,7 +36,7 @@ pub struct DownloadSlots<W> {
     used_slots: usize,
     /// The bytes that those slots have reserved.
     bytes: u64,
-    /// The current limit on `bytes`.
+    /// The current limit on `bytes_in_flight`.
     window_bytes: u64,
     /// The slots that are added because peers take long to respond.
     extra_slots: usize,
@@ -80,7 +80,7 @@ impl<W: PartialEq> DownloadSlots<W> {
     /// false if none is free, in which case the caller declines the turn, which is the sender's
     /// offer to upload.
     #[must_use]
-    pub fn take(&mut self, bytes: u32) -> bool {
+    pub fn try_take(&mut self, bytes: u32) -> bool {
         let available = self.free_slots() > 0 && self.fits(bytes);
         if available {
             self.used_slots += 1;
@@ -92,7 +92,7 @@ impl<W: PartialEq> DownloadSlots<W> {
 
     /// The bytes in flight.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn bytes_in_flight(&self) -> u64 {
         self.bytes
     }
 
@@ -109,14 +109,14 @@ impl<W: PartialEq> DownloadSlots<W> {
 
     /// Queues `pull`, whose pieces have at most `bytes`, until [`Self::poll_capacity`] returns
     /// it. A pull that is already queued keeps its position.
-    pub fn wait(&mut self, pull: W, bytes: u32) {
+    pub fn join_queue(&mut self, pull: W, bytes: u32) {
         if !self.waiting.iter().any(|(other, _)| *other == pull) {
             self.waiting.push_back((pull, bytes));
         }
     }
 
     /// Removes `pull` from the queue and returns whether it was waiting.
-    pub fn leave(&mut self, pull: &W) -> bool {
+    pub fn leave_queue(&mut self, pull: &W) -> bool {
         let before = self.waiting.len();
         self.waiting.retain(|(other, _)| other != pull);
         self.waiting.len() < before
@@ -147,7 +147,7 @@ impl<W: PartialEq> DownloadSlots<W> {
 
     /// Offers a slot to the next pull, because the one that [`Self::poll_capacity`] returned does
     /// not need it.
-    pub fn offer_to_next(&mut self) {
+    pub fn pass_slot_to_next(&mut self) {
         self.unoffered_slots += 1;
     }
 
@@ -165,7 +165,7 @@ impl<W: PartialEq> DownloadSlots<W> {
 
     /// Records the arrival of a batch of `bytes` from a peer.
     pub fn record_arrival(&mut self, bytes: u32, now: Instant) {
-        if self.arrivals.len() >= SAMPLES {
+        if self.arrivals.len() >= SAMPLES_PER_ESTIMATE {
             self.arrivals.pop_front();
         }
         self.arrivals.push_back((now, bytes));
@@ -190,12 +190,12 @@ impl<W: PartialEq> DownloadSlots<W> {
     }
 
     /// Adjusts the number of extra slots to the time that peers take to respond to a turn
-    /// ([`crate::upload::Uploads::response_time`]). There are two for each piece that arrives in
-    /// that time, up to `Tuning::more_in_flight`.
+    /// ([`crate::upload::Uploads::turn_response_time`]). There are two for each piece that arrives
+    /// in that time, up to `Tuning::more_in_flight`.
     pub fn adapt_to_latency(&mut self, response_time: Duration, now: Instant) {
         let before = self.free_slots();
         self.extra_slots = self.sample_span(now).map_or(0, |span| {
-            latency::extra_pieces(response_time, span / (SAMPLES as u32 - 1))
+            latency::extra_pieces(response_time, span / (SAMPLES_PER_ESTIMATE as u32 - 1))
                 .min(self.tuning.more_in_flight)
         });
         self.unoffered_slots += self.free_slots().saturating_sub(before);
@@ -205,7 +205,7 @@ impl<W: PartialEq> DownloadSlots<W> {
     fn sample_span(&self, now: Instant) -> Option<Duration> {
         let (first, _) = *self.arrivals.front()?;
         let (last, _) = *self.arrivals.back()?;
-        (self.arrivals.len() >= SAMPLES && now < last + times::STALE)
+        (self.arrivals.len() >= SAMPLES_PER_ESTIMATE && now < last + times::STALE)
             .then(|| last.saturating_duration_since(first))
     }
 
@@ -233,7 +233,7 @@ mod tests {
         for number in 0..40 {
             assert_eq!(
                 slots.rate(at(number)).is_some(),
-                number >= SAMPLES as u32,
+                number >= SAMPLES_PER_ESTIMATE as u32,
                 "{number}"
             );
             slots.record_arrival(if number < 20 { 7 } else { 1000 }, at(number));
@@ -249,7 +249,7 @@ mod tests {
         let mut now = begin;
         let response_time = Duration::from_millis(1);
         for (interval, extra_slots) in [(210, 10), (21_000, 0), (1_000, 2)] {
-            for _ in 0..SAMPLES {
+            for _ in 0..SAMPLES_PER_ESTIMATE {
                 now += Duration::from_micros(interval);
                 slots.record_arrival(1, now);
             }
@@ -269,7 +269,7 @@ mod tests {
         let mut slots = DownloadSlots::<u8>::default();
         let mut now = Instant::now();
         for (interval_micros, batches) in [(33_000, 4), (3_000, 8), (300, 16), (33_000, 4)] {
-            for _ in 0..SAMPLES {
+            for _ in 0..SAMPLES_PER_ESTIMATE {
                 now += Duration::from_micros(interval_micros);
                 slots.record_arrival(batch::BYTES_MAX, now);
             }
@@ -279,7 +279,7 @@ mod tests {
     }
 
     fn taken(slots: &mut DownloadSlots<u8>, bytes: u32) -> usize {
-        (0..20).take_while(|_| slots.take(bytes)).count()
+        (0..20).take_while(|_| slots.try_take(bytes)).count()
     }
 
     #[test]
@@ -305,7 +305,9 @@ mod tests {
     fn crowded(bytes: u32, waiting: impl IntoIterator<Item = u8>) -> DownloadSlots<u8> {
         let mut slots = DownloadSlots::default();
         assert!(taken(&mut slots, bytes) > 0);
-        waiting.into_iter().for_each(|pull| slots.wait(pull, bytes));
+        waiting
+            .into_iter()
+            .for_each(|pull| slots.join_queue(pull, bytes));
         assert_eq!(woken(&mut slots), []);
         slots
     }
@@ -315,8 +317,8 @@ mod tests {
         let mut slots = crowded(1, [2, 1, 0, 2]);
         slots.release(1);
         assert_eq!(woken(&mut slots), [2]);
-        assert!(slots.take(1), "it asks, and gets it");
-        slots.wait(2, 1);
+        assert!(slots.try_take(1), "it asks, and gets it");
+        slots.join_queue(2, 1);
         slots.release(1);
         assert_eq!(woken(&mut slots), [1]);
         (0..2).for_each(|_| slots.release(1));
@@ -328,30 +330,30 @@ mod tests {
         let mut slots = crowded(1, [1, 2, 3]);
         slots.release(1);
         assert_eq!(woken(&mut slots), [1]);
-        slots.offer_to_next();
+        slots.pass_slot_to_next();
         assert_eq!(woken(&mut slots), [2]);
-        assert!(!slots.leave(&2), "told, it goes away before it looks");
-        slots.offer_to_next();
-        assert!(slots.leave(&3) && woken(&mut slots).is_empty());
+        assert!(!slots.leave_queue(&2), "told, it goes away before it looks");
+        slots.pass_slot_to_next();
+        assert!(slots.leave_queue(&3) && woken(&mut slots).is_empty());
     }
 
     #[test]
     fn a_free_slot_is_offered_to_a_later_waiter() {
         let mut slots = crowded(1, []);
         let waits = |slots: &mut DownloadSlots<u8>| {
-            slots.leave(&1);
-            slots.wait(1, 1);
+            slots.leave_queue(&1);
+            slots.join_queue(1, 1);
             woken(slots) == [1]
         };
         (0..2).for_each(|_| slots.release(1));
         assert_eq!(woken(&mut slots), []);
-        assert!(waits(&mut slots) && slots.take(1));
+        assert!(waits(&mut slots) && slots.try_take(1));
         assert!(waits(&mut slots), "of the other");
-        assert!(slots.take(1) && !waits(&mut slots));
-        slots.leave(&1);
+        assert!(slots.try_take(1) && !waits(&mut slots));
+        slots.leave_queue(&1);
         // A slot that is taken before any pull waits is not offered to a later waiter.
         slots.release(1);
-        assert!(woken(&mut slots).is_empty() && slots.take(1) && !waits(&mut slots));
+        assert!(woken(&mut slots).is_empty() && slots.try_take(1) && !waits(&mut slots));
     }
 
     #[test]
@@ -367,7 +369,7 @@ mod tests {
             "two for each piece that could have come meanwhile"
         );
         slots.adapt_to_latency(Duration::ZERO, at(100));
-        assert!(!slots.take(1));
+        assert!(!slots.try_take(1));
     }
 
     #[test]
@@ -375,8 +377,8 @@ mod tests {
         let quarter = BYTES_MAX as u32 / 4;
         let all = BYTES_MAX as u32;
         let mut slots = crowded(quarter, []);
-        slots.wait(1, all);
-        slots.wait(2, 1);
+        slots.join_queue(1, all);
+        slots.join_queue(2, 1);
         for _ in 0..3 {
             slots.release(quarter);
             assert_eq!(woken(&mut slots), [], "one after the other");
@@ -387,7 +389,7 @@ mod tests {
             [1],
             "nobody takes it from under its eyes"
         );
-        assert!(slots.take(all));
+        assert!(slots.try_take(all));
         slots.release(all);
         assert_eq!(woken(&mut slots), [2]);
     }
@@ -398,7 +400,7 @@ mod tests {
             let mut slots = DownloadSlots::<u8>::default();
             let taken: Vec<u32> = bytes
                 .into_iter()
-                .filter(|bytes| slots.take(*bytes))
+                .filter(|bytes| slots.try_take(*bytes))
                 .collect();
             assert!(!taken.is_empty());
             taken.into_iter().for_each(|bytes| slots.release(bytes));

@@ -115,7 +115,7 @@ impl Holdings {
 
     /// Returns the quarters of `task` that `node` has announced.
     #[must_use]
-    pub fn announced_by(&self, node: NodeId, task: &TaskId) -> Option<u8> {
+    pub fn quarters_announced_by(&self, node: NodeId, task: &TaskId) -> Option<u8> {
         self.tasks.peek(task)?.peek(&node)?.quarters()
     }
 

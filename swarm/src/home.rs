@@ -41,9 +41,10 @@ use crate::wire::{Call, Holder, HomeUpdate, Reply};
 /// holder.
 pub const TASKS_MAX: usize = 4096;
 
-/// Approximate memory limit for all tasks ([`Swarm::bytes`]), enough for thirty layers pulled by
-/// ten thousand members. It also bounds the cost of tasks or members that a peer fabricates. Active
-/// tasks are used several times a second, so the fabricated ones are evicted first.
+/// Approximate memory limit for all tasks ([`Swarm::memory_bytes`]), enough for thirty layers
+/// pulled by ten thousand members. It also bounds the cost of tasks or members that a peer
+/// fabricates. Active tasks are used several times a second, so the fabricated ones are evicted
+/// first.
 pub const BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// A task that has not been used for this long is dropped when the next task is added. A search
@@ -126,7 +127,7 @@ impl Home {
     pub fn answer(&mut self, from: NodeId, call: Call, now: Instant) -> Reply {
         let result = match call {
             Call::Register(request) => self.register(from, request, now).map(Reply::Registered),
-            Call::PullPiece(request) => self.pull_piece(from, &request, now).map(Reply::Pulled),
+            Call::PullPiece(request) => self.pull_piece(from, &request, now).map(Reply::PullPiece),
             Call::ReportPiece(request) => {
                 self.report_piece(from, &request, now).map(Reply::Reported)
             }
@@ -137,7 +138,9 @@ impl Home {
             Call::ReportError(request) => {
                 self.report_error(from, &request, now).map(|()| Reply::Done)
             }
-            Call::Compare(update) => Ok(Reply::Compared(self.exchange_updates(from, update, now))),
+            Call::ExchangeHomeState(update) => {
+                Ok(Reply::HomeState(self.exchange_updates(from, update, now)))
+            }
             // `accepts` is a hash of the media types that the client accepts, and `fresh` is the
             // maximum age of a result.
             Call::AskTag {
@@ -176,8 +179,8 @@ impl Home {
             .tasks
             .entry(task)
             .or_insert_with(|| Swarm::new(task, self.tuning, now));
-        let lacked_geometry = swarm.pieces() == 0;
-        let bytes_before = swarm.bytes();
+        let lacked_geometry = swarm.piece_count() == 0;
+        let bytes_before = swarm.memory_bytes();
         let response = swarm.register(
             from,
             request,
@@ -188,11 +191,11 @@ impl Home {
         );
         // A member that registers without a piece layout, only to learn the blob's length, leaves
         // the task without pieces.
-        if lacked_geometry && swarm.pieces() > 0 {
+        if lacked_geometry && swarm.piece_count() > 0 {
             // Notify other possible homes immediately, before much is leased.
             self.next_update_at = None;
         }
-        if swarm.bytes() > bytes_before {
+        if swarm.memory_bytes() > bytes_before {
             self.enforce_memory_limit(&task);
         }
         response
@@ -314,10 +317,10 @@ impl Home {
     /// Returns the members whose liveness matters: lease holders, members whose leases just expired
     /// because they showed no sign of life, and the subjects of complaints.
     #[must_use]
-    pub fn watched(&self, now: Instant) -> BTreeSet<NodeId> {
+    pub fn members_to_watch(&self, now: Instant) -> BTreeSet<NodeId> {
         self.tasks
             .values()
-            .flat_map(|swarm| swarm.watched(now))
+            .flat_map(|swarm| swarm.members_to_watch(now))
             .collect()
     }
 
@@ -350,7 +353,7 @@ impl Home {
         }
         if late >= times::PULSE {
             self.next_pulse_at = Some(now + times::PULSE);
-            for member in self.watched(now) {
+            for member in self.members_to_watch(now) {
                 self.handle_alive(member, now);
             }
         }
@@ -384,7 +387,7 @@ impl Home {
         if !self.tasks.contains_key(&task) {
             self.enforce_task_limit(now);
         }
-        let placement = self.placement(holder.member);
+        let placement = self.zone_and_sort_key(holder.member);
         let swarm = self
             .tasks
             .entry(task)
@@ -407,12 +410,12 @@ impl Home {
 
     /// The number of tracked tasks.
     #[must_use]
-    pub fn tasks(&self) -> usize {
+    pub fn task_count(&self) -> usize {
         self.tasks.len()
     }
 
     /// Returns a member's zone and a random key for its order in introductions.
-    fn placement(&mut self, node: NodeId) -> (Zone, u64) {
+    fn zone_and_sort_key(&mut self, node: NodeId) -> (Zone, u64) {
         (
             self.zones.get(&node).copied().unwrap_or_default(),
             self.rng.random(),
@@ -421,12 +424,12 @@ impl Home {
 
     /// Evicts the least recently used tasks, except `kept`, until the total fits the memory limit.
     fn enforce_memory_limit(&mut self, kept: &TaskId) {
-        let mut bytes: usize = self.tasks.values().map(Swarm::bytes).sum();
+        let mut bytes: usize = self.tasks.values().map(Swarm::memory_bytes).sum();
         while bytes > BYTES_MAX {
             let others = self.tasks.iter().filter(|(task, _)| *task != kept);
             let Some((oldest, freed_bytes)) = others
                 .min_by_key(|(_, swarm)| swarm.last_used())
-                .map(|(task, swarm)| (*task, swarm.bytes()))
+                .map(|(task, swarm)| (*task, swarm.memory_bytes()))
             else {
                 return;
             };

@@ -28,7 +28,7 @@ struct Secret {
     datagrams: hkdf::Prk,
     tags: hmac::Key,
     /// The seed of the key pair that signs stored proofs again after the secret has changed
-    /// ([`ClusterKeys::renew_proof`]).
+    /// ([`ClusterKeys::proof_under_sending_secret`]).
     proof_renewal_seed: [u8; 32],
 }
 
@@ -163,7 +163,7 @@ impl ClusterKeys {
     /// for another member's bytes. The proof's original signer does not get a new tag instead,
     /// because that would let it join the cluster without the sending secret.
     #[must_use]
-    pub fn renew_proof(
+    pub fn proof_under_sending_secret(
         &self,
         task: &TaskId,
         geometry: &Geometry,
@@ -330,7 +330,7 @@ pub enum ProofError {
     /// A voucher (one signature for the proofs of a batch) covers more pieces than a batch can
     /// have.
     #[error("the voucher is too long")]
-    TooLong,
+    TooManyPieces,
 }
 
 impl SignedEvent {
@@ -493,8 +493,9 @@ mod tests {
         let node = NodeKey::new(&old, &[9; 32], 5).unwrap();
         let (task, geometry) = piece();
         let proof = node.sign_piece(&task, &geometry, PieceIndex(2), PieceDigest::of(b"x"));
-        let renew =
-            |ring: &ClusterKeys, at| ring.renew_proof(&task, &geometry, PieceIndex(at), proof);
+        let renew = |ring: &ClusterKeys, at| {
+            ring.proof_under_sending_secret(&task, &geometry, PieceIndex(at), proof)
+        };
         let check = |proof| verify_piece(&new, &task, &geometry, PieceIndex(2), &proof);
         assert_eq!(check(proof), Err(ProofError::NotAMember));
         for ring in [&swapped, &new] {

@@ -8,7 +8,7 @@
 use darter_tracker::{NodeId, PieceIndex, PieceRange, PieceSource};
 
 /// Marks each of `sources` as an import.
-pub(crate) fn put(sources: Vec<PieceSource>) -> Vec<PieceSource> {
+pub(crate) fn add_to_each(sources: Vec<PieceSource>) -> Vec<PieceSource> {
     let with_mark = |source: PieceSource| {
         let pieces = PieceRange {
             count: 0,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use darter_tracker::NodeId;
 
-use crate::tuning::SAMPLES;
+use crate::tuning::SAMPLES_PER_ESTIMATE;
 
 /// Limit on tracked peers, which is more than the number that get turns within a few seconds.
 /// Exceeding it clears all samples.
@@ -63,7 +63,7 @@ impl LatencyEstimator {
     }
 
     /// The number of extra upload slots. A slot is the permission for one transfer to a peer.
-    pub(crate) fn extra_pieces(&self) -> usize {
+    pub(crate) fn extra_upload_slots(&self) -> usize {
         extra_pieces(self.response_time(), self.interval).min(self.extra_max)
     }
 
@@ -72,13 +72,13 @@ impl LatencyEstimator {
         // Add one as soon as a response takes a quarter of the piece interval, since the response
         // to a turn may come later than the fastest one did.
         ((pieces_per_response(self.response_time(), self.interval) + 0.25).round() as usize)
-            .min(self.extra_pieces())
+            .min(self.extra_upload_slots())
     }
 
     /// The response time of the median peer, or zero if unknown. The median keeps one very near or
     /// very distant peer from dominating.
     pub(crate) fn response_time(&self) -> Duration {
-        if self.samples < SAMPLES {
+        if self.samples < SAMPLES_PER_ESTIMATE {
             return Duration::ZERO;
         }
         let mut min_response: Vec<Duration> = self.min_response.values().copied().collect();
@@ -116,9 +116,10 @@ mod tests {
 
     fn lag(responses_us: &[u64], interval_us: u64) -> LatencyEstimator {
         let mut lag = LatencyEstimator::new(EXTRA_MAX);
-        for number in 0..SAMPLES.next_multiple_of(responses_us.len()) {
+        for number in 0..SAMPLES_PER_ESTIMATE.next_multiple_of(responses_us.len()) {
             assert!(
-                number >= SAMPLES || (lag.extra_pieces(), lag.extra_turns()) == (0, 0),
+                number >= SAMPLES_PER_ESTIMATE
+                    || (lag.extra_upload_slots(), lag.extra_turns()) == (0, 0),
                 "nothing is known yet"
             );
             let index = number % responses_us.len();
@@ -135,7 +136,7 @@ mod tests {
     fn high_latency_allows_extra_pieces() {
         let extra_pieces = |response_time, interval| {
             let lag = lag(&[response_time], interval);
-            (lag.extra_pieces(), lag.extra_turns())
+            (lag.extra_upload_slots(), lag.extra_turns())
         };
         assert_eq!(
             extra_pieces(1_000, 21_000),
@@ -158,12 +159,15 @@ mod tests {
         for number in 0..100 {
             lag.record_response(peer(number % 4), Duration::from_millis(400));
         }
-        assert_eq!((lag.extra_pieces(), lag.extra_turns()), (0, 0));
+        assert_eq!((lag.extra_upload_slots(), lag.extra_turns()), (0, 0));
     }
 
     #[test]
     fn outliers_do_not_skew_the_estimate() {
-        assert_eq!(lag(&[10, 1_000, 1_000, 2_000_000], 210).extra_pieces(), 10);
-        assert_eq!(lag(&[10, 10, 10, 2_000_000], 210).extra_pieces(), 0);
+        assert_eq!(
+            lag(&[10, 1_000, 1_000, 2_000_000], 210).extra_upload_slots(),
+            10
+        );
+        assert_eq!(lag(&[10, 10, 10, 2_000_000], 210).extra_upload_slots(), 0);
     }
 }

@@ -130,13 +130,13 @@ impl WakeMonitor {
     }
 
     /// Records that this node will wake by `until` at the latest.
-    pub fn sleep(&mut self, until: Instant) {
+    pub fn expect_wake_by(&mut self, until: Instant) {
         self.due = Some(until);
     }
 
     /// The end of the current grace period, during which a silent peer does not count as failed.
     #[must_use]
-    pub fn grace(&self, now: Instant) -> Option<Instant> {
+    pub fn stall_grace_end(&self, now: Instant) -> Option<Instant> {
         self.grace_until.filter(|until| now < *until)
     }
 
@@ -203,9 +203,9 @@ mod tests {
         let mut step = |awake: &mut WakeMonitor, late| {
             now += Duration::from_millis(100) + late;
             awake.wake(now);
-            awake.sleep(now + Duration::from_millis(100));
+            awake.expect_wake_by(now + Duration::from_millis(100));
             (
-                awake.grace(now).map(|until| until - now),
+                awake.stall_grace_end(now).map(|until| until - now),
                 awake.has_just_stalled(now),
             )
         };

@@ -60,7 +60,7 @@ mod timers;
 pub use datagrams::TcpTransmit;
 pub use identity::{Member, Roster};
 pub use limits::MEMBERS_MAX;
-pub use paths::Families;
+pub use paths::AddressFamilies;
 pub use relay::EVENT_BYTES_MAX;
 pub use seal::DropReason;
 
@@ -114,7 +114,7 @@ pub enum MembershipEvent {
         epoch: u64,
     },
     /// This member's zone, address or address families have changed.
-    Moved,
+    OwnLocationChanged,
 }
 
 /// A failure to start the membership.
@@ -142,7 +142,7 @@ pub enum PublishError {
 /// One member's view of the cluster and its part in SWIM.
 pub struct Membership {
     me: Member,
-    node: Arc<NodeKey>,
+    node_key: Arc<NodeKey>,
     rng: StdRng,
     datagrams: Datagrams,
     paths: Paths,
@@ -167,19 +167,19 @@ pub struct Membership {
 
 impl Membership {
     /// Creates a member with an empty view. `me.epoch` must exceed that of every known earlier
-    /// agent at this address. `me.id` is taken from `node`.
+    /// agent at this address. `me.id` is taken from `node_key`.
     ///
     /// # Errors
     /// Only if the crypto library fails.
     pub fn new(
         me: Member,
         keys: Arc<ClusterKeys>,
-        node: Arc<NodeKey>,
+        node_key: Arc<NodeKey>,
         mut rng: StdRng,
     ) -> Result<Self, MembershipError> {
         // The conversion and its reverse give the addresses the form in which peers see them.
         let me = SwimIdentity::from_member(&Member {
-            id: node.id(),
+            id: node_key.id(),
             ..me
         })
         .member();
@@ -196,7 +196,7 @@ impl Membership {
             ),
             schedule: ContactSchedule::new(me.gossip),
             me,
-            node,
+            node_key,
             rng,
             datagrams,
             paths: Paths::new(),
@@ -229,14 +229,14 @@ impl Membership {
     /// This member and the other live members, each with the address at which this host reaches it.
     #[must_use]
     pub fn roster(&self) -> Roster {
-        let members = self
+        let other_members = self
             .members
             .iter()
-            .map(|(id, member)| (*id, self.paths.resolve(member)))
+            .map(|(id, member)| (*id, self.paths.with_reachable_addresses(member)))
             .collect();
         Roster {
             me: self.me,
-            members,
+            other_members,
         }
     }
 
@@ -251,9 +251,9 @@ impl Membership {
 
     /// Sets the address families that this host can use. The default is both. Members that it
     /// cannot reach are never probed or declared dead.
-    pub fn set_families(&mut self, families: Families) {
+    pub fn set_families(&mut self, families: AddressFamilies) {
         if std::mem::replace(&mut self.paths.families, families) != families {
-            self.events.push_back(MembershipEvent::Moved);
+            self.events.push_back(MembershipEvent::OwnLocationChanged);
         }
     }
 
@@ -267,7 +267,7 @@ impl Membership {
     pub fn announce(&mut self, address: SocketAddr, now: Instant) {
         let result = self
             .foca
-            .announce(SwimIdentity::anonymous(address), &mut self.runtime);
+            .announce(SwimIdentity::address_only(address), &mut self.runtime);
         self.drain_output(now, result);
     }
 
@@ -286,11 +286,11 @@ impl Membership {
         let event = GossipEvent {
             author: self.me.id,
             // Receivers require the key's epoch. Unlike `me.epoch`, it stays the same at a rejoin.
-            epoch: self.node.signer().epoch,
+            epoch: self.node_key.signer().epoch,
             sequence,
             body,
         };
-        let signed = self.node.sign_event(event);
+        let signed = self.node_key.sign_event(event);
         let bytes = relay::encode(&signed).ok_or(PublishError::TooLong)?;
         self.foca
             .add_broadcast(&bytes)
@@ -304,7 +304,7 @@ impl Membership {
         if zone != self.me.zone && !self.departure.is_leaving() {
             self.me.zone = zone;
             self.change_epoch(now);
-            self.events.push_back(MembershipEvent::Moved);
+            self.events.push_back(MembershipEvent::OwnLocationChanged);
         }
     }
 
@@ -313,10 +313,10 @@ impl Membership {
     pub fn set_address(&mut self, ip: IpAddr, now: Instant) {
         if ip != self.me.gossip.ip() && !self.departure.is_leaving() {
             self.me.gossip.set_ip(ip);
-            self.me.peer.set_ip(ip);
+            self.me.peer_address.set_ip(ip);
             self.schedule.set_own_address(self.me.gossip);
             self.change_epoch(now);
-            self.events.push_back(MembershipEvent::Moved);
+            self.events.push_back(MembershipEvent::OwnLocationChanged);
         }
     }
 
@@ -365,7 +365,7 @@ impl Membership {
         datagram: &[u8],
         now: Instant,
     ) -> Result<(), DropReason> {
-        match self.datagrams.open(datagram, now, &mut self.rng) {
+        match self.datagrams.unseal(datagram, now, &mut self.rng) {
             OpenOutcome::Deliver(plaintexts) => {
                 self.datagrams.fallback.record_arrival(from, transport);
                 let mut result = Ok(());
@@ -391,7 +391,7 @@ impl Membership {
     ) -> Result<(), DropReason> {
         // At the member limit, foca must not see newcomers, since it would add them.
         let handled = match plaintext.split_first() {
-            Some((&SWIM, message)) if self.is_full(now) => {
+            Some((&SWIM, message)) if self.is_full_after_evicting(now) => {
                 let message = self.without_newcomers(message)?;
                 self.handle_swim(from, &message, now)
             }
@@ -420,7 +420,7 @@ impl Membership {
         if !reachable(&header.src) {
             return Some(());
         }
-        let filtered = if self.paths.families == Families::BOTH {
+        let filtered = if self.paths.families == AddressFamilies::BOTH {
             None
         } else {
             Some(paths::retain_members(plaintext, reachable).ok()?)
@@ -457,7 +457,8 @@ impl Membership {
             Comparison::Summary { sums, is_response } => {
                 let known = self.all_members();
                 let bytes = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
-                let differing = compare::differing(&sums, &known, bytes, &mut self.rng)?;
+                let differing =
+                    compare::differing_member_lists(&sums, &known, bytes, &mut self.rng)?;
                 let needs_summary = !is_response && !differing.is_empty();
                 let ours = needs_summary.then(|| compare::summary(&known, true));
                 for response in differing.into_iter().chain(ours) {
@@ -467,7 +468,7 @@ impl Membership {
             Comparison::Members(list) => {
                 let mut members = compare::decode(&list)?;
                 members.retain(|member| self.paths.can_reach(foca::Identity::addr(member.id())));
-                if self.is_full(now) {
+                if self.is_full_after_evicting(now) {
                     members.retain(|member| self.knows(member.id()));
                 }
                 // `false` keeps foca from gossiping what it learns from the list.
@@ -502,7 +503,7 @@ impl Membership {
     /// may know this member by a service address or one of the other address family, and foca 2.0
     /// would ignore such an announcement (`Foca::accept_payload`).
     fn redirect(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
-        if header.message != Message::Announce || !header.dst.is_anonymous() {
+        if header.message != Message::Announce || !header.dst.is_address_only() {
             return None;
         }
         header.dst = SwimIdentity::from_member(&self.me);
@@ -538,13 +539,13 @@ impl Membership {
             self.drain_output(now, result);
         }
         self.datagrams.repeat_requests(now);
-        while let Some(dead) = self.death_reports.pop(now) {
+        while let Some(dead) = self.death_reports.pop_confirmed_dead(now) {
             self.remove(dead);
         }
         if self.rejoin.is_due(now) {
             self.rejoin(now);
         }
-        if self.departure.poll(now) {
+        if self.departure.take_due_announcement(now) {
             let result = self.foca.gossip(&mut self.runtime);
             self.drain_output(now, result);
         }
@@ -556,7 +557,7 @@ impl Membership {
     /// Returns the next datagram to send over UDP, and its destination.
     pub fn poll_transmit(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.datagrams
-            .poll()
+            .poll_udp()
             .map(|(to, datagram)| (self.paths.destination(to), datagram))
     }
 
@@ -572,7 +573,7 @@ impl Membership {
     pub fn poll_timeout(&self) -> Option<Instant> {
         let schedule_due = self.schedule.due().filter(|_| !self.departure.is_leaving());
         [
-            self.timers.next(),
+            self.timers.next_deadline(),
             self.datagrams.fallback.due(),
             self.death_reports.due(),
             self.rejoin.due(),
@@ -679,7 +680,11 @@ impl Membership {
             .members
             .get(&member.id)
             .is_some_and(|known| known.gossip == member.gossip);
-        if known && !self.death_reports.record_death(member.id, now) {
+        if known
+            && !self
+                .death_reports
+                .record_and_delay_if_flapping(member.id, now)
+        {
             self.remove(member.id);
         }
     }
@@ -691,7 +696,7 @@ impl Membership {
     }
 
     /// Replaces a restarted member's old identity. A member that has only changed its epoch keeps
-    /// its id. It stays in `members`, or is added again if it had been reported dead.
+    /// its id. It stays in `other_members`, or is added again if it had been reported dead.
     fn rename(&mut self, old: &Member, new: Member, now: Instant) {
         let known = self
             .members
@@ -710,7 +715,7 @@ impl Membership {
             member.state() == State::Down && member.id().node == new.id
         };
         if self.foca.iter_membership_state().any(dead) {
-            self.death_reports.record_death(new.id, now);
+            self.death_reports.record_and_delay_if_flapping(new.id, now);
         }
     }
 
@@ -752,7 +757,7 @@ impl Membership {
     fn change_epoch(&mut self, now: Instant) {
         self.me.epoch = self
             .rejoin
-            .next_epoch(now, self.me.epoch, self.conflicting_epoch());
+            .advance_epoch(now, self.me.epoch, self.conflicting_epoch());
         self.joined = false;
         let result = self
             .foca
@@ -768,18 +773,25 @@ impl Membership {
             .values()
             .map(|member| self.paths.destination(member.gossip))
             .collect();
-        if let Some(partner) = self.schedule.partner(&live, now, &mut self.rng) {
+        if let Some(partner) = self
+            .schedule
+            .poll_comparison_partner(&live, now, &mut self.rng)
+        {
             let summary = compare::summary(&self.all_members(), false);
             self.send_comparison(partner, &summary);
         }
-        let Some(mut targets) = self
-            .schedule
-            .targets(self.joined, &live, now, &mut self.rng)
+        let Some(mut targets) =
+            self.schedule
+                .poll_announcement_targets(self.joined, &live, now, &mut self.rng)
         else {
             return;
         };
         if !self.joined {
-            targets.extend(schedule::pick(live, ANNOUNCE_TO_KNOWN, &mut self.rng));
+            targets.extend(schedule::pick_random_addresses(
+                live,
+                ANNOUNCE_TO_KNOWN,
+                &mut self.rng,
+            ));
         }
         for target in targets {
             self.announce(target, now);

@@ -76,14 +76,14 @@ pub struct Node {
     pulls: Vec<ActivePull>,
     /// The controllers of the number of runs. Each upstream has one, and so have credentials that
     /// an upstream has rate-limited (`upstreams`).
-    controllers: BTreeMap<UpstreamKey, Concurrency>,
+    concurrency_controllers: BTreeMap<UpstreamKey, Concurrency>,
     download_slots: DownloadSlots<TaskId>,
     download_rate: DownloadRate,
     /// Whether each upstream was far faster than the peers when a run last measured that
     /// (`task::upstream_trial`), and when that result expires.
     trial_results: BTreeMap<UpstreamKey, (bool, Instant)>,
     /// The senders and tasks of the pieces that have arrived since the last pulse.
-    deliveries: BTreeSet<(NodeId, TaskId)>,
+    senders_since_pulse: BTreeSet<(NodeId, TaskId)>,
     uploads: Uploads,
     /// The turns that peers have requested from this node, until their uploads end.
     turns: BTreeMap<TurnTicket, UploadTurn>,
@@ -108,11 +108,11 @@ impl Node {
             tuning,
             home: HomeRole::new(id, tuning, seed),
             pulls: Vec::new(),
-            controllers: BTreeMap::new(),
+            concurrency_controllers: BTreeMap::new(),
             download_slots: DownloadSlots::new(tuning),
             download_rate: DownloadRate::new(now),
             trial_results: BTreeMap::new(),
-            deliveries: BTreeSet::new(),
+            senders_since_pulse: BTreeSet::new(),
             uploads: Uploads::new(&tuning),
             turns: BTreeMap::new(),
             requests: BTreeMap::new(),
@@ -147,7 +147,7 @@ impl Node {
     pub fn poll_output(&mut self, view: &dyn NodeView) -> Option<NodeOutput> {
         let output = self.outputs.pop_front()?;
         if let NodeOutput::Send {
-            message: NodeMessage::Call(number, _) | NodeMessage::Offer(number, _),
+            message: NodeMessage::Call(number, _) | NodeMessage::OfferSession(number, _),
             ..
         } = output
         {
@@ -177,9 +177,9 @@ impl Node {
     }
 
     /// Handles a change of the members.
-    pub fn handle_members(&mut self, view: &dyn NodeView, now: Instant) {
+    pub fn handle_membership_change(&mut self, view: &dyn NodeView, now: Instant) {
         self.home().set_cluster_size(view.members());
-        self.home.searches.handle_members(now);
+        self.home.searches.handle_membership_change(now);
         let has_zones = self.home().has_several_zones();
         for active in &mut self.pulls {
             active.pull.downloader.set_has_zones(has_zones);
@@ -209,7 +209,7 @@ impl Node {
         self.next_pulse = next;
         self.home().expect_pulse_at(next);
         self.wake_monitor.wake(now);
-        self.wake_monitor.sleep(next);
+        self.wake_monitor.expect_wake_by(next);
     }
 
     /// Resumes the frequent pulses of a node that was idle.
@@ -223,7 +223,7 @@ impl Node {
     fn has_stalled(&mut self, now: Instant) -> bool {
         self.wake_monitor.wake(now);
         self.wake_monitor
-            .sleep(self.next_pulse.max(now + times::PULSE));
+            .expect_wake_by(self.next_pulse.max(now + times::PULSE));
         self.wake_monitor.has_just_stalled(now)
     }
 

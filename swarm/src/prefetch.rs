@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::TaskId;
 
-use self::listed::{ListedLayer, ListedManifest, StartedLayer};
+use self::listed::{ListedLayer, ListedManifest, StartedPrefetch};
 use crate::times;
 
 /// The next layer starts when fewer bytes than this remain of the layers in progress. A 1 Gb/s link
@@ -84,7 +84,7 @@ pub struct PrefetchId(u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LayerRequest {
     /// The id of the [`ListedManifest`].
-    image: u64,
+    manifest_id: u64,
     /// The layer's index in that manifest.
     layer: usize,
 }
@@ -218,7 +218,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     /// Records that the client has received a whole piece of the requested layer.
     pub fn record_first_piece(&mut self, request: LayerRequest) {
         if let Some(layer) = self
-            .image(request.image)
+            .image(request.manifest_id)
             .and_then(|image| image.layers.get_mut(request.layer))
         {
             layer.streaming = true;
@@ -227,7 +227,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
 
     /// Records that a request has finished or its client has disconnected.
     pub fn record_request_end(&mut self, request: LayerRequest, now: Instant) {
-        let Some(image) = self.image(request.image) else {
+        let Some(image) = self.image(request.manifest_id) else {
             return;
         };
         if let Some(layer) = image.layers.get_mut(request.layer) {
@@ -243,7 +243,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     /// keeps it for the client. Otherwise the prefetch counts as cancelled.
     pub fn record_prefetch_end(&mut self, id: PrefetchId, whole: bool, bytes: u64, now: Instant) {
         if let Some(layer) = self.layer(id)
-            && let Some(started) = &mut layer.started
+            && let Some(started) = &mut layer.prefetch
         {
             started.running = false;
             started.bytes = bytes;
@@ -260,12 +260,12 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
     pub fn record_prefetch_stopped(&mut self, id: PrefetchId, bytes: u64, now: Instant) {
         match self.layer(id) {
             Some(layer) if !layer.requested => {
-                if let Some(started) = &mut layer.started {
+                if let Some(started) = &mut layer.prefetch {
                     started.bytes = bytes;
                 }
                 layer.cancel(now);
             }
-            Some(layer) => (layer.started, layer.stopping) = (None, false),
+            Some(layer) => (layer.prefetch, layer.stopping) = (None, false),
             // The layer's image has been evicted.
             None => self.unread_bytes += bytes,
         }
@@ -292,7 +292,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         {
             return Some(PrefetchAction::Stop { id });
         }
-        if self.running() >= LAYERS_MAX {
+        if self.running_prefetch_count() >= LAYERS_MAX {
             return None;
         }
         // The most recent client is the most likely to still be there.
@@ -311,7 +311,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
                 self.next_id += 1;
                 let id = PrefetchId(self.next_id);
                 layer.tried = true;
-                layer.started = Some(StartedLayer {
+                layer.prefetch = Some(StartedPrefetch {
                     id,
                     running: true,
                     bytes: 0,
@@ -374,10 +374,10 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
             .min()
     }
 
-    fn running(&self) -> usize {
+    fn running_prefetch_count(&self) -> usize {
         let layers = self.images.iter().flat_map(|image| &image.layers);
         layers
-            .filter(|layer| layer.started.is_some_and(|started| started.running))
+            .filter(|layer| layer.prefetch.is_some_and(|started| started.running))
             .count()
     }
 
@@ -389,7 +389,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         let layers = self.images.iter_mut().flat_map(|image| &mut image.layers);
         layers
             .into_iter()
-            .find(|layer| layer.started.is_some_and(|started| started.id == id))
+            .find(|layer| layer.prefetch.is_some_and(|started| started.id == id))
     }
 
     fn evict_idle(&mut self, now: Instant) {
@@ -407,7 +407,7 @@ impl<C: PartialEq, T: Clone> PrefetchPlanner<C, T> {
         for layer in image.layers {
             self.unread_bytes += layer.wasted.map_or(0, |(bytes, _)| bytes);
             // The bytes of a running prefetch are counted later, in `record_prefetch_stopped`.
-            if let Some(started) = layer.started {
+            if let Some(started) = layer.prefetch {
                 self.orphans.push(started.id);
                 self.unread_bytes += if started.running || layer.requested {
                     0

@@ -50,18 +50,19 @@ impl Pull {
 
     /// Whether the pull refuses sessions, and uses none of the cluster's homes.
     #[must_use]
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn avoids_peers(&self) -> bool {
         self.alone
     }
 
     /// Stops offering and announcing pieces, because the disk is too slow to keep them
     /// (`node::transient`). The pull continues with `home` as its only home, and fetches only
     /// `window` pieces ahead of the reader.
-    pub(crate) fn withdraw(&mut self, home: NodeId, window: u32, now: Instant) {
+    pub(crate) fn make_transient(&mut self, home: NodeId, window: u32, now: Instant) {
         self.alone = true;
-        // Progress cannot exceed this, so `poll_progress` reports no more.
+        // Progress cannot exceed this, so `poll_quarters_to_gossip` reports no more.
         self.advertised = Some(QUARTERS_ALL);
-        self.downloader.handle_window(home, window, now);
+        self.downloader
+            .set_private_home_and_window(home, window, now);
     }
 
     /// Whether pieces can be exchanged with a member that uses this layout, or has none yet.
@@ -98,21 +99,24 @@ impl Pull {
                 self.advertises |= response.advertise;
                 self.downloader.handle_registered(home, &response, now);
             }
-            Reply::Pulled(response) => self.downloader.handle_pulled(home, response, now),
+            Reply::PullPiece(response) => self
+                .downloader
+                .handle_pull_piece_response(home, response, now),
             Reply::Reported(response) => {
                 self.advertises |= response.advertise;
-                self.downloader.handle_reported(home, lease, response, now);
+                self.downloader
+                    .handle_report_piece_response(home, lease, response, now);
             }
             Reply::Failed(error) => self.downloader.handle_home_failed(home, &error, now),
             // `Done` has no content. The other two answer calls that are not a pull's: one home's
             // comparison of its state with another's, and a question about an image's tag.
-            Reply::Done | Reply::Compared(_) | Reply::Tag(_) => {}
+            Reply::Done | Reply::HomeState(_) | Reply::Tag(_) => {}
         }
     }
 
     /// Handles a membership change. `homes` lists the members to try as this task's home, best
     /// first.
-    pub(crate) fn handle_members(
+    pub(crate) fn handle_membership_change(
         &mut self,
         homes: Vec<NodeId>,
         is_member: impl FnOnce(NodeId) -> bool,
@@ -121,7 +125,7 @@ impl Pull {
         if !self.alone {
             let current_is_member = self.downloader.registered_home().is_some_and(is_member);
             self.downloader
-                .handle_members(homes, current_is_member, now);
+                .handle_membership_change(homes, current_is_member, now);
         }
     }
 
@@ -138,7 +142,7 @@ impl Pull {
 
     /// Returns the progress to gossip, in quarters of the task's pieces, if it has grown. The last
     /// quarter counts only once the blob is `whole`: complete and matching its digest.
-    pub(crate) fn poll_progress(&mut self, whole: bool) -> Option<u8> {
+    pub(crate) fn poll_quarters_to_gossip(&mut self, whole: bool) -> Option<u8> {
         let quarters = if whole {
             QUARTERS_ALL
         } else {
@@ -165,13 +169,13 @@ impl Pull {
     }
 
     /// The peer of each open session, in ascending order.
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn session_peers(&self) -> impl Iterator<Item = NodeId> {
         let sessions = self.sessions.iter();
         sessions.flat_map(|(peer, count)| std::iter::repeat_n(*peer, *count))
     }
 
     /// The number of neighbours that are still downloading. Only those keep a session open.
-    pub(crate) fn pulling_neighbours(&self) -> usize {
+    pub(crate) fn pulling_neighbour_count(&self) -> usize {
         self.sessions.len()
     }
 
@@ -184,7 +188,7 @@ impl Pull {
 
     /// The number of neighbours that are not downloading and offer all pieces that this node lacks.
     #[must_use]
-    pub fn holders(&self) -> usize {
+    pub fn holder_count(&self) -> usize {
         let has_rest = |(_, offered): &(NodeId, &Bitmap)| {
             let mut together = self.downloader.have().clone();
             together.add_all(offered);
@@ -214,7 +218,12 @@ impl Pull {
     }
 
     /// Handles a peer's response to our offer and returns whether the session is established.
-    pub(crate) fn handle_offered(&mut self, peer: NodeId, offer: Offer, now: Instant) -> bool {
+    pub(crate) fn handle_offer_accepted(
+        &mut self,
+        peer: NodeId,
+        offer: Offer,
+        now: Instant,
+    ) -> bool {
         if offer.geometry.is_none() {
             self.downloader.handle_unknown_task(peer, now);
             return false;
@@ -224,7 +233,7 @@ impl Pull {
 
     /// Handles a peer's refusal of a session. A session that the peer has opened in the meantime
     /// continues.
-    pub(crate) fn handle_declined(&mut self, peer: NodeId, now: Instant) {
+    pub(crate) fn handle_offer_declined(&mut self, peer: NodeId, now: Instant) {
         if !self.sessions.contains_key(&peer) {
             // The pieces that the peer has offered before may still be requested.
             let serving = true;
@@ -322,20 +331,20 @@ mod tests {
     fn a_node_told_to_advertise_reports_completion_only_once_verified() {
         let now = Instant::now();
         let mut pull = pull(now);
-        assert_eq!(pull.poll_progress(false), None);
+        assert_eq!(pull.poll_quarters_to_gossip(false), None);
         let reported = ReportPieceResponse {
             lease: LeaseState::Over,
             advertise: true,
         };
         pull.handle_reply(node(9), None, Reply::Reported(reported), now);
-        assert_eq!(pull.poll_progress(false), Some(0));
+        assert_eq!(pull.poll_quarters_to_gossip(false), Some(0));
         for piece in 0..8 {
             pull.downloader
                 .handle_pieces(node(1), crate::batch::single(PieceIndex(piece)), now);
         }
-        assert_eq!(pull.poll_progress(false), Some(3));
-        assert_eq!(pull.poll_progress(false), None);
-        assert_eq!(pull.poll_progress(true), Some(4));
-        assert_eq!(pull.poll_progress(true), None);
+        assert_eq!(pull.poll_quarters_to_gossip(false), Some(3));
+        assert_eq!(pull.poll_quarters_to_gossip(false), None);
+        assert_eq!(pull.poll_quarters_to_gossip(true), Some(4));
+        assert_eq!(pull.poll_quarters_to_gossip(true), None);
     }
 }

@@ -20,13 +20,13 @@ pub fn order(task: &TaskId, members: impl IntoIterator<Item = (NodeId, Role)>) -
 
 /// The number of top-ranked members that a node uses: the home, and those that it fails over to. If
 /// three of ten nodes freeze, they are the top three once in a hundred times.
-pub const HOMES: usize = 5;
+pub const HOME_CANDIDATE_COUNT: usize = 5;
 
 /// Returns the homes for `me` to try, best first. `ranked` lists the responsive members. A node is
 /// its own last resort.
 #[must_use]
 pub fn homes(me: NodeId, ranked: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-    let mut homes: Vec<NodeId> = ranked.into_iter().take(HOMES).collect();
+    let mut homes: Vec<NodeId> = ranked.into_iter().take(HOME_CANDIDATE_COUNT).collect();
     if !homes.contains(&me) {
         homes.push(me);
     }

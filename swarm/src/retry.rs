@@ -7,7 +7,7 @@
 //!
 //! After a 429, a client without any bytes usually does not wait for the retries. It waits only if
 //! the swarm's own requests may have caused the limit, or a peer may deliver
-//! (`Downloader::is_rate_limited_alone`).
+//! (`Downloader::is_rate_limited_without_agent_too`).
 
 use std::time::{Duration, Instant};
 
@@ -17,10 +17,10 @@ use crate::times;
 /// How long the agent holds back the headers of a response while it waits for the first bytes.
 /// Until then, a client can be given the upstream's own failure. Some clients give up after 5 s of
 /// silence.
-pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(4);
+pub const HEADERS_DELAY_MAX: Duration = Duration::from_secs(4);
 
 /// How long a pull whose upstream fails waits for a home to name holders. It is shorter than
-/// [`FIRST_BYTES_TIMEOUT`], so the client can still get the upstream's status afterwards.
+/// [`HEADERS_DELAY_MAX`], so the client can still get the upstream's status afterwards.
 const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A pull gives up after this long without bytes from the upstream or a piece from a peer.
@@ -49,9 +49,9 @@ pub enum ErrorClass {
     /// The upstream ignores ranges, and serves the content only whole.
     WholeOnly,
     /// The agent cannot use the upstream's response, but the client may be able to.
-    Unsuited,
+    UnusableByAgent,
     /// The upstream's response is invalid or cannot be trusted. A retry may help.
-    Broken,
+    InvalidResponse,
 }
 
 impl ErrorClass {
@@ -64,7 +64,7 @@ impl ErrorClass {
             503 => Some(Self::Overloaded(pause)),
             400..500 => Some(Self::Refused),
             // These are about the request, and not about the upstream's health.
-            501 | 505 => Some(Self::Broken),
+            501 | 505 => Some(Self::InvalidResponse),
             500.. => Some(Self::Down),
             _ => None,
         }
@@ -101,7 +101,7 @@ impl ErrorClass {
 #[derive(Clone, Copy, Debug)]
 pub struct PullConditions {
     /// Whether a client has received bytes.
-    pub has_served: bool,
+    pub has_client_received_bytes: bool,
     /// Whether a session with a neighbour is open, or the home has named an exporter in another
     /// zone.
     pub has_neighbours: bool,
@@ -111,22 +111,22 @@ pub struct PullConditions {
 pub(crate) struct PullState<'a> {
     pub(crate) conditions: PullConditions,
     /// The number of pieces held.
-    pub(crate) held: u32,
+    pub(crate) stored_piece_count: u32,
     /// Whether the pull has a reason of its own not to fetch: no piece is wanted at present, it has
     /// recently waited behind this node's other pulls, or it is a prefetch that is suspended during
     /// a rate limit.
-    pub(crate) is_idle: bool,
+    pub(crate) has_reason_not_to_fetch: bool,
     /// Whether bytes from the upstream are arriving.
     pub(crate) is_receiving: bool,
     /// Whether the upstream has accepted a request, of this node or another member, and is slow to
     /// begin its response.
     pub(crate) is_preparing: bool,
     /// Whether a client waits for a piece.
-    pub(crate) is_awaited: bool,
+    pub(crate) has_waiting_reader: bool,
     /// Whether a call to a home is unanswered.
     pub(crate) is_home_awaited: bool,
     /// Returns whether a neighbour offers a piece that is wanted and missing.
-    pub(crate) is_offered: &'a dyn Fn() -> bool,
+    pub(crate) is_wanted_piece_offered: &'a dyn Fn() -> bool,
 }
 
 /// The reason that a pull ends without its blob.
@@ -198,17 +198,17 @@ impl RetryPolicy {
         }
         let pause = error_class.pause().unwrap_or_default();
         self.failure_count += error_class.weight();
-        self.on_pause(pause, now);
+        self.mark_failing_if_long_pause(pause, now);
         match error_class {
             ErrorClass::Refused => self.is_refused = true,
             _ => self.retry_at = Some(now + pause.max(backoff)),
         }
     }
 
-    /// Counts the upstream as failing if `pause` would last until about [`FIRST_BYTES_TIMEOUT`].
+    /// Counts the upstream as failing if `pause` would last until about [`HEADERS_DELAY_MAX`].
     /// After that, the client could no longer be given the upstream's own status.
-    pub(crate) fn on_pause(&mut self, pause: Duration, now: Instant) {
-        let status_at = self.started_at + FIRST_BYTES_TIMEOUT;
+    pub(crate) fn mark_failing_if_long_pause(&mut self, pause: Duration, now: Instant) {
+        let status_at = self.started_at + HEADERS_DELAY_MAX;
         // `times::BACKOFF` serves only as a margin here.
         if now < status_at && now + pause + times::BACKOFF >= status_at {
             self.failure_count = self.failure_count.max(FAILURES_MAX);
@@ -274,7 +274,8 @@ impl RetryPolicy {
     ) -> Option<GiveUpReason> {
         self.update_progress(pull, now);
         let stalled = now.saturating_duration_since(self.progress_at);
-        let is_unstarted = pull.held == self.held_at_start && !pull.conditions.has_served;
+        let is_unstarted = pull.stored_piece_count == self.held_at_start
+            && !pull.conditions.has_client_received_bytes;
         // Some clients cannot resume a download, so a pull that has run for longer also waits for
         // longer. Peers may still deliver, and new clients may bring other credentials.
         let productive_time = self.progress_at.saturating_duration_since(self.started_at);
@@ -288,11 +289,11 @@ impl RetryPolicy {
             return Some(GiveUpReason::Refused);
         }
 
-        let may_be_offered = || awaits_home || (pull.is_offered)();
+        let may_be_offered = || awaits_home || (pull.is_wanted_piece_offered)();
         // The upstream keeps failing, and the pull has no piece, or has neither gained nor served
         // any. It then waits for peers at most as long as it would wait out a pause.
         let is_failing = self.failure_count >= FAILURES_MAX
-            && (pull.held == 0 || is_unstarted)
+            && (pull.stored_piece_count == 0 || is_unstarted)
             && (stalled >= PAUSE_WAITED_MAX || is_unstarted && !may_be_offered());
         // The upstream has asked for one pause after another.
         let pauses_max = productive_time.clamp(PAUSE_WAITED_MAX * 2, STALL_TIMEOUT);
@@ -302,9 +303,9 @@ impl RetryPolicy {
         let is_stalled = stalled >= STALL_TIMEOUT && !pull.is_receiving;
         // A client without any bytes faces a long pause, and can still be given the upstream's
         // status. Pieces that have arrived from peers do not help it unless it gets its first one.
-        let faces_long_pause = pull.is_awaited
-            && !pull.conditions.has_served
-            && now < self.started_at + FIRST_BYTES_TIMEOUT
+        let faces_long_pause = pull.has_waiting_reader
+            && !pull.conditions.has_client_received_bytes
+            && now < self.started_at + HEADERS_DELAY_MAX
             && self.retry_at.is_some_and(|at| at > now + PAUSE_WAITED_MAX)
             && !may_be_offered();
         let gives_up = is_failing || is_paused_too_long || is_stalled || faces_long_pause;
@@ -313,8 +314,8 @@ impl RetryPolicy {
 
     /// Restarts the stall timer if the pull has gained a piece, or has a good reason not to.
     fn update_progress(&mut self, pull: &PullState<'_>, now: Instant) {
-        if pull.held != self.held {
-            self.held = pull.held;
+        if pull.stored_piece_count != self.held {
+            self.held = pull.stored_piece_count;
             self.progress_at = now;
             self.failure_count = 0;
             self.paused_since = None;
@@ -323,7 +324,7 @@ impl RetryPolicy {
         let is_preparing = pull.is_preparing && now < self.started_at + times::LONGEST_WAIT;
         // The bytes of responses that keep breaking off are no progress.
         let is_receiving = pull.is_receiving && self.attempts == 0;
-        if pull.is_idle || is_preparing || is_receiving {
+        if pull.has_reason_not_to_fetch || is_preparing || is_receiving {
             self.progress_at = now;
         }
     }
@@ -343,16 +344,16 @@ mod tests {
         let mut policy = RetryPolicy::new(0, start);
         let pull = PullState {
             conditions: PullConditions {
-                has_served: held > 0,
+                has_client_received_bytes: held > 0,
                 has_neighbours: is_offered,
             },
-            held,
-            is_idle: false,
+            stored_piece_count: held,
+            has_reason_not_to_fetch: false,
             is_receiving: false,
             is_preparing: false,
-            is_awaited: true,
+            has_waiting_reader: true,
             is_home_awaited: false,
-            is_offered: &|| is_offered,
+            is_wanted_piece_offered: &|| is_offered,
         };
         let mut now = start;
         loop {
@@ -371,14 +372,14 @@ mod tests {
         for error_class in [
             ErrorClass::Refused,
             ErrorClass::Down,
-            ErrorClass::Broken,
+            ErrorClass::InvalidResponse,
             ErrorClass::Overloaded(SECOND),
             ErrorClass::Limited(SECOND),
             ErrorClass::Limited(5 * SECOND),
             ErrorClass::Limited(280 * SECOND),
         ] {
             let (after, give_up_reason) = end_of(error_class, 0, false);
-            assert!(after < FIRST_BYTES_TIMEOUT, "{error_class:?}: {after:?}");
+            assert!(after < HEADERS_DELAY_MAX, "{error_class:?}: {after:?}");
             assert_eq!(
                 give_up_reason == GiveUpReason::Refused,
                 error_class == ErrorClass::Refused
@@ -413,23 +414,23 @@ mod tests {
         let mut ends = |is_home_awaited, after| {
             let pull = PullState {
                 conditions: PullConditions {
-                    has_served: false,
+                    has_client_received_bytes: false,
                     has_neighbours: false,
                 },
-                held: 0,
-                is_idle: false,
+                stored_piece_count: 0,
+                has_reason_not_to_fetch: false,
                 is_receiving: false,
                 is_preparing: false,
-                is_awaited: true,
+                has_waiting_reader: true,
                 is_home_awaited,
-                is_offered: &|| false,
+                is_wanted_piece_offered: &|| false,
             };
             policy.poll_give_up(&pull, start + after).is_some()
         };
         // `times::GONE` is shorter than `HOME_TIMEOUT`.
         assert!(!ends(true, times::GONE));
         assert!(ends(false, times::GONE));
-        assert!(ends(true, FIRST_BYTES_TIMEOUT - times::PULSE));
+        assert!(ends(true, HEADERS_DELAY_MAX - times::PULSE));
     }
 
     #[test]
@@ -445,16 +446,16 @@ mod tests {
                 }
                 let pull = PullState {
                     conditions: PullConditions {
-                        has_served: true,
+                        has_client_received_bytes: true,
                         has_neighbours: false,
                     },
-                    held: 1,
-                    is_idle: false,
+                    stored_piece_count: 1,
+                    has_reason_not_to_fetch: false,
                     is_receiving,
                     is_preparing: false,
-                    is_awaited: true,
+                    has_waiting_reader: true,
                     is_home_awaited: false,
-                    is_offered: &|| false,
+                    is_wanted_piece_offered: &|| false,
                 };
                 policy.poll_give_up(&pull, now).is_some()
             };

@@ -40,7 +40,7 @@ pub(crate) fn estimate(before: u64, wait: Duration, bytes: u64, elapsed: Duratio
 }
 
 /// Appends the request for a lease of at least `pieces` to the `lacking` ranges of a PullPiece.
-pub(crate) fn request(lacking: &mut Vec<PieceRange>, pieces: u32) {
+pub(crate) fn append_request(lacking: &mut Vec<PieceRange>, pieces: u32) {
     let first = PieceIndex(LENGTH_REQUEST_BASE | pieces);
     if pieces > 1 {
         lacking.push(PieceRange { first, count: 0 });
@@ -49,7 +49,7 @@ pub(crate) fn request(lacking: &mut Vec<PieceRange>, pieces: u32) {
 
 /// Returns the run length in pieces that the `lacking` ranges of a PullPiece ask for, or 0 if they
 /// ask for none.
-pub(crate) fn requested(lacking: &[PieceRange]) -> u32 {
+pub(crate) fn requested_piece_count(lacking: &[PieceRange]) -> u32 {
     let empty = lacking.last().filter(|range| range.count == 0);
     empty.map_or(0, |range| range.first.0.saturating_sub(LENGTH_REQUEST_BASE))
 }
@@ -79,9 +79,9 @@ mod tests {
         let mut lacking = Vec::new();
         // A `Mark` is a flag for the home that is also encoded as an empty range.
         darter_tracker::Mark::Last.put(&mut lacking);
-        assert_eq!(requested(&lacking), 0);
-        request(&mut lacking, 70);
-        assert_eq!(requested(&lacking), 70);
+        assert_eq!(requested_piece_count(&lacking), 0);
+        append_request(&mut lacking, 70);
+        assert_eq!(requested_piece_count(&lacking), 70);
         assert!(darter_tracker::Mark::Last.is_on(&lacking));
     }
 }

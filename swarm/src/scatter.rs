@@ -22,13 +22,13 @@ const MARK: PieceRange = PieceRange {
 };
 
 /// Adds the flag of a scattered pull to the `lacking` runs of a `PullPiece` call.
-pub(crate) fn mark(lacking: &mut Vec<PieceRange>) {
+pub(crate) fn append_flag(lacking: &mut Vec<PieceRange>) {
     lacking.insert(0, MARK);
 }
 
 /// Returns the runs in `lacking`, without the flags, or `None` if the flag of a scattered pull is
 /// missing.
-pub(crate) fn runs(lacking: &[PieceRange]) -> Option<&[PieceRange]> {
+pub(crate) fn runs_if_scattered(lacking: &[PieceRange]) -> Option<&[PieceRange]> {
     let mut marks = lacking.iter().take_while(|run| run.count == 0);
     let runs = &lacking[marks.position(|run| *run == MARK)? + 1..];
     Some(&runs[..runs.len().min(RUNS_MAX)])

@@ -11,7 +11,7 @@ pub(crate) fn is_long_run() -> bool {
 
 /// Returns `long` seeds in CI, and otherwise the first tenth of them. It returns at least five if
 /// `long` allows, since some tests choose among five cases by the seed.
-pub(crate) fn seeds(long: u64) -> std::ops::Range<u64> {
+pub(crate) fn random_seeds(long: u64) -> std::ops::Range<u64> {
     0..if is_long_run() {
         long
     } else {

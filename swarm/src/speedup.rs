@@ -39,7 +39,7 @@ pub(crate) struct Speedup {
 
 impl Speedup {
     /// Starts to compare with `rate`, the rate before runs are added.
-    pub(crate) fn over(rate: f64) -> Self {
+    pub(crate) fn with_base_rate(rate: f64) -> Self {
         Self {
             base: rate,
             total: 0.0,

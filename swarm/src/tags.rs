@@ -8,8 +8,9 @@
 //! different types never share a variant.
 //!
 //! A tag's entry grants no access. A *grant* is the registry's confirmation that given credentials
-//! may read the tag. Grants have entries of their own ([`TagId::grants`]), with one variant per set
-//! of credentials. Each caller specifies the maximum age that it accepts, and supplies the time.
+//! may read the tag. Grants have entries of their own ([`TagId::id_for_grants`]), with one variant
+//! per set of credentials. Each caller specifies the maximum age that it accepts, and supplies the
+//! time.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -34,7 +35,7 @@ pub const TAGS_MAX: usize = 4096;
 pub const ACCEPTS_MAX: usize = 8;
 
 /// Maximum manifest length. Registries reject larger ones.
-pub const LENGTH_MAX: u64 = 4 * 1024 * 1024;
+pub const MANIFEST_LENGTH_MAX: u64 = 4 * 1024 * 1024;
 
 /// A hash of registry, repository and tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -56,7 +57,7 @@ impl TagId {
     /// The id of the grants for this tag. It differs from the tag's, so that a flood of credentials
     /// cannot evict the tag's own variants.
     #[must_use]
-    pub fn grants(&self) -> Self {
+    pub fn id_for_grants(&self) -> Self {
         Self(blake3::derive_key("darter grants v1", &self.0))
     }
 
@@ -136,7 +137,7 @@ pub struct ResolvedTag {
     pub digest: Digest,
     /// Its media type.
     pub media_type: ManifestType,
-    /// Its length in bytes, 1 to [`LENGTH_MAX`].
+    /// Its length in bytes, 1 to [`MANIFEST_LENGTH_MAX`].
     pub length: u64,
 }
 
@@ -264,7 +265,7 @@ impl TagCache {
             Some(asker) if is_recent(asker.since) => {
                 // The delay grows with the number of waiting members, which bounds the rate of
                 // their calls. `times::SILENCE` serves only as the longest delay.
-                let retry_after = times::PER_MEMBER
+                let retry_after = times::POLL_INTERVAL_PER_MEMBER
                     .saturating_mul(asker.waiting)
                     .clamp(times::REPEAT_DELAY_MIN, times::SILENCE);
                 asker.waiting = asker.waiting.saturating_add(1);
@@ -308,7 +309,7 @@ impl TagCache {
                 meaning,
                 age,
             } => {
-                if age >= TTL_MAX || meaning.length == 0 || meaning.length > LENGTH_MAX {
+                if age >= TTL_MAX || meaning.length == 0 || meaning.length > MANIFEST_LENGTH_MAX {
                     return;
                 }
                 let outdated = self

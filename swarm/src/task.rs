@@ -69,7 +69,7 @@ use darter_tracker::{
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-pub use self::action::{Action, Fallback, ReaderId, RunId};
+pub use self::action::{Action, ReaderId, RunId, UpstreamFallbackReason};
 use self::alarm::Alarm;
 use self::link::HomeLink;
 use self::neighbour::Neighbour;
@@ -106,8 +106,8 @@ pub struct Downloader {
     /// The state of the trial that compares the upstream's rate with the peers'.
     trial: TrialState,
     /// Whether the upstream has won the last trial. It is `None` unless a result waits for
-    /// `poll_trial` to take it.
-    has_won_trial: Option<bool>,
+    /// `poll_upstream_won_trial` to take it.
+    has_upstream_won_trial: Option<bool>,
     /// How long each peer may be silent before its requests fail.
     timeouts: SilenceEstimator,
     unannounced: UnannouncedPieces,
@@ -130,7 +130,7 @@ struct Readers {
     window_end: Option<u32>,
     /// Whether the upstream may refuse any request after the next one, for example because a token
     /// expires.
-    may_be_last: bool,
+    next_request_may_be_last: bool,
 }
 
 /// The piece that a local client is waiting for.
@@ -170,7 +170,7 @@ impl Downloader {
             readers: Readers::default(),
             stalled: StalledPieces::default(),
             trial: TrialState::Idle,
-            has_won_trial: None,
+            has_upstream_won_trial: None,
             timeouts: SilenceEstimator::default(),
             unannounced: UnannouncedPieces::default(),
             alarm: Alarm::new(now),
@@ -199,8 +199,8 @@ impl Downloader {
 
     /// Sets whether a slow run may be hedged, and whether the upstream may replace slow peers.
     /// Neither helps if the agent's own bandwidth limit is what makes them slow.
-    pub fn set_may_replace_slow(&mut self, may_replace_slow: bool) {
-        self.upstream.may_replace_slow = may_replace_slow;
+    pub fn set_may_replace_slow_sources(&mut self, may_replace_slow: bool) {
+        self.upstream.may_replace_slow_sources = may_replace_slow;
     }
 
     /// Returns how many runs this node may open at this pull's upstream, in addition to the one
@@ -208,7 +208,7 @@ impl Downloader {
     #[must_use]
     pub fn extra_runs_max(&self) -> usize {
         // The upstream's rate limits leave this node only one run.
-        if self.upstream.advice.is_limiting {
+        if self.upstream.advice.is_limited_to_one_run {
             0
         } else {
             self.upstream.upstream_runs_max.max(2) - 1
@@ -224,7 +224,7 @@ impl Downloader {
     /// The pieces that are verified and stored.
     #[must_use]
     pub fn have(&self) -> &Bitmap {
-        self.pieces.held()
+        self.pieces.stored()
     }
 
     /// The blob's piece layout.
@@ -255,7 +255,7 @@ impl Downloader {
     /// Whether every piece is held.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.pieces.held().is_full()
+        self.pieces.stored().is_full()
     }
 
     /// Returns the next action.
@@ -281,17 +281,17 @@ impl Downloader {
         response: &RegisterResponse,
         now: Instant,
     ) {
-        // A Register lists the runs in progress, and `rebind` attaches the leases that the home
-        // grants for them. The home knows no run that began after the Register was sent.
-        let began_since = |sent| self.upstream.began_since(sent);
+        // A Register lists the runs in progress, and `move_to_new_leases` attaches the leases that
+        // the home grants for them. The home knows no run that began after the Register was sent.
+        let began_since = |sent| self.upstream.has_run_started_since(sent);
         if self
             .link
-            .record_registered(home, self.pieces.held(), began_since, now)
+            .record_registered(home, self.pieces.stored(), began_since, now)
         {
             // If the upstream ignores ranges, the Register may have asked for a lease on the whole
             // blob (`no_ranges`).
             self.start_whole_if_leased(&response.leases, now);
-            let stopped = self.upstream.rebind(home, &response.leases);
+            let stopped = self.upstream.move_to_new_leases(home, &response.leases);
             self.actions.extend(stopped);
             self.connect_to(&response.neighbours, now);
         }
@@ -299,13 +299,13 @@ impl Downloader {
     }
 
     /// Handles the response to a PullPiece.
-    pub(crate) fn handle_pulled(
+    pub(crate) fn handle_pull_piece_response(
         &mut self,
         home: NodeId,
         response: PullPieceResponse,
         now: Instant,
     ) {
-        let is_current_home = self.link.record_pulled(home, now);
+        let is_current_home = self.link.record_pull_piece_response(home, now);
         match response {
             // Ignore a former home. Its lease expires, or is revoked when this node registers there
             // again.
@@ -313,7 +313,7 @@ impl Downloader {
             PullPieceResponse::Lease(lease) => {
                 // An offer is *withheld* if its peer has long left a request for a turn unanswered.
                 self.forget_withheld_offers(lease.pieces.first, now);
-                let next_call_at = self.start_lease(home, lease, now);
+                let next_call_at = self.start_leased_run(home, lease, now);
                 self.start_trial_if_requested(lease.pieces);
                 self.link.schedule_pull_piece(next_call_at);
             }
@@ -338,7 +338,7 @@ impl Downloader {
             } => {
                 // `Added` wraps a field that a home of an earlier release does not send.
                 let Added(pause) = paused;
-                self.upstream.pause(pause, now);
+                self.upstream.apply_pause(pause, now);
                 self.connect_to(&neighbours, now);
                 // The bounds keep a faulty home from causing a busy loop or stalling the pull.
                 let delay = retry_after.clamp(times::REPEAT_DELAY_MIN, times::GONE);
@@ -356,14 +356,14 @@ impl Downloader {
     }
 
     /// Handles the response to a ReportPiece for `lease`.
-    pub(crate) fn handle_reported(
+    pub(crate) fn handle_report_piece_response(
         &mut self,
         home: NodeId,
         lease: Option<LeaseId>,
         response: ReportPieceResponse,
         now: Instant,
     ) {
-        let is_current_home = self.link.record_reported(home, now);
+        let is_current_home = self.link.record_report_piece_response(home, now);
         if let Some(lease) = lease {
             let stopped = self
                 .upstream
@@ -464,7 +464,7 @@ impl Downloader {
             return;
         };
         // Ignore the response to a request that was cancelled or has timed out.
-        let Some(pieces) = neighbour.fail(piece, kind, now, &mut self.rng) else {
+        let Some(pieces) = neighbour.record_batch_failure(piece, kind, now, &mut self.rng) else {
             return;
         };
         if kind == Some(ErrorKind::NotFound) && neighbour.forget_offer(piece) {
@@ -500,7 +500,7 @@ impl Downloader {
     // === inputs: readers and time ===
 
     /// Records that a local client is waiting for `piece`.
-    pub fn handle_reader(&mut self, reader: ReaderId, piece: PieceIndex, now: Instant) {
+    pub fn handle_reader_waiting(&mut self, reader: ReaderId, piece: PieceIndex, now: Instant) {
         let waiting = self
             .readers
             .waiting
@@ -521,7 +521,7 @@ impl Downloader {
 
     /// Sets whether the blob is being prefetched. A prefetch requests little from peers, which
     /// leaves the links to blobs that clients are reading.
-    pub fn handle_background(&mut self, is_prefetch: bool, now: Instant) {
+    pub fn set_is_prefetch(&mut self, is_prefetch: bool, now: Instant) {
         if self.readers.is_prefetch != is_prefetch {
             self.readers.is_prefetch = is_prefetch;
             if self.link.pull_calls.is_at_run_limit {
@@ -545,13 +545,13 @@ impl Downloader {
             if let Some(pieces) = neighbour.cancel(piece) {
                 let peer = *peer;
                 let piece = pieces.first;
-                self.actions.push_back(Action::Cancel { peer, piece });
+                self.actions.push_back(Action::CancelBatch { peer, piece });
                 cancelled.push(pieces);
             }
         }
         // A cancelled batch may have included other pieces that are still missing.
         self.requeue(cancelled);
-        if self.pieces.mark_held(piece) {
+        if self.pieces.mark_stored(piece) {
             self.unannounced
                 .add(piece, now + self.tuning.announce_delay);
             self.link.queue_report(piece);
@@ -561,8 +561,8 @@ impl Downloader {
     /// Makes a full *pass* over the task's state after an event: due calls are sent, turns are
     /// requested from peers, runs continue and expired waits end.
     fn advance(&mut self, now: Instant) {
-        self.alarm.record_pass(now);
-        self.upstream.partial_readers = if self.is_partial_read() {
+        self.alarm.record_advance(now);
+        self.upstream.partial_read_reader_count = if self.is_partial_read() {
             self.readers.waiting.len()
         } else {
             0
@@ -622,7 +622,7 @@ impl Downloader {
     /// Whether silence may count as a failure. After this node has been frozen or starved of CPU,
     /// the peers' responses may still be waiting unread, and healthy peers would be blamed.
     fn may_judge_silence(&self, now: Instant) -> bool {
-        self.alarm.grace(now).is_none()
+        self.alarm.stall_grace_end(now).is_none()
     }
 
     /// Returns the earliest time at which any timer of the task expires. The task wakes after at
@@ -640,17 +640,21 @@ impl Downloader {
             .readers
             .waiting
             .values()
-            .filter_map(|waiting| self::stall::deadline(waiting.since, now));
-        [Some(latest), self.unannounced.due(), self.alarm.grace(now)]
-            .into_iter()
-            .flatten()
-            .chain(requests)
-            .chain(fallbacks)
-            .chain(self.stalled.deadline(&self.tuning).filter(|at| *at > now))
-            .chain(self.link.deadlines(&self.timeouts, now))
-            .chain(self.upstream.deadlines(now))
-            .min()
-            .unwrap_or(latest)
+            .filter_map(|waiting| self::stall::fallback_deadline(waiting.since, now));
+        [
+            Some(latest),
+            self.unannounced.due(),
+            self.alarm.stall_grace_end(now),
+        ]
+        .into_iter()
+        .flatten()
+        .chain(requests)
+        .chain(fallbacks)
+        .chain(self.stalled.deadline(&self.tuning).filter(|at| *at > now))
+        .chain(self.link.deadlines(&self.timeouts, now))
+        .chain(self.upstream.deadlines(now))
+        .min()
+        .unwrap_or(latest)
     }
 
     /// Announces the new pieces to neighbours when that is due, or immediately if the task is

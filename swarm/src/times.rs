@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Polling intervals grow by this much per member, which limits all members together to a thousand
 /// requests a second.
-pub const PER_MEMBER: Duration = Duration::from_millis(1);
+pub const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(1);
 
 /// The minimum delay before a request or notification is repeated.
 pub const REPEAT_DELAY_MIN: Duration = Duration::from_millis(25);
@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn each_duration_exceeds_the_previous_by_half() {
         let times = [
-            PER_MEMBER,
+            POLL_INTERVAL_PER_MEMBER,
             REPEAT_DELAY_MIN,
             PULSE,
             SIGN_OF_LIFE,

@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use crate::times;
 
 /// The number of pieces or responses needed to estimate a rate or a latency.
-pub(crate) const SAMPLES: usize = 16;
+pub(crate) const SAMPLES_PER_ESTIMATE: usize = 16;
 
 /// The number of pieces that an honest sender is assumed to serve to other peers, at most, before
 /// the piece that a reader waits for. On slow links, serving that many takes longer than
 /// [`Tuning::withheld`], and a piece then counts as withheld only after that longer time.
-pub(crate) const PIECES_BEFORE: u32 = 8;
+pub(crate) const PIECES_SERVED_AHEAD_MAX: u32 = 8;
 
 /// A slow response, or the peers, are replaced only by an alternative that is this many times as
 /// fast.
@@ -43,7 +43,8 @@ pub struct Tuning {
     /// with other runs.
     pub first_alone: Duration,
     /// A piece counts as withheld if its holder has not served it to a waiting reader for this
-    /// long. The holder is then blamed. On slow links the time is longer (`PIECES_BEFORE`).
+    /// long. The holder is then blamed. On slow links the time is longer
+    /// (`PIECES_SERVED_AHEAD_MAX`).
     pub withheld: Duration,
 
     // === the home: introductions ===
@@ -140,7 +141,7 @@ impl Tuning {
     ///
     /// # Errors
     /// Returns a message that lists the valid rules if `rule` is unknown.
-    pub fn without(&mut self, rule: &str) -> Result<(), String> {
+    pub fn disable_rule(&mut self, rule: &str) -> Result<(), String> {
         let Some((_, disable)) = RULES.iter().find(|(name, _)| *name == rule) else {
             let names: Vec<&str> = RULES.iter().map(|(name, _)| *name).collect();
             return Err(format!(
@@ -196,11 +197,11 @@ mod tests {
     fn only_known_rules_can_be_disabled() {
         for (rule, _) in RULES {
             let mut tuning = Tuning::DEFAULT;
-            tuning.without(rule).unwrap();
+            tuning.disable_rule(rule).unwrap();
             assert_ne!(tuning, Tuning::DEFAULT, "{rule}");
         }
         let mut tuning = Tuning::DEFAULT;
-        let error = tuning.without("gravity").unwrap_err();
+        let error = tuning.disable_rule("gravity").unwrap_err();
         assert!(
             error.contains("gravity") && error.contains("first-alone"),
             "{error}"

@@ -23,7 +23,7 @@ use darter_tracker::{Bitmap, NodeId, PieceIndex, PieceRange, TaskId};
 
 use crate::download_slots::BYTES_MAX;
 use crate::latency::LatencyEstimator;
-use crate::tuning::{PIECES_BEFORE, Tuning};
+use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 use slots::UploadSlots;
 
 /// Turns that may be offered or accepted in addition to the active uploads. The next piece is
@@ -51,8 +51,9 @@ impl TurnTicket {
     /// Releases that send shortcuts, including this one, count from here.
     const SHORTCUTS: Self = Self(3 << 61);
 
-    /// Whether the member that issued this ticket sends [`Shortcuts`](crate::wire::Shortcuts):
-    /// midstates and vouchers, which make pieces cheaper to verify.
+    /// Whether the member that issued this ticket sends
+    /// [`Shortcuts`](crate::wire::VerificationShortcuts): midstates and vouchers, which make pieces
+    /// cheaper to verify.
     #[must_use]
     pub fn allows_shortcuts(self) -> bool {
         self >= Self::SHORTCUTS
@@ -68,8 +69,8 @@ impl TurnTicket {
 /// The next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UploadStep {
-    /// Offer the turn. Call [`Uploads::take`] when the peer picks a piece, or [`Uploads::finish`]
-    /// if it declines the turn.
+    /// Offer the turn. Call [`Uploads::take_turn`] when the peer picks a piece, or
+    /// [`Uploads::finish`] if it declines the turn.
     Offer(TurnTicket),
     /// Serve the chosen piece, then call [`Uploads::finish`].
     Serve(TurnTicket),
@@ -142,7 +143,7 @@ impl Uploads {
 
     /// Queues a peer that holds `holds` pieces of `task`. Returns `None` (busy) if the queue is
     /// full or the peer is already in it.
-    pub fn request(
+    pub fn queue_turn_request(
         &mut self,
         task: TaskId,
         peer: NodeId,
@@ -181,7 +182,7 @@ impl Uploads {
 
     /// Records the peer's choice of pieces of at most `bytes` each. `delay` is the time since the
     /// turn was offered. Returns no steps if the peer had no turn or must wait for a slot.
-    pub fn take(
+    pub fn take_turn(
         &mut self,
         ticket: TurnTicket,
         pieces: PieceRange,
@@ -253,7 +254,12 @@ impl Uploads {
     /// has taken it and can pass it on. That applies if the batch follows the turn's suggestion, or
     /// if every piece has been sent once and other peers are waiting.
     #[must_use]
-    pub fn is_repeat(&self, ticket: TurnTicket, first: PieceIndex, piece: PieceIndex) -> bool {
+    pub fn can_other_peer_pass_on(
+        &self,
+        ticket: TurnTicket,
+        first: PieceIndex,
+        piece: PieceIndex,
+    ) -> bool {
         let Some(request) = self.requests.get(&ticket) else {
             return false;
         };
@@ -313,14 +319,14 @@ impl Uploads {
             .unwrap_or_default();
         let fit = usize::try_from(BYTES_MAX / u64::from(bytes_max.max(1))).unwrap_or(usize::MAX);
         self.latency
-            .extra_pieces()
+            .extra_upload_slots()
             .min(fit.saturating_sub(self.slots.max()))
     }
 
     /// The time that the peers take to respond to a turn, or zero if unknown. Pass it to
     /// [`crate::download_slots::DownloadSlots::adapt_to_latency`].
     #[must_use]
-    pub fn response_time(&self) -> Duration {
+    pub fn turn_response_time(&self) -> Duration {
         self.latency.response_time()
     }
 
@@ -401,9 +407,10 @@ impl Uploads {
                 .suggestions
                 .get(&request.task)
                 .is_some_and(|suggestion| suggestion.all_served);
-            // `PIECES_BEFORE` serves as a number of turns here: other tasks get that many first.
+            // `PIECES_SERVED_AHEAD_MAX` serves as a number of turns here: other tasks get that many
+            // first.
             let penalty = if all_served {
-                u64::from(PIECES_BEFORE)
+                u64::from(PIECES_SERVED_AHEAD_MAX)
             } else {
                 0
             };

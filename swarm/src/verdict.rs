@@ -43,7 +43,8 @@ const STALE_GRACE_DIVISOR: u32 = 8;
 /// The longest interval between two probes of an upstream that nobody asks for.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// How long a [`ClientLimit`] that showed as failures also applies to the client's next requests.
+/// How long a [`ObservedRateLimit`] that showed as failures also applies to the client's next
+/// requests.
 const LIMIT_TTL: Duration = Duration::from_secs(5);
 
 /// The state of an upstream, for one request.
@@ -62,7 +63,7 @@ pub enum Verdict {
 impl Verdict {
     /// Returns whether the cluster may serve a stale response.
     #[must_use]
-    pub fn is_final(self) -> bool {
+    pub fn allows_stale_response(self) -> bool {
         matches!(self, Self::Limiting | Self::Down)
     }
 }
@@ -137,7 +138,7 @@ impl UpstreamHealth {
     /// Returns when the next probe is due. The intervals grow while no client asks. `None` means
     /// that the upstream is not suspect, and is not probed.
     #[must_use]
-    pub fn next_probe(&self) -> Option<Instant> {
+    pub fn next_probe_at(&self) -> Option<Instant> {
         let suspected_at = self.suspected_at?;
         let Some(probed_at) = self.probed_at else {
             return Some(suspected_at);
@@ -155,7 +156,7 @@ impl UpstreamHealth {
     }
 
     /// Records that the probe from `sent_at` has failed.
-    pub fn on_failure(&mut self, sent_at: Instant, now: Instant) {
+    pub fn on_probe_failure(&mut self, sent_at: Instant, now: Instant) {
         // If the probe was sent before the streak began, the upstream has responded since, so its
         // failure does not count.
         if let Some(streak) = self
@@ -225,13 +226,13 @@ impl UpstreamHealth {
 /// The record of a [`Verdict::Limiting`]. With it, the client's next requests get that verdict
 /// sooner.
 #[derive(Clone, Copy, Debug)]
-pub struct ClientLimit {
+pub struct ObservedRateLimit {
     since: Instant,
     renewed_at: Instant,
     is_silent: bool,
 }
 
-impl ClientLimit {
+impl ObservedRateLimit {
     /// Returns whether the limit showed as silence, and not as failures.
     #[must_use]
     pub fn is_silent(&self) -> bool {
@@ -251,7 +252,7 @@ pub struct Attempts {
     /// How long the request waits for an upstream that is known to hang.
     grace: Duration,
     /// The limit that the client's previous request has met, if that still applies.
-    earlier_limit: Option<ClientLimit>,
+    earlier_limit: Option<ObservedRateLimit>,
     streak: Streak,
     next_attempt: Option<Instant>,
     is_rate_limited: bool,
@@ -264,7 +265,7 @@ impl Attempts {
     pub fn new(
         timeout: Duration,
         may_be_outdated: bool,
-        earlier_limit: Option<ClientLimit>,
+        earlier_limit: Option<ObservedRateLimit>,
         now: Instant,
     ) -> Self {
         let mut attempts = Self {
@@ -331,7 +332,7 @@ impl Attempts {
     pub fn verdict(&self, upstreams: &[UpstreamHealth], now: Instant) -> Verdict {
         let has_failed = self.streak.failures > 0;
         // An earlier limit is confirmed as soon as this request meets the same symptom.
-        let is_still_limited = |limit: ClientLimit| {
+        let is_still_limited = |limit: ObservedRateLimit| {
             if limit.is_silent {
                 !has_failed && now >= self.started_at() + self.grace
             } else {
@@ -342,7 +343,7 @@ impl Attempts {
             || self.earlier_limit.is_some_and(is_still_limited);
         // Failures are a limit only if the upstream is known to have worked for others since this
         // client began to fail, in this request or an earlier one.
-        let since = self.limit(now).since;
+        let since = self.observed_rate_limit(now).since;
         let is_up = self.is_rate_limited
             || upstreams
                 .iter()
@@ -391,7 +392,7 @@ impl Attempts {
 
     /// Extends the wait for an upstream that hangs, because the stale response may be out of date.
     /// An upstream that has just recovered is often slow.
-    pub fn extend_grace(&mut self) {
+    pub fn extend_wait_if_hanging(&mut self) {
         self.grace = self.timeout / STALE_GRACE_DIVISOR;
     }
 
@@ -405,8 +406,8 @@ impl Attempts {
 
     /// Returns the record to keep if the verdict is [`Verdict::Limiting`].
     #[must_use]
-    pub fn limit(&self, now: Instant) -> ClientLimit {
-        ClientLimit {
+    pub fn observed_rate_limit(&self, now: Instant) -> ObservedRateLimit {
+        ObservedRateLimit {
             since: self
                 .earlier_limit
                 .map_or(self.started_at(), |limit| limit.since),

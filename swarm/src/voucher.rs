@@ -2,7 +2,7 @@
 //! hash by the member that fetched it from the upstream. A *batch* is the consecutive pieces that a
 //! peer sends together.
 //!
-//! A member that has checked some pieces itself signs a [`Claim`] about each, all at once. Its
+//! A member that has checked some pieces itself signs a [`PieceClaim`] about each, all at once. Its
 //! voucher travels on with the pieces, so later members verify only that one signature. If a claim
 //! is false, its signer is blamed, and not the members that have passed it on.
 
@@ -17,9 +17,9 @@ pub type BoundaryStates = [[u8; 32]; 2];
 
 /// The hash of a statement about one piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Claim([u8; 32]);
+pub struct PieceClaim([u8; 32]);
 
-impl Claim {
+impl PieceClaim {
     /// Builds the claim that `proof` has a valid signature. With `boundary_states`, it also claims
     /// that the bytes which take SHA-256 from the first state to the second match the proof. A
     /// receiver that has checked those states can then skip the BLAKE3 hash of the piece, which is
@@ -57,7 +57,7 @@ impl Claim {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voucher {
     /// At most [`batch::PIECES_MAX`].
-    pub claims: Vec<Claim>,
+    pub claims: Vec<PieceClaim>,
     /// The guarantor: the member that has checked the claims, and is blamed if one is false.
     pub signer: Signer,
     /// The signature in two halves, because serde handles arrays of up to 32 elements.
@@ -67,7 +67,7 @@ pub struct Voucher {
 impl Voucher {
     /// Signs claims that this node has checked.
     #[must_use]
-    pub fn sign(key: &NodeKey, claims: Vec<Claim>) -> Self {
+    pub fn sign(key: &NodeKey, claims: Vec<PieceClaim>) -> Self {
         let mut signature = [[0; 32]; 2];
         signature
             .as_flattened_mut()
@@ -85,16 +85,16 @@ impl Voucher {
     /// Returns the failed check.
     pub fn verify(&self, keys: &ClusterKeys) -> Result<(), ProofError> {
         if self.claims.len() > batch::PIECES_MAX as usize {
-            return Err(ProofError::TooLong);
+            return Err(ProofError::TooManyPieces);
         }
         let signature = self.signature.as_flattened();
         identity::verify(keys, &self.signer, &message(&self.claims), signature)
     }
 }
 
-fn message(claims: &[Claim]) -> Vec<u8> {
+fn message(claims: &[PieceClaim]) -> Vec<u8> {
     let mut message = b"darter voucher v1\0".to_vec();
-    message.extend(claims.iter().flat_map(|Claim(hash)| *hash));
+    message.extend(claims.iter().flat_map(|PieceClaim(hash)| *hash));
     message
 }
 
@@ -125,7 +125,7 @@ mod tests {
             let task = TaskId::file([task; 32]);
             let piece = PieceIndex(piece.into());
             let boundary_states = Some([[start; 32], [end; 32]]);
-            Claim::new(&task, &geometry, piece, &proof, boundary_states).0
+            PieceClaim::new(&task, &geometry, piece, &proof, boundary_states).0
         });
         assert_eq!(BTreeSet::from_iter(claims).len(), 8);
     }
@@ -133,12 +133,12 @@ mod tests {
     #[test]
     fn only_a_members_unchanged_voucher_for_one_batch_is_valid() {
         let (keys, key) = member(1);
-        let mut voucher = Voucher::sign(&key, vec![Claim([0; 32]); 16]);
+        let mut voucher = Voucher::sign(&key, vec![PieceClaim([0; 32]); 16]);
         assert_eq!(voucher.verify(&keys), Ok(()));
         assert_eq!(voucher.verify(&member(2).0), Err(ProofError::NotAMember));
-        voucher.claims[15] = Claim([1; 32]);
+        voucher.claims[15] = PieceClaim([1; 32]);
         assert_eq!(voucher.verify(&keys), Err(ProofError::Signature));
-        let long = Voucher::sign(&key, vec![Claim([0; 32]); 17]);
-        assert_eq!(long.verify(&keys), Err(ProofError::TooLong));
+        let long = Voucher::sign(&key, vec![PieceClaim([0; 32]); 17]);
+        assert_eq!(long.verify(&keys), Err(ProofError::TooManyPieces));
     }
 }

@@ -1,4 +1,4 @@
-//! The messages that peers exchange on streams. Each stream starts with an [`Open`], which
+//! The messages that peers exchange on streams. Each stream starts with an [`OpeningFrame`], which
 //! determines the rest.
 //!
 //! A request for content can name only a digest and pieces, a tag's hash, or an image. It never
@@ -28,7 +28,7 @@ use crate::voucher::Voucher;
 
 /// The first frame of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Open {
+pub enum OpeningFrame {
     /// A tracker call. The response is one [`Reply`], and then the stream ends.
     Call(Call),
     /// A session for a task. Both sides send [`SessionFrame`]s until one ends it.
@@ -48,7 +48,7 @@ pub enum Open {
     /// Closing the stream gives up the turn. A peer that uses the turn keeps the stream open until
     /// the piece has arrived, or requests the next turn with a [`TurnFrame`] once it has chosen the
     /// piece.
-    Ask {
+    RequestTurn {
         /// The task.
         task: TaskId,
         /// The number of pieces that the requester holds. The peer with the fewest is served first.
@@ -64,7 +64,7 @@ pub enum Open {
     /// A message about wrong bytes. The response is one `bool`: whether the receiver has recorded
     /// the notice (`Served`), refuses the request (`Resumes`), or has discarded a copy
     /// (`WrongPieces`).
-    Damage(DamageNotice),
+    WrongBytesNotice(DamageNotice),
     /// Requests consecutive pieces on a turn that
     /// [allows it](crate::upload::TurnTicket::allows_batch). The response is that to `Piece`,
     /// followed by a `Piece` reply and the bytes for each further piece. It may end, or refuse the
@@ -76,8 +76,8 @@ pub enum Open {
         pieces: PieceRange,
         /// The turn, from [`TurnReply::Turn`].
         ticket: u64,
-        /// If set, asks for [`Shortcuts`], and says whether they should include midstates. The turn
-        /// must [allow it](crate::upload::TurnTicket::allows_shortcuts).
+        /// If set, asks for [`VerificationShortcuts`], and says whether they should include
+        /// midstates. The turn must [allow it](crate::upload::TurnTicket::allows_shortcuts).
         midstates: Added<bool>,
     },
     /// Asks whether the receiver holds a task. The response is [`SearchFrame`]s, ending in `Done`.
@@ -187,7 +187,7 @@ pub enum SearchFrame {
     Holder(Holder),
     /// A member's container runtime has the blob, and the member is verifying it. Sent once a
     /// second.
-    Reading,
+    Verifying,
     /// Nothing more follows.
     Done,
 }
@@ -290,7 +290,7 @@ pub enum Call {
     /// See [`darter_tracker::Tracker::report_error`].
     ReportError(ClientErrorRequest),
     /// Exchanges state between two homes of a task.
-    Compare(HomeUpdate),
+    ExchangeHomeState(HomeUpdate),
     /// Looks up a tag at one of its homes.
     AskTag {
         /// The tag.
@@ -315,15 +315,15 @@ pub enum Reply {
     /// To `Register`.
     Registered(RegisterResponse),
     /// To `PullPiece`.
-    Pulled(PullPieceResponse),
+    PullPiece(PullPieceResponse),
     /// To `ReportPiece`.
     Reported(ReportPieceResponse),
     /// To `ServiceDown`, `ReportError` and `TellTag`.
     Done,
     /// To any call that failed.
     Failed(TrackerError),
-    /// To `Compare`. `None` if no member uses the responder as home for this task.
-    Compared(Option<HomeUpdate>),
+    /// To `ExchangeHomeState`. `None` if no member uses the responder as home for this task.
+    HomeState(Option<HomeUpdate>),
     /// To `AskTag`.
     Tag(TagAnswer),
 }
@@ -343,7 +343,7 @@ pub struct HomeUpdate {
     pub members: Vec<NodeId>,
     /// Other homes that have contacted the sender, with the pieces that their members hold or
     /// fetch. The receiver may not know them.
-    pub others: Vec<(NodeId, Bitmap)>,
+    pub other_homes: Vec<(NodeId, Bitmap)>,
 }
 
 /// A requester's frame on an [`Open::Ask`] stream after [`TurnReply::Turn`]. Reusing the stream
@@ -352,7 +352,7 @@ pub struct HomeUpdate {
 pub enum TurnFrame {
     /// Requests another turn, which is answered like the first. The previous turn counts as used:
     /// the requester has chosen its piece or is about to.
-    Again {
+    RequestNextTurn {
         /// The number of pieces that the requester now holds.
         holds: u32,
     },
@@ -418,7 +418,7 @@ pub enum PieceReply {
         /// The number of bytes that follow.
         length: u32,
         /// The shortcuts, if the request has asked for them.
-        shortcuts: Added<Shortcuts>,
+        shortcuts: Added<VerificationShortcuts>,
     },
     /// The turn has expired or was not the requester's, or the sender cannot read the piece at the
     /// moment. Retry, or try another peer.
@@ -432,7 +432,7 @@ pub enum PieceReply {
 
 /// Data that saves the receiver of a piece some hashing and signature checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Shortcuts {
+pub struct VerificationShortcuts {
     /// The piece's midstates, if they were requested and are known: SHA-256's state before each
     /// eighth of the piece, rounded down to blocks, in the byte order of a digest. They let the
     /// receiver hash the eighths in parallel. If the task is one part of a large file, they are

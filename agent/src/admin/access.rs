@@ -23,7 +23,12 @@ use http::{HeaderMap, StatusCode};
 /// The paths that the kubelet and the Harbor registry probe. Without authorization, they reveal no
 /// details. The kubelet's probes send no credentials, and the kubelet kills an agent that refuses
 /// them.
-const PUBLIC_PATHS: [&str; 4] = ["/livez", "/readyz", "/_ping", super::jobs::HEALTH];
+const PUBLIC_PATHS: [&str; 4] = [
+    "/livez",
+    "/readyz",
+    "/_ping",
+    super::jobs::HARBOR_HEALTH_PATH,
+];
 
 const METRICS: &str = "/metrics";
 
@@ -35,7 +40,7 @@ pub struct AdminAccess {
     /// Whether any client may read the metrics.
     pub public_metrics: bool,
     /// The names that clients may use for this host.
-    pub names: HostNames,
+    pub allowed_host_names: HostNames,
 }
 
 /// The client of a request.
@@ -101,7 +106,7 @@ impl AdminAccess {
             || client.address.ip().to_canonical() == client.local_ip.to_canonical();
         // A local client that uses an unknown host name may be a browser, in a DNS rebinding
         // attack.
-        let is_rebound = is_same_host && !self.names.accept_host_header(headers);
+        let is_rebound = is_same_host && !self.allowed_host_names.is_host_header_allowed(headers);
         // On any other address than loopback, remote clients may read public metrics under any host
         // name, so a check of the name would protect nothing there.
         if path == METRICS && self.public_metrics && !(is_loopback_client && is_rebound) {
@@ -175,7 +180,7 @@ mod tests {
             let access = AdminAccess {
                 token,
                 public_metrics,
-                names: HostNames::new("node-7", &[]),
+                allowed_host_names: HostNames::new("node-7", &[]),
             };
             access
                 .check(path, &headers, client)

@@ -2,8 +2,8 @@
 
 use darter_common::metrics::Metrics;
 use darter_common::readable::abbreviated_list;
-use darter_config::validity::{self, Validity};
-use darter_config::{Config, read_authorities};
+use darter_config::validity::{self, CertificateValidity};
+use darter_config::{Config, read_ca_certificates};
 
 use darter_runtimes::ca_copies;
 
@@ -11,10 +11,10 @@ use darter_runtimes::ca_copies;
 #[derive(Debug)]
 pub struct Certificates {
     /// The validity period of each certificate in the configuration.
-    periods: Vec<Validity>,
+    periods: Vec<CertificateValidity>,
     /// The validity periods of the container runtimes' copies of the agent's CA, where they differ
     /// from the current CA. The agent uses that CA (`hijack.cert`) to intercept its clients' TLS.
-    outdated_ca_copies: Vec<Validity>,
+    outdated_ca_copies: Vec<CertificateValidity>,
     /// The cause and the remedy, if the agent's CA may not sign for some hosts whose TLS is to be
     /// intercepted.
     unsignable_hosts_problem: Option<String>,
@@ -30,11 +30,11 @@ impl Certificates {
         }
         let setting = "the runtime's copy of hijack.cert, from `darter node configure`";
         let outdated = ca_copies(config).into_iter().filter_map(|file| {
-            let copy = read_authorities(&file).ok()?;
+            let copy = read_ca_certificates(&file).ok()?;
             let (_, certificate) = x509_parser::parse_x509_certificate(copy.first()?).ok()?;
             let is_ca = certificate.is_ca();
             let differs = copy != config.hijack.identity.as_ref()?.chain;
-            Validity::of_bundle(setting, &file, &copy).filter(|_| is_ca && differs)
+            CertificateValidity::of_bundle(setting, &file, &copy).filter(|_| is_ca && differs)
         });
         Self {
             periods,
@@ -45,7 +45,7 @@ impl Certificates {
 
     /// Returns the check's result, or `None` if all certificates are in order. `Ok` has a warning,
     /// with which the check still passes.
-    pub(super) fn check(&self) -> Option<Result<String, String>> {
+    pub(super) fn warning_or_failure(&self) -> Option<Result<String, String>> {
         let expiry = self.check_expiry();
         match (&self.unsignable_hosts_problem, expiry) {
             (Some(problem), None | Some(Ok(_))) => Some(Err(problem.clone())),
@@ -56,16 +56,16 @@ impl Certificates {
     /// Returns `None` if all certificates are valid and none expires soon. Fails if one is not
     /// valid now, or its replacement is overdue.
     fn check_expiry(&self) -> Option<Result<String, String>> {
-        let now = validity::now();
-        let is_due = |period: &Validity| period.warning(now).is_some();
+        let now = validity::unix_seconds_now();
+        let is_due = |period: &CertificateValidity| period.warning(now).is_some();
         // The copies are read again, because `darter node configure` replaces them without a
         // restart of the agent.
         let copies = self.outdated_ca_copies.iter().filter(|copy| is_due(copy));
         let copies = copies.filter_map(|copy| {
-            Validity::of_bundle(
+            CertificateValidity::of_bundle(
                 &copy.setting,
                 &copy.file,
-                &read_authorities(&copy.file).ok()?,
+                &read_ca_certificates(&copy.file).ok()?,
             )
         });
         let mut due: Vec<_> = self
@@ -75,12 +75,12 @@ impl Certificates {
             .chain(copies)
             .filter(is_due)
             .collect();
-        due.sort_by_key(|period| (!period.is_urgent(now), period.expires_at()));
+        due.sort_by_key(|period| (!period.is_invalid_or_overdue(now), period.expires_at()));
         let warnings: Vec<_> = due
             .iter()
             .filter_map(|period| period.warning(now))
             .collect();
-        Some(if due.first()?.is_urgent(now) {
+        Some(if due.first()?.is_invalid_or_overdue(now) {
             Err(abbreviated_list(&warnings))
         } else {
             Ok(format!("warning: {}", abbreviated_list(&warnings)))
@@ -118,7 +118,7 @@ mod tests {
         let intercepted =
             Vec::from_iter(config.intercepted_hosts().iter().map(ToString::to_string));
         assert_eq!(intercepted, ["a.example"]);
-        let check = Certificates::new(&config, &Metrics::default()).check();
+        let check = Certificates::new(&config, &Metrics::default()).warning_or_failure();
         let says = check.and_then(Result::err).unwrap_or_default();
         assert!(
             says.contains("b.example") && says.contains("gen-ca"),
@@ -141,7 +141,7 @@ mod tests {
         std::fs::write(&file, settings.to_string())?;
         let config = Config::load(&file, std::iter::empty())?;
         let metrics = Metrics::default();
-        let check = Certificates::new(&config, &metrics).check();
+        let check = Certificates::new(&config, &metrics).warning_or_failure();
         let says = check.and_then(Result::err).unwrap_or_default();
         assert!(says.contains("expired") && config.warnings.contains(&says));
         let mut text = String::new();

@@ -148,7 +148,7 @@ impl AdminState {
     /// - `name=NAME`: that check applies only to these entries.
     /// - `config=HASH`: no entry counts as ready before this agent has applied the configuration
     ///   file with that hash.
-    pub(super) async fn hold_entries(&self, query: Option<&str>) -> Vec<EntryView> {
+    pub(super) async fn query_hold_entries(&self, query: Option<&str>) -> Vec<EntryView> {
         let pairs = Vec::from_iter(form_urlencoded::parse(query.unwrap_or_default().as_bytes()));
         let values = |key: &'static str| {
             let matching = pairs.iter().filter(move |(name, _)| name == key);
@@ -170,13 +170,13 @@ impl AdminState {
         // This node's list of members may be incomplete while it starts, stops or is isolated, and
         // during a member's hot restart.
         let is_settled = self.readiness.is_set()
-            && !self.leaving.is_cancelled()
+            && !self.stop_clients.is_cancelled()
             && !is_hot_restart_in_progress
             && !self.tracker.is_isolated();
-        let is_config_applied = values("config").all(|hash| self.hold.follows(hash));
+        let is_config_applied = values("config").all(|hash| self.hold.has_applied_config(hash));
         let mut views = hold::views(&self.hold, self.commander.as_ref(), is_settled, age_max).await;
         if !is_config_applied {
-            views.iter_mut().for_each(EntryView::mark_outdated);
+            views.iter_mut().for_each(EntryView::mark_list_outdated);
         }
         views
     }
@@ -234,7 +234,7 @@ impl AdminState {
             let name = self.last_name_at(gossip).unwrap_or_default();
             NodeView::unreported(NodeCondition::Silent, gossip, name)
         };
-        nodes.extend(members::silent_addresses(&roster, &discovered).map(silent));
+        nodes.extend(members::addresses_without_member(&roster, &discovered).map(silent));
         nodes.sort_by_cached_key(|node| (node.state, node.report.name.clone(), node.gossip));
         nodes
     }

@@ -85,7 +85,7 @@ impl Degradations {
 
     /// Clears the degradations that a successful change resolves. `change` is the degradation that
     /// would have been recorded if the change had failed.
-    pub fn clear(&self, change: Degradation) {
+    pub fn clear_resolved_by(&self, change: Degradation) {
         let mut records = lock(&self.0);
         if change == Degradation::CredentialReload {
             records.remove(&change);

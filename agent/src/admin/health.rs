@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::{Metrics, MissReason, MissRecord};
-use darter_common::readable::{ByteSize, abbreviated_list, indented, sanitized};
+use darter_common::readable::{ByteSize, abbreviated_list, sanitized, sanitized_and_indented};
 use darter_common::server::Server;
 use darter_exchange::gossip::AloneStatus;
 use darter_store as store;
@@ -30,11 +30,11 @@ pub(super) const LAYER_TRAFFIC_BYTES_MIN: u64 = 10 * 1024 * 1024;
 
 /// The start of the message with which the check `tunnels` passes although it has found
 /// downloads that are not shared.
-pub(crate) const TUNNELS_NOTE: &str = "downloads from";
+pub(crate) const UNSHARED_DOWNLOADS_PREFIX: &str = "downloads from";
 
 /// The start of the message with which the check `clients` passes although no runtime is connected.
 /// The web page looks for it too.
-pub(crate) const CLIENTS_NOTE: &str = "not connected yet";
+pub(crate) const NOT_CONNECTED_PREFIX: &str = "not connected yet";
 
 /// How long a request that failed or bypassed the swarm is reported: long enough for an operator to
 /// notice.
@@ -71,7 +71,7 @@ pub(super) struct NodeHealth {
     /// The proxy's address.
     pub(super) proxy: SocketAddr,
     /// The number of transfers that the agent waits for, if it is stopping.
-    pub(super) draining: Option<usize>,
+    pub(super) draining_transfer_count: Option<usize>,
     /// The name of the cluster.
     pub(super) cluster: String,
     /// `None` if the agent lacks the cluster's secret, and so has no peers.
@@ -79,13 +79,13 @@ pub(super) struct NodeHealth {
     pub(super) cache: store::CacheHealth,
     /// `None` unless a certificate expires soon, or the agent's CA may not sign for a host in
     /// `hijack.hosts`.
-    pub(super) certificates: Option<CheckResult>,
+    pub(super) certificate_check: Option<CheckResult>,
     /// The bytes received from each host through blind tunnels, which are `CONNECT` tunnels that
     /// the agent relays without intercepting their TLS.
-    pub(super) tunnels: BTreeMap<String, u64>,
+    pub(super) blind_tunnel_bytes: BTreeMap<String, u64>,
     /// The trusted registries, which are those that the configuration lists. The operator expects
     /// their images to be shared.
-    pub(super) registries: Vec<HostPort>,
+    pub(super) trusted_registries: Vec<HostPort>,
     /// The entries of `hijack.hosts`, which are the hosts whose TLS the agent intercepts.
     pub(super) hijack_hosts: Vec<HostPattern>,
     /// The registries that have refused a client on a mirror port, which is a port of the agent
@@ -99,36 +99,36 @@ pub(super) struct NodeHealth {
     pub(super) is_runtime_configured: bool,
     /// Whether the container runtime has got layers without this agent: recently, or at any time if
     /// no client has used the agent.
-    pub(super) is_bypassed: bool,
+    pub(super) has_runtime_skipped_agent: bool,
     /// The registry that has last asked a client for credentials, unless it has accepted a client
     /// since.
     pub(super) challenger: Option<String>,
     /// The faults in the container runtime's configuration.
-    pub(super) runtime: Option<String>,
+    pub(super) runtime_problems: Option<String>,
     /// Requests for images that failed or that the swarm should have served, newest first.
     pub(super) missed: Vec<MissRecord>,
     /// Why containerd's images cannot be listed, or why a kept image is on too few nodes or could
     /// not be served during an outage.
-    pub(super) images: Option<String>,
+    pub(super) images_problem: Option<String>,
     /// Why entries of `hold` that select this node cannot be fetched. `hold` is the configuration's
     /// list of images and models that nodes must always have.
-    pub(super) hold: Option<String>,
+    pub(super) hold_problem: Option<String>,
     /// Why the kubelet's credential providers give the agent no password.
-    pub(super) credential_provider: Option<String>,
+    pub(super) credential_provider_problem: Option<String>,
 }
 
 /// The state of the connections to other members.
 #[derive(Debug)]
 pub(super) struct PeerHealth {
     /// The number of other members.
-    pub(super) members: usize,
+    pub(super) peer_count: usize,
     /// Set if there are no other members.
     pub(super) alone: Option<AloneStatus>,
     /// Whether this node has no peers, and receives gossip from agents with another secret or
     /// cluster name.
     pub(super) receives_foreign_gossip: bool,
     /// The addresses that discovery has found, and at which no member is known.
-    pub(super) silent: Vec<SocketAddr>,
+    pub(super) addresses_without_member: Vec<SocketAddr>,
     /// Whether no peer could be reached for pieces.
     pub(super) isolated: bool,
     /// The port for exchanging pieces.
@@ -145,14 +145,18 @@ impl NodeHealth {
             let alone = gossip.alone_status();
             let foreign_at = admin.metrics.other_cluster_gossip_at();
             PeerHealth {
-                members: roster.members.len(),
+                peer_count: roster.other_members.len(),
                 // This counts only if the node expected to find members, and the gossip has arrived
                 // since it became alone.
                 receives_foreign_gossip: alone
                     .as_ref()
                     .is_some_and(|alone| alone.is_problem() && Some(alone.since) <= foreign_at),
                 alone,
-                silent: members::silent_addresses(&roster, &admin.bootstrap_addresses()).collect(),
+                addresses_without_member: members::addresses_without_member(
+                    &roster,
+                    &admin.bootstrap_addresses(),
+                )
+                .collect(),
                 // The tracker's judgement changes only during pulls. `reports` asks the members for
                 // their health. Its judgement comes from probes of members, and stays valid between
                 // pulls.
@@ -160,14 +164,14 @@ impl NodeHealth {
                     || admin
                         .reports
                         .as_ref()
-                        .is_some_and(|reports| reports.is_cut_off()),
-                port: roster.me.peer.port(),
+                        .is_some_and(|reports| reports.is_this_node_isolated()),
+                port: roster.me.peer_address.port(),
                 tcp_unreachable: {
                     let tcp_unreachable = admin.metrics.tcp_unreachable.addresses();
                     roster
-                        .members
+                        .other_members
                         .values()
-                        .map(|member| member.peer)
+                        .map(|member| member.peer_address)
                         .filter(|peer| tcp_unreachable.contains(peer))
                         .collect()
                 },
@@ -178,7 +182,7 @@ impl NodeHealth {
         // An image that was imported into the runtime from a file looks like one that was pulled
         // without the agent. So where images are expected to be imported, such layers are no
         // problem once any client has used the agent.
-        let may_be_import = admin.expects_imports && misses.has_requests();
+        let may_be_import = admin.expects_unpulled_images && misses.has_seen_client();
         // `Failed` means that a registry gave no usable response. Only then does `runtime_status`
         // report that the agent lacks the runtime's outbound proxy. The argument of `is_problem`
         // only matters for a bypass, which a failure is not.
@@ -217,7 +221,7 @@ impl NodeHealth {
             .filter(|at| {
                 Some(*at) > configured_at && !is_from_local_registry(*at) && !were_tunnelled
             })
-            .filter(|at| !may_be_import && (!is_too_old(*at) || !misses.has_requests()));
+            .filter(|at| !may_be_import && (!is_too_old(*at) || !misses.has_seen_client()));
         // A pull from a mistyped registry fails without the agent too, so it is not the agent's
         // problem. If the registry is real, the runtime gets its layers directly, which sets
         // `bypassed_at`.
@@ -229,33 +233,33 @@ impl NodeHealth {
         // A blob that exceeds the cache can still pass through it if it is split into parts. If the
         // smallest such blob can be split, all can.
         let oversize = admin.store.max_bytes().saturating_add(1);
-        let fits_any_blob = admin.sizes.is_splittable(oversize);
+        let fits_any_blob = admin.sizes.is_longer_than_two_parts(oversize);
         let transfers = &admin.proxy.transfers;
         Self {
             ready: admin.readiness.is_set(),
             degradations: admin.degradations.failures(),
             proxy: admin.proxy_address,
-            draining: transfers
+            draining_transfer_count: transfers
                 .stopping
                 .is_cancelled()
                 .then(|| transfers.running()),
             cluster: admin.cluster.clone(),
             peers,
-            certificates: admin.certificates.check(),
+            certificate_check: admin.certificates.warning_or_failure(),
             cache: admin.store.health(),
-            tunnels,
-            registries: admin.registries.clone(),
+            blind_tunnel_bytes: tunnels,
+            trusted_registries: admin.trusted_registries.clone(),
             hijack_hosts: admin.hijack_hosts.clone(),
             refusing: misses.mirror_challenges.rejecting_hosts(MISS_WINDOW),
-            images: admin.images.problem(),
-            hold: admin.hold.problem(),
-            credential_provider: admin.proxy.credential_provider_problem(),
+            images_problem: admin.images.problem(),
+            hold_problem: admin.hold.problem(),
+            credential_provider_problem: admin.proxy.credential_provider_problem(),
             mirrors_with_credentials: admin.metrics.runtime_requests.mirrors_with_credentials(),
-            runtime_summary: runtime::describe(&admin.metrics.runtime_requests.latest()),
+            runtime_summary: runtime::describe_last_use(&admin.metrics.runtime_requests.latest()),
             is_runtime_configured: configured_at.is_some(),
-            is_bypassed: bypassed_at.is_some(),
-            challenger: misses.last_challenger(),
-            runtime,
+            has_runtime_skipped_agent: bypassed_at.is_some(),
+            challenger: misses.last_host_demanding_credentials(),
+            runtime_problems: runtime,
             missed: missed
                 .into_iter()
                 .filter(|record| {
@@ -283,9 +287,9 @@ pub(super) struct HealthCheck {
 
 impl NodeHealth {
     /// Runs all checks, and returns their results in the order of the report.
-    pub(super) fn lines(&self) -> Vec<HealthCheck> {
+    pub(super) fn run_checks(&self) -> Vec<HealthCheck> {
         let mut proxy = format!("listens on {}", self.proxy);
-        if let Some(count) = self.draining {
+        if let Some(count) = self.draining_transfer_count {
             proxy += &format!(
                 "; it stops when its {count} transfers have ended, or after the time in `drain`"
             );
@@ -301,7 +305,7 @@ impl NodeHealth {
             None => lines.push(("secret", Err(NO_SECRET.to_owned()))),
         }
         lines.extend(
-            self.certificates
+            self.certificate_check
                 .clone()
                 .map(|result| (CERTIFICATES_CHECK, result)),
         );
@@ -312,10 +316,10 @@ impl NodeHealth {
             ("tunnels", self.tunnels()),
         ]);
         for (name, problem) in [
-            (RUNTIME_CHECK, &self.runtime),
-            (IMAGES_CHECK, &self.images),
-            (HOLD_CHECK, &self.hold),
-            (CREDENTIAL_PROVIDER_CHECK, &self.credential_provider),
+            (RUNTIME_CHECK, &self.runtime_problems),
+            (IMAGES_CHECK, &self.images_problem),
+            (HOLD_CHECK, &self.hold_problem),
+            (CREDENTIAL_PROVIDER_CHECK, &self.credential_provider_problem),
         ] {
             lines.extend(problem.clone().map(|problem| (name, Err(problem))));
         }
@@ -356,7 +360,7 @@ impl NodeHealth {
             name: check.name.to_owned(),
             says: check.message.chars().take(REPORTED_CHARS_MAX).collect(),
         };
-        let lines = self.lines().into_iter();
+        let lines = self.run_checks().into_iter();
         lines
             .filter(|check| !check.is_healthy)
             .map(failed)
@@ -364,7 +368,7 @@ impl NodeHealth {
     }
 
     /// Sets the gauge of each check.
-    pub(super) fn update(&self, metrics: &Metrics) {
+    pub(super) fn set_check_gauges(&self, metrics: &Metrics) {
         // A check that is not listed any more must have its gauge reset.
         let not_always_listed = [
             RUNTIME_CHECK,
@@ -376,12 +380,12 @@ impl NodeHealth {
         let mut failing = BTreeMap::from(not_always_listed.map(|name| (name, false)));
         failing.extend(Degradation::ALL.map(|kind| (kind.check_name(), false)));
         failing.extend(
-            self.lines()
+            self.run_checks()
                 .iter()
                 .map(|check| (check.name, !check.is_healthy)),
         );
         for (name, is_failing) in failing {
-            metrics.set_check(name, is_failing);
+            metrics.set_health_check_failing(name, is_failing);
         }
     }
 
@@ -396,7 +400,7 @@ impl NodeHealth {
                 format!("[-]{name} failed: reason withheld\n")
             }
         };
-        let lines: String = self.lines().into_iter().map(line).collect();
+        let lines: String = self.run_checks().into_iter().map(line).collect();
         lines + self.last_line()
     }
 
@@ -416,12 +420,12 @@ impl fmt::Display for NodeHealth {
             name,
             is_healthy,
             message,
-        } in self.lines()
+        } in self.run_checks()
         {
             if is_healthy {
                 writeln!(f, "[+]{name} ok: {message}")?;
             } else {
-                writeln!(f, "[-]{name} {}", indented(&message))?;
+                writeln!(f, "[-]{name} {}", sanitized_and_indented(&message))?;
             }
         }
         f.write_str(self.last_line())
@@ -449,11 +453,13 @@ impl PeerHealth {
     fn members(&self) -> CheckResult {
         match &self.alone {
             Some(alone) => Err(alone.to_string()),
-            None if self.silent.is_empty() => Ok(format!("{} besides this node", self.members)),
+            None if self.addresses_without_member.is_empty() => {
+                Ok(format!("{} besides this node", self.peer_count))
+            }
             None => Ok(format!(
                 "{} besides this node; no answer from {}",
-                self.members,
-                abbreviated_list(&self.silent)
+                self.peer_count,
+                abbreviated_list(&self.addresses_without_member)
             )),
         }
     }
@@ -493,10 +499,10 @@ impl NodeHealth {
     fn cache(&self) -> CheckResult {
         let store::CacheHealth {
             fault,
-            held_bytes: used_bytes,
+            used_bytes: used_bytes,
             max_bytes,
             free_bytes,
-            not_kept: stream_only_count,
+            slow_disk_drop_count: stream_only_count,
         } = &self.cache;
         if let Some(fault) = fault {
             return Err(fault.clone());
@@ -531,10 +537,10 @@ impl NodeHealth {
                 abbreviated_list(&self.mirrors_with_credentials)
             ));
         }
-        if self.is_bypassed {
+        if self.has_runtime_skipped_agent {
             let remedy = advice::use_the_agent(None);
             let cause = match &self.challenger {
-                _ if self.runtime.is_some() => "The check `runtime` says why".to_owned(),
+                _ if self.runtime_problems.is_some() => "The check `runtime` says why".to_owned(),
                 _ if !self.missed.is_empty() => "The check `requests` says why".to_owned(),
                 Some(host) => format!(
                     "{host} wants a login, and the runtime may have one that it does \
@@ -567,7 +573,7 @@ impl NodeHealth {
             // The check still passes, because a node that only stores blobs for others (a seed) or
             // serves models needs no runtime.
             None => format!(
-                "{CLIENTS_NOTE}: no container runtime of this host has used this agent. {}",
+                "{NOT_CONNECTED_PREFIX}: no container runtime of this host has used this agent. {}",
                 advice::connect_a_runtime()
             ),
         })
@@ -606,7 +612,7 @@ impl NodeHealth {
     /// them.
     fn tunnels(&self) -> CheckResult {
         let mut busy_hosts: Vec<_> = self
-            .tunnels
+            .blind_tunnel_bytes
             .iter()
             .filter(|(_, bytes)| **bytes >= LAYER_TRAFFIC_BYTES_MIN)
             .collect();
@@ -622,7 +628,7 @@ impl NodeHealth {
         registries.retain(|(host, _)| self.should_be_shared(host));
         if registries.is_empty() {
             return Ok(format!(
-                "{TUNNELS_NOTE} {} are not shared, because hijack.hosts does not name them",
+                "{UNSHARED_DOWNLOADS_PREFIX} {} are not shared, because hijack.hosts does not name them",
                 abbreviated_list(busy_hosts.iter().map(describe))
             ));
         }
@@ -642,7 +648,7 @@ impl NodeHealth {
             let name = address.image_name_host();
             let is_same = |registry: &HostPort| registry.image_name_host() == name;
             let is_match = |pattern: &HostPattern| pattern.matches(&address.host, server.port());
-            self.registries.iter().any(is_same) || self.hijack_hosts.iter().any(is_match)
+            self.trusted_registries.iter().any(is_same) || self.hijack_hosts.iter().any(is_match)
         })
     }
 }

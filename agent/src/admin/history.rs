@@ -123,26 +123,26 @@ impl AdminState {
         let mut traffic = Traffic {
             from_registries: self.metrics.registry_bytes.get(),
             from_peers: self.metrics.peer_received_bytes.get(),
-            by_peer: self.pulls.peer_traffic.peers(),
+            by_peer: self.pulls.peer_traffic.bytes_by_peer(),
             from_other_zones: self.metrics.cross_zone_received_bytes.get(),
             to_peers: self.metrics.peer_sent_bytes.get(),
             bypassed: self.metrics.bypassed_bytes(),
             for_other_nodes: self.bytes_for_other_nodes(),
         };
-        traffic.add(&self.predecessors.traffic);
+        traffic.add(&self.predecessor_history.traffic);
         traffic
     }
 
     /// Returns the recent pulls of this agent and its predecessors, newest first.
     pub(super) fn recent_pulls(&self) -> Vec<EndedPull> {
-        let earlier = self.predecessors.pulls.iter().cloned();
+        let earlier = self.predecessor_history.pulls.iter().cloned();
         let pulls = self.pulls.ended().into_iter().chain(earlier);
         pulls.take(PULLS_MAX).collect()
     }
 
     /// Saves the figures in `directory` whenever they have changed, and once more after `stop`.
     pub async fn save_history_until(self: Arc<Self>, directory: PathBuf, stop: CancellationToken) {
-        let mut saved = self.predecessors.clone();
+        let mut saved = self.predecessor_history.clone();
         while stop
             .run_until_cancelled(sleep(SAVE_INTERVAL))
             .await

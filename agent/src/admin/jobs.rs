@@ -14,7 +14,7 @@ use super::response::AdminResponse;
 use crate::preheat::{self, PreheatOutcome, PreheatPhase, PreheatStatus, Preheats};
 
 /// The path of Harbor's health check.
-pub(super) const HEALTH: &str = "/healthy";
+pub(super) const HARBOR_HEALTH_PATH: &str = "/healthy";
 
 const PATH: &str = "/oapi/v1/jobs";
 
@@ -101,13 +101,13 @@ impl From<JobArgs> for preheat::PreheatRequest {
 
 /// Returns whether this module handles a path.
 pub(super) fn handles(path: &str) -> bool {
-    path == HEALTH || path == PATH || path.starts_with("/oapi/v1/jobs/")
+    path == HARBOR_HEALTH_PATH || path == PATH || path.starts_with("/oapi/v1/jobs/")
 }
 
 /// Handles an authorized request.
 pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminResponse {
     let path = request.uri().path().to_owned();
-    if path == HEALTH {
+    if path == HARBOR_HEALTH_PATH {
         return reply(StatusCode::OK, &"OK");
     }
     let id = path
@@ -122,7 +122,7 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
             let preheat_id = id
                 .parse()
                 .ok()
-                .and_then(|number: u64| preheats.find(&format!("{number:0DIGITS$x}")));
+                .and_then(|number: u64| preheats.find_full_id(&format!("{number:0DIGITS$x}")));
             match preheat_id.and_then(|id| preheats.status_of(&id)) {
                 Some(status) => reply(StatusCode::OK, &job_reply(&status)),
                 None => error_response(StatusCode::NOT_FOUND, "there is no such job"),
@@ -144,8 +144,9 @@ fn start(job: JobRequest, preheats: &Arc<Preheats>) -> AdminResponse {
         );
     }
     match preheats.start(job.args.into()) {
-        // `Done` means that the same preheat has succeeded recently, so no new one has started.
-        Ok(PreheatOutcome::Started(id) | PreheatOutcome::Done(id)) => {
+        // `RecentlySucceeded` means that the same preheat has succeeded recently, so no new one has
+        // started.
+        Ok(PreheatOutcome::Started(id) | PreheatOutcome::RecentlySucceeded(id)) => {
             match preheats.status_of(&id) {
                 Some(status) => reply(StatusCode::OK, &job_reply(&status)),
                 None => error_response(

@@ -58,12 +58,12 @@ pub(super) fn views(
     bootstrap_addresses: &BTreeSet<SocketAddr>,
     name: impl Fn(&NodeId) -> Option<MemberName>,
 ) -> Vec<MemberView> {
-    let mut others: Vec<&Member> = roster.members.values().collect();
+    let mut others: Vec<&Member> = roster.other_members.values().collect();
     others.sort_by_key(|member| member.gossip);
     let others = others
         .into_iter()
         .map(|member| member_view(MemberStatus::Alive, member, name(&member.id)));
-    let silent = silent_addresses(roster, bootstrap_addresses).map(|gossip| MemberView {
+    let silent = addresses_without_member(roster, bootstrap_addresses).map(|gossip| MemberView {
         state: MemberStatus::Silent,
         gossip,
         known: None,
@@ -80,12 +80,12 @@ pub(super) fn views(
 
 /// Returns the `bootstrap_addresses` at which no member is known. Those addresses come from
 /// discovery, and an agent contacts them to join the cluster.
-pub(super) fn silent_addresses<'a>(
+pub(super) fn addresses_without_member<'a>(
     roster: &Roster,
     bootstrap_addresses: &'a BTreeSet<SocketAddr>,
 ) -> impl Iterator<Item = SocketAddr> + use<'a> {
     let members: BTreeSet<SocketAddr> = roster
-        .members
+        .other_members
         .values()
         .chain([&roster.me])
         .map(|member| member.gossip)
@@ -105,7 +105,7 @@ fn member_view(
     let Member {
         id,
         gossip,
-        peer,
+        peer_address: peer,
         epoch,
         role,
         zone,
@@ -142,7 +142,7 @@ mod tests {
         Member {
             id,
             gossip: at(8002),
-            peer: at(15001),
+            peer_address: at(15001),
             epoch: 5,
             role: Role::Seed,
             zone: 0,
@@ -151,10 +151,10 @@ mod tests {
 
     #[test]
     fn silent_addresses_are_listed_too() {
-        let members = [3, 2].map(|last| (member(last).id, member(last))).into();
+        let other_members = [3, 2].map(|last| (member(last).id, member(last))).into();
         let roster = Roster {
             me: member(1),
-            members,
+            other_members,
         };
         let bootstrap_addresses = [1, 2, 9].map(|last| member(last).gossip).into();
         let name = |node: &NodeId| {

@@ -31,9 +31,9 @@ pub(crate) struct MissView {
 /// Converts missed requests to their JSON form.
 pub(super) fn views(missed: Vec<MissRecord>) -> Vec<MissView> {
     let view = |record: MissRecord| MissView {
-        bytes: record.bytes(),
+        bytes: record.bypassed_bytes(),
         host: record.item.host,
-        image: record.item.is_image,
+        image: record.item.is_registry_request,
         reason: format!("{:?}", record.reason),
         message: record.message,
         passed: record.reason.is_bypass(),

@@ -53,7 +53,7 @@ impl OutagesView {
             reason: record.reason,
             requests: record.requests,
             last: timestamp(record.last_at),
-            oldest_seconds: record.max_age.map(|age| age.as_secs()),
+            oldest_seconds: record.oldest_response_age.map(|age| age.as_secs()),
         };
         Self {
             sources_down: down_views(log.down_upstreams()),

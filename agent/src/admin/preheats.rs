@@ -43,13 +43,14 @@ pub(super) async fn handle(request: Request<Incoming>, preheats: &Arc<Preheats>)
         (Method::GET, Some(id)) => match preheats.status_of(id) {
             Some(status) => reply(StatusCode::OK, &status),
             None if preheats.was_cancelled(id) => {
-                let message = format!("{id} doesn't exists: {}", preheat::CANCELLED);
+                let message = format!("{id} doesn't exists: {}", preheat::CANCELLED_MESSAGE_SUFFIX);
                 error_response(StatusCode::NOT_FOUND, &message)
             }
             None => not_found(id),
         },
-        // `forget` also cancels a running preheat. It returns whether the preheat existed.
-        (Method::DELETE, Some(id)) if preheats.forget(id) => reply(StatusCode::OK, &true),
+        (Method::DELETE, Some(id)) if preheats.cancel_and_forget(id) => {
+            reply(StatusCode::OK, &true)
+        }
         (Method::DELETE, Some(id)) => not_found(id),
         _ => error_response(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -105,7 +106,7 @@ async fn start(request: Request<Incoming>, preheats: &Arc<Preheats>) -> AdminRes
         }
         // The same preheat has finished recently. The status and the message are Dragonfly v1's,
         // and Harbor takes the status for a success.
-        Ok(PreheatOutcome::Done(id)) => {
+        Ok(PreheatOutcome::RecentlySucceeded(id)) => {
             let status = StatusCode::ALREADY_REPORTED;
             let done = PreheatReply {
                 code: Some(status.as_u16()),

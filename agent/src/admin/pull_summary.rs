@@ -111,8 +111,8 @@ impl PullSummary {
     }
 
     /// Says where the bytes came from.
-    pub(crate) fn origin(&self) -> String {
-        origin(self.from_peers, self.from_source, &self.upstream)
+    pub(crate) fn describe_byte_sources(&self) -> String {
+        describe_byte_sources(self.from_peers, self.from_source, &self.upstream)
     }
 
     /// Returns what the pull has waited for longest, unless it has spent most of its time on
@@ -138,8 +138,8 @@ impl PullSummary {
     }
 
     /// Describes everything but the name, the size and the duration. The text is not sanitised.
-    pub(crate) fn outcome(&self) -> String {
-        let mut text = self.origin();
+    pub(crate) fn describe_details(&self) -> String {
+        let mut text = self.describe_byte_sources();
         if let Some(reason) = &self.reason {
             text += &format!(", because {reason}");
         }
@@ -156,7 +156,7 @@ impl PullSummary {
 }
 
 /// Says how bytes are split between peers and `upstream`.
-pub(crate) fn origin(from_peers: u64, from_source: u64, upstream: &str) -> String {
+pub(crate) fn describe_byte_sources(from_peers: u64, from_source: u64, upstream: &str) -> String {
     match (from_peers, from_source) {
         (0, 0) => "nothing had to be downloaded".to_owned(),
         (_, 0) => "all from peers".to_owned(),

@@ -1,6 +1,7 @@
 //! Provides data for two health checks. The check `clients` says whether the container runtime
-//! pulls through this agent, and shows the text of [`describe`] when it passes. The check `runtime`
-//! lists the problems with the runtime's configuration, and appears only if there are any.
+//! pulls through this agent, and shows the text of [`describe_last_use`] when it passes. The check
+//! `runtime` lists the problems with the runtime's configuration, and appears only if there are
+//! any.
 //!
 //! The agent does not test the runtime's configuration itself. `darter node configure` and the Helm
 //! chart's init container do, and save the problems that remain in a file in the cache directory.
@@ -50,7 +51,10 @@ impl AdminState {
             return RuntimeStatus::Unknown;
         };
         // A runtime counts as connected for a registry once its requests have reached this agent.
-        saved.drop_connected(&self.metrics.runtime_requests.latest(), &self.registries);
+        saved.drop_connected(
+            &self.metrics.runtime_requests.latest(),
+            &self.trusted_registries,
+        );
         let mut variables = PROXY_VARIABLES.into_iter();
         let has_outbound_proxy = variables.any(|name| std::env::var_os(name).is_some());
         // `AgentLacksProxy` says that the runtime has an outbound proxy and the agent has none.
@@ -86,7 +90,7 @@ impl AdminState {
     async fn read_runtime_problems(&self) {
         let cache = self.store.path().to_owned();
         let requests = self.metrics.runtime_requests.latest();
-        let trusted = self.registries.clone();
+        let trusted = self.trusted_registries.clone();
         let refresh = move || {
             let mut saved = problem::load(&cache)?;
             if saved.drop_connected(&requests, &trusted)
@@ -110,7 +114,7 @@ impl AdminState {
 
 /// Says when each runtime has last used this agent, and for which registries. Returns `None` if
 /// none has. A runtime's settings may have changed since, so the sentence claims nothing more.
-pub(super) fn describe(requests: &[RuntimeRequest]) -> Option<String> {
+pub(super) fn describe_last_use(requests: &[RuntimeRequest]) -> Option<String> {
     let mut by_runtime = BTreeMap::<_, (u64, BTreeSet<_>)>::new();
     for request in requests {
         let (last_ms, registries) = by_runtime.entry(request.runtime).or_default();

@@ -239,8 +239,8 @@ impl AdminState {
         self.metrics
             .isolated
             .set(i64::from(self.tracker.is_isolated()));
-        NodeHealth::collect(self).update(&self.metrics);
-        self.hold.update(&self.metrics);
+        NodeHealth::collect(self).set_check_gauges(&self.metrics);
+        self.hold.update_gauges(&self.metrics);
         let cache = self.store.health();
         self.metrics
             .write_buffer_bytes
@@ -251,7 +251,7 @@ impl AdminState {
         self.metrics
             .cache_usable
             .set(i64::from(cache.fault.is_none()));
-        self.metrics.cache_bytes.set(gauge(cache.held_bytes));
+        self.metrics.cache_bytes.set(gauge(cache.used_bytes));
         self.metrics.cache_limit_bytes.set(gauge(cache.max_bytes));
         self.metrics
             .cache_free_bytes
@@ -300,7 +300,7 @@ impl AdminState {
         Some(
             self.gossip
                 .as_ref()
-                .map(|gossip| gossip.homes(&TaskId::blob(digest)))
+                .map(|gossip| gossip.ranked_home_addresses(&TaskId::blob(digest)))
                 .unwrap_or_default(),
         )
     }
@@ -316,7 +316,7 @@ impl AdminState {
         if !request.uri().query().is_some_and(is_verbose) {
             // If the node has no room for a second pod, the old pod of a rollout fails this probe
             // on purpose, so that Kubernetes deletes it and the new pod gets its place.
-            if self.is_making_room.load(Ordering::Relaxed) {
+            if self.is_yielding_to_new_pod.load(Ordering::Relaxed) {
                 let text = "making room for the new pod\n";
                 return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, text);
             }
@@ -358,13 +358,15 @@ impl AdminState {
             TAG_PREFIX if method == Method::DELETE => return self.forget_tag(item).await,
             KEPT_IMAGE_PREFIX if method == Method::DELETE => return self.release(item).await,
             "/api/v1/images" => json(&self.images.list(&*self.proxy).await),
-            "/api/v1/hold" => json(&self.hold_entries(request.uri().query()).await),
+            "/api/v1/hold" => json(&self.query_hold_entries(request.uri().query()).await),
             "/api/v1/why" => self.why(request.uri().query()).await,
             "/api/v1/cluster" => json(&self.nodes().await),
             // The old and the new agent of a hot restart share this port. The startup probe of the
             // new agent's pod may therefore reach the old one, and must not succeed there.
             // The token `leaving` is cancelled once this agent stops accepting clients.
-            "/livez" if request.uri().query() == Some("started") && self.leaving.is_cancelled() => {
+            "/livez"
+                if request.uri().query() == Some("started") && self.stop_clients.is_cancelled() =>
+            {
                 reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, "leaving\n")
             }
             "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
@@ -403,7 +405,7 @@ impl AdminState {
                     "ask for ?digest=sha256:...\n",
                 ),
             },
-            TASK_PREFIX => match tasks::find_by_name(item, &self.store, &self.pulls) {
+            TASK_PREFIX => match tasks::find_by_id_or_digest(item, &self.store, &self.pulls) {
                 Some(task) => json(&task),
                 None => reply(StatusCode::NOT_FOUND, TEXT, "no such task on this node\n"),
             },

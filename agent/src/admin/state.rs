@@ -56,7 +56,7 @@ impl Readiness {
 
     /// Returns a token that is cancelled once the agent is ready.
     #[must_use]
-    pub fn token(&self) -> CancellationToken {
+    pub fn cancelled_when_ready(&self) -> CancellationToken {
         self.0.child_token()
     }
 }
@@ -94,11 +94,11 @@ pub struct AdminState {
     /// Whether images are expected to reach the runtime without a pull. It is set if
     /// `cache.runtime_socket` is configured, with which the agent also lists images that were
     /// imported or built on this node.
-    pub expects_imports: bool,
+    pub expects_unpulled_images: bool,
     /// The sizes that decide whether a blob can pass through a smaller cache.
     pub sizes: Sizes,
     /// The trusted registries, which are the keys of the configuration's section `registries`.
-    pub registries: Vec<HostPort>,
+    pub trusted_registries: Vec<HostPort>,
     /// The entries of `hijack.hosts` for which the agent's CA may sign. The agent intercepts the
     /// TLS of these hosts.
     pub hijack_hosts: Vec<HostPattern>,
@@ -111,7 +111,7 @@ pub struct AdminState {
     /// The slots for open web pages. Each page takes one for its *feed*, the stream of its updates.
     pub feed_permits: FeedPermits,
     /// Cancelled when the agent stops accepting clients, because it is stopping or being replaced.
-    pub leaving: CancellationToken,
+    pub stop_clients: CancellationToken,
     /// The name of the cluster.
     pub cluster: String,
     /// The proxy's address.
@@ -122,9 +122,9 @@ pub struct AdminState {
     pub readiness: Readiness,
     /// Whether the agent fails its readiness probe, so that a new pod gets its place; see
     /// `rollout::make_room`.
-    pub is_making_room: AtomicBool,
+    pub is_yielding_to_new_pod: AtomicBool,
     /// The traffic and the pulls of this node's earlier agents.
-    pub predecessors: Arc<History>,
+    pub predecessor_history: Arc<History>,
     /// The starts, reloads and hot restarts that have failed.
     pub degradations: Degradations,
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use darter_common::readable;
 use darter_exchange::command::{self, Commander};
 use darter_exchange::gossip::Gossip;
-use darter_exchange::pull::{Pulls, ReceivedBytes, is_scoped_copy_of};
+use darter_exchange::pull::{Pulls, ReceivedBytes, is_per_upstream_copy_of};
 use darter_store::Store;
 use darter_swarm::holdings::QUARTERS_ALL;
 use darter_swarm::wire::CommandReply;
@@ -47,7 +47,7 @@ impl From<ReceivedBytes> for TaskView {
     fn from(received: ReceivedBytes) -> Self {
         Self {
             from_peers: received.from_peers,
-            from_source: received.from_source,
+            from_source: received.from_upstream,
             received_ms_ago: received.last_at.map(|at| at.elapsed().as_millis() as u64),
             ..Self::default()
         }
@@ -99,14 +99,17 @@ pub(super) async fn remove_everywhere(
         return remove(name, pulls).await;
     };
     // One digest may belong to several tasks, because a blob may be shared only among the clients
-    // of one upstream (see `is_scoped_copy_of`). A member of an earlier release removes only the
-    // exact task that the command names, so all of them are listed.
+    // of one upstream (see `is_per_upstream_copy_of`). A member of an earlier release removes only
+    // the exact task that the command names, so all of them are listed.
     let known = gossip.progress_by_task().into_keys();
-    let known = known.filter(|known| is_scoped_copy_of(known, &task));
+    let known = known.filter(|known| is_per_upstream_copy_of(known, &task));
     let tasks = known.chain(pulls.tasks_named(task)).collect();
-    let (here, mut report) = tokio::join!(command::remove(task, pulls), commander.remove(&tasks));
-    report.done += usize::from(here == CommandReply::Done);
-    let mut text = format!("removed from {} nodes\n", report.done);
+    let (here, mut report) = tokio::join!(
+        command::remove(task, pulls),
+        commander.remove_from_peers(&tasks)
+    );
+    report.done_count += usize::from(here == CommandReply::Done);
+    let mut text = format!("removed from {} nodes\n", report.done_count);
     if here == CommandReply::InUse {
         text.push_str("it is being pulled or read on this node, and stays: try again later\n");
     }
@@ -126,7 +129,7 @@ pub(super) async fn remove_everywhere(
     }
     let remains =
         here == CommandReply::InUse || !report.in_use.is_empty() || !report.failed.is_empty();
-    let status = match report.done {
+    let status = match report.done_count {
         _ if remains => StatusCode::CONFLICT,
         0 => StatusCode::NOT_FOUND,
         _ => StatusCode::OK,
@@ -154,7 +157,7 @@ pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec
         let bytes = gossip
             .geometry(&task)
             .map_or(0, |geometry| geometry.length());
-        let name = pulls.name(&task);
+        let name = pulls.readable_task_name(&task);
         TaskView {
             task: task.to_string(),
             name,
@@ -168,7 +171,7 @@ pub(super) fn list_cluster(store: &Store, pulls: &Pulls, gossip: &Gossip) -> Vec
 
 /// Looks up a task by `name`, which here is the text of its ID or of a digest. Of several with one
 /// digest, it returns the most complete.
-pub(super) fn find_by_name(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
+pub(super) fn find_by_id_or_digest(name: &str, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     let tasks = pulls.tasks_named(name.parse().ok()?).into_iter();
     let views = tasks.filter_map(|task| find(task, store, pulls));
     views.min_by_key(|view| Reverse(view.held))
@@ -183,7 +186,12 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     }
     // The received bytes are known only for a recent read in parts. For an older one, the cache
     // still knows the length.
-    let cached_in_parts = || Some((pulls.split_length(&task)?, ReceivedBytes::default()));
+    let cached_in_parts = || {
+        Some((
+            pulls.length_if_cached_in_parts(&task)?,
+            ReceivedBytes::default(),
+        ))
+    };
     let Some((bytes, received)) = pulls.recent_read_in_parts(&task).or_else(cached_in_parts) else {
         let (geometry, held) = pulls.peek_excerpt(&task)?;
         return Some(view(&(task, geometry, held), pulls));
@@ -191,7 +199,7 @@ fn find(task: TaskId, store: &Store, pulls: &Pulls) -> Option<TaskView> {
     let parts = pulls.peek_parts(task, bytes);
     Some(TaskView {
         task: task.to_string(),
-        name: pulls.name(&task),
+        name: pulls.readable_task_name(&task),
         bytes,
         held: parts
             .iter()
@@ -211,7 +219,7 @@ fn stored_bytes(geometry: &Geometry, held: &Bitmap) -> u64 {
 /// Describes a task of which the cache has the pieces in `held`.
 fn view((task, geometry, held): &(TaskId, Geometry, Bitmap), pulls: &Pulls) -> TaskView {
     let held = stored_bytes(geometry, held);
-    let name = pulls.name(task);
+    let name = pulls.readable_task_name(task);
     let bytes = geometry.length();
     TaskView {
         task: task.to_string(),

@@ -88,7 +88,7 @@ impl AdminState {
         }
         let roster = gossip.roster().borrow().clone();
         let discovered = self.bootstrap_addresses();
-        let absent = members::silent_addresses(&roster, &discovered);
+        let absent = members::addresses_without_member(&roster, &discovered);
         let name = |address| {
             self.last_name_at(address)
                 .unwrap_or_else(|| address.to_string())
@@ -108,11 +108,11 @@ impl AdminState {
     }
 
     /// Returns this node's reply to another member's question about `what`, as JSON.
-    pub async fn answer_member(&self, what: &str) -> String {
+    pub async fn answer_why_query(&self, what: &str) -> String {
         let activity = match parse_name(what) {
             Ok(query) => self.activity(&query).await,
             // A later release may accept names that this one does not.
-            Err(_) => NodeActivity::of_node(&self.name),
+            Err(_) => NodeActivity::empty_for_node(&self.name),
         };
         activity.into_json(REPLY_BYTES_MAX)
     }

@@ -159,7 +159,7 @@ impl BackChannelSender {
     }
 
     /// Waits until no successor is left.
-    pub(super) async fn closed(&self) {
+    pub(super) async fn wait_until_no_successor(&self) {
         // Nothing is ever sent to this end, so it becomes readable only when the other end closes.
         let read = || self.0.try_read(&mut [0]);
         let _closed = self.0.async_io(Interest::READABLE, read).await;

@@ -69,14 +69,18 @@ impl BlobReporter {
     /// the node is still cut off. Returns when gossip has ended.
     pub(super) async fn run(&self) {
         let mut roster = self.gossip.roster();
-        let mut events = self.gossip.events();
+        let mut events = self.gossip.subscribe_to_membership();
         wait_for_members(roster.clone()).await;
         let mut reported_to = BTreeSet::new();
         let mut queries = Vec::new();
-        let mut isolations_seen = self.tracker.isolations();
+        let mut isolations_seen = self.tracker.isolation_count();
         loop {
-            let members: BTreeSet<NodeId> =
-                roster.borrow_and_update().members.keys().copied().collect();
+            let members: BTreeSet<NodeId> = roster
+                .borrow_and_update()
+                .other_members
+                .keys()
+                .copied()
+                .collect();
             let is_first_report = reported_to.is_empty();
             let joined: BTreeSet<NodeId> = members.difference(&reported_to).copied().collect();
             let has_member_left = !reported_to.is_subset(&members);
@@ -92,12 +96,12 @@ impl BlobReporter {
             }
             // An isolation may have started and ended during the reports. With an empty
             // `reported_to`, the next round reports everything again.
-            if self.tracker.isolations() != isolations_seen && !self.tracker.is_isolated() {
-                isolations_seen = self.tracker.isolations();
+            if self.tracker.isolation_count() != isolations_seen && !self.tracker.is_isolated() {
+                isolations_seen = self.tracker.isolation_count();
                 reported_to.clear();
                 continue;
             }
-            let mut isolation_over = std::pin::pin!(self.tracker.wait_for_isolation_to_end());
+            let mut isolation_over = std::pin::pin!(self.tracker.wait_for_isolation_and_its_end());
             loop {
                 let next = queries.iter().map(|query: &HolderQuery| query.due).min();
                 tokio::select! {
@@ -107,7 +111,7 @@ impl BlobReporter {
                     },
                     () = &mut isolation_over => {
                         // The homes do not know about blobs fetched during the isolation.
-                        isolations_seen = self.tracker.isolations();
+                        isolations_seen = self.tracker.isolation_count();
                         reported_to.clear();
                         break;
                     }
@@ -134,8 +138,11 @@ impl BlobReporter {
             let Some(home) = self.tracker.home(&task) else {
                 continue;
             };
-            let is_large_file =
-                task.content().is_none() && self.pulls.sizes().is_large(geometry.length());
+            let is_large_file = task.content().is_none()
+                && self
+                    .pulls
+                    .sizes()
+                    .exceeds_split_threshold(geometry.length());
             // A running pull has already registered with its home, and reports to it itself.
             if is_selected(home, is_large_file) && !self.pulls.running.tasks().contains(&task) {
                 let may_gossip = true;
@@ -149,7 +156,9 @@ impl BlobReporter {
     pub(super) async fn share_runtime_blobs(&self) {
         let mut sharer = RuntimeBlobSharer::new(self.pulls.clone());
         loop {
-            self.pulls.announce_to_home(sharer.next().await).await;
+            self.pulls
+                .announce_to_home(sharer.share_next_blob().await)
+                .await;
         }
     }
 
@@ -160,11 +169,11 @@ impl BlobReporter {
             .find(&task)
             .is_some_and(|blob| !blob.stored_pieces().is_empty());
         let roster = self.gossip.roster();
-        let is_member = roster.borrow().members.contains_key(&home);
+        let is_member = roster.borrow().other_members.contains_key(&home);
         if !is_held || !is_member || queries.len() >= QUERIES_MAX {
             return;
         }
-        let members = roster.borrow().members.len() as u32;
+        let members = roster.borrow().other_members.len() as u32;
         let spread = (REPLY_JITTER_PER_MEMBER * members).min(REPLY_JITTER_MAX);
         let due = Instant::now() + spread.mul_f64(rand::rng().random());
         queries.push(HolderQuery { task, home, due });
@@ -176,7 +185,7 @@ impl BlobReporter {
         // Gossip says how many quarters of the blob each holder has.
         let holders = self
             .gossip
-            .holders(&task)
+            .announced_quarters_by_peer(&task)
             .into_iter()
             .filter(|(_, quarters)| *quarters == QUARTERS_ALL)
             .count();
@@ -219,7 +228,9 @@ async fn sleep_until(at: Option<Instant>) {
 pub(super) async fn wait_for_members(mut roster: watch::Receiver<Arc<Roster>>) {
     let settled = async {
         // An error means that gossip has ended.
-        let _ = roster.wait_for(|roster| !roster.members.is_empty()).await;
+        let _ = roster
+            .wait_for(|roster| !roster.other_members.is_empty())
+            .await;
         // A joining node learns the members from several datagrams, so it waits until the list
         // stops changing.
         while let Ok(Ok(())) = tokio::time::timeout(MEMBERS_SETTLE_TIME, roster.changed()).await {}

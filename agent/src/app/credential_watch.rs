@@ -19,7 +19,7 @@ type Contents = Vec<Option<blake3::Hash>>;
 /// Polls the files with certificates, keys and secrets for changes.
 pub(super) struct CredentialWatch {
     files: Vec<WatchedFile>,
-    /// The contents for which `has_changed` last returned `true`, or those at the start.
+    /// The contents for which `poll_for_change` last returned `true`, or those at the start.
     reported: Contents,
     /// The contents at the last poll.
     seen: Contents,
@@ -42,7 +42,7 @@ impl CredentialWatch {
 
     /// Polls the files, and returns `true` once for each change. A change counts only when two
     /// polls in a row agree, because a certificate and its key are not written at the same moment.
-    pub(super) async fn has_changed(&mut self) -> bool {
+    pub(super) async fn poll_for_change(&mut self) -> bool {
         let current = read(&mut self.files).await;
         let is_stable = current == self.seen;
         self.seen = current;
@@ -138,7 +138,7 @@ mod tests {
             (&key, "new", false),
         ] {
             fs::write(file, text).unwrap();
-            assert_eq!(watch.has_changed().await, is_reported);
+            assert_eq!(watch.poll_for_change().await, is_reported);
         }
     }
 

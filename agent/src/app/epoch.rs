@@ -22,7 +22,7 @@ const CLOCK_LAG_MS_MAX: u64 = 1000;
 ///
 /// Disk errors are only logged. If the clock is behind too, members that know a higher epoch for
 /// this node tell it that epoch when it joins.
-pub fn next(dir: &Path) -> u64 {
+pub fn advance_and_save(dir: &Path) -> u64 {
     let parse = |_, body: &[u8]| str::from_utf8(body).ok()?.trim().parse::<u64>().ok();
     let last = FILE.read(dir, parse).unwrap_or(0);
     // A clock before 1970 counts as 0. 64 bits last for half a billion years.
@@ -60,33 +60,33 @@ mod tests {
     #[test]
     fn the_epoch_only_increases() {
         let dir = tempfile::tempdir().unwrap();
-        let first = next(dir.path());
-        assert!(next(dir.path()) > first);
+        let first = advance_and_save(dir.path());
+        assert!(advance_and_save(dir.path()) > first);
         save(dir.path(), 9_000_000_000_000_000_000).unwrap();
         assert_eq!(
-            next(dir.path()),
+            advance_and_save(dir.path()),
             9_000_000_000_000_000_001,
             "the clock went back"
         );
         fs::write(dir.path().join(FILE.name), "torn").unwrap();
-        assert!(next(dir.path()) >= first);
+        assert!(advance_and_save(dir.path()) >= first);
     }
 
     #[test]
     fn disk_errors_are_not_fatal() {
         let dir = tempfile::tempdir().unwrap();
-        let first = next(dir.path());
+        let first = advance_and_save(dir.path());
         // A directory blocks the new file, even for root.
         fs::create_dir(dir.path().join("epoch.new")).unwrap();
         fs::write(dir.path().join(FILE.name), "9000000000000000000").unwrap();
         for _ in 0..2 {
-            assert_eq!(next(dir.path()), 9_000_000_000_000_000_001);
+            assert_eq!(advance_and_save(dir.path()), 9_000_000_000_000_000_001);
         }
         fs::remove_file(dir.path().join(FILE.name)).unwrap();
         fs::create_dir(dir.path().join(FILE.name)).unwrap();
-        assert!(next(dir.path()) >= first);
+        assert!(advance_and_save(dir.path()) >= first);
         let file = dir.path().join("file");
         fs::write(&file, "no directory").unwrap();
-        assert!(next(&file.join("cache")) >= first);
+        assert!(advance_and_save(&file.join("cache")) >= first);
     }
 }

@@ -72,7 +72,7 @@ impl HoldWatch {
 
     /// Loads the file if its text is new and can be applied. Returns `None` otherwise, so each text
     /// is returned at most once.
-    pub(super) async fn changed(&mut self) -> Option<Result<ChangedFile, Problems>> {
+    pub(super) async fn load_if_changed(&mut self) -> Option<Result<ChangedFile, Problems>> {
         let text = self.read().await?;
         if self.seen.as_ref() == Some(&text) {
             return None;

@@ -133,7 +133,7 @@ impl HotRestart {
     }
 
     /// Tells the running agent why its successor gives up.
-    pub(crate) async fn fail(&mut self, reason: &str) {
+    pub(crate) async fn send_failure(&mut self, reason: &str) {
         let reason = reason.chars().take(REASON_CHARS_MAX).collect();
         // The running agent may be gone.
         let _ = self.send(&Message::Failed(reason)).await;
@@ -150,7 +150,7 @@ impl HotRestart {
     }
 
     /// Returns the addresses on which the successor listens, or none if it does not say.
-    pub(super) async fn receive_listening(&mut self) -> Vec<SocketAddr> {
+    pub(super) async fn receive_listener_addresses(&mut self) -> Vec<SocketAddr> {
         match self.receive().await {
             Ok(Message::Listening(addresses)) => addresses,
             _ => Vec::new(),
@@ -177,7 +177,7 @@ impl HotRestart {
                 .iter()
                 .map(|(listen, _)| *listen)
                 .collect(),
-            key: inheritance.key,
+            key: inheritance.sealing_key,
             member_ports: inheritance.member_ports.clone(),
             cache_dir: inheritance.cache_dir.clone(),
         };
@@ -215,7 +215,7 @@ impl HotRestart {
         Ok(Inheritance {
             listeners,
             back_channel: BackChannel::from_ends([next().await?, next().await?])?,
-            key,
+            sealing_key: key,
             member_ports,
             cache_dir,
         })

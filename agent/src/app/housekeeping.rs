@@ -30,7 +30,7 @@ pub(super) async fn run(
     gossip: Option<Arc<Gossip>>,
     tracker: Arc<GossipTracker>,
 ) {
-    let mut removed = store.removed();
+    let mut removed = store.subscribe_to_removals();
     let mut reports = JoinSet::new();
     let mut sweep = interval_without_bursts(SWEEP_INTERVAL);
     let mut free_space = interval_without_bursts(FREE_SPACE_INTERVAL);
@@ -48,7 +48,7 @@ pub(super) async fn run(
                 Ok(task) => {
                     evicted += 1;
                     if let Some(gossip) = &gossip {
-                        gossip.withdraw(task).await;
+                        gossip.withdraw_announcement(task).await;
                     }
                     if reports.len() >= REPORTS_MAX {
                         reports.join_next().await;

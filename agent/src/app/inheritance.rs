@@ -22,19 +22,20 @@ const BACKLOG: u32 = 4096;
 /// What a successor inherits. The sockets stay open for as long as any agent has a clone of this.
 #[derive(Clone)]
 pub(super) struct Inheritance {
-    /// The listeners. After [`Self::adapt`], they are those of [`Config::client_listeners`] in
-    /// order, followed by the admin port.
+    /// The listeners. After [`Self::with_listeners_for`], they are those of
+    /// [`Config::client_listeners`] in order, followed by the admin port.
     pub(super) listeners: Vec<(ListenerInfo, Arc<TcpListener>)>,
     /// The socket pair through which retired agents reach the current agent, which has the cache.
     pub(super) back_channel: BackChannel,
     /// A random key, from which the proxy derives the keys for the encrypted URLs that it gives to
     /// clients. Without a cluster secret, it also protects the agent's tokens. Clients may present
     /// such a URL or token to the successor.
-    pub(super) key: [u8; 32],
+    pub(super) sealing_key: [u8; 32],
     /// The ports for gossip and peers. Their sockets are not inherited but closed and bound again,
     /// because no client waits at them.
     pub(super) member_ports: Vec<u16>,
-    /// The running agent's cache directory. The path is empty until `adapt` has set it.
+    /// The running agent's cache directory. The path is empty until `with_listeners_for` has set
+    /// it.
     pub(super) cache_dir: PathBuf,
 }
 
@@ -61,14 +62,14 @@ impl Inheritance {
         Ok(Self {
             listeners: activated.into_iter().map(listener).collect(),
             back_channel: BackChannel::new()?,
-            key: rand::random(),
+            sealing_key: rand::random(),
             member_ports: Vec::new(),
             cache_dir: PathBuf::new(),
         })
     }
 
     /// Returns the addresses of the listeners that come from systemd.
-    pub(super) fn activated(&self) -> Vec<SocketAddr> {
+    pub(super) fn socket_activated_addresses(&self) -> Vec<SocketAddr> {
         let listeners = self
             .listeners
             .iter()
@@ -79,11 +80,12 @@ impl Inheritance {
     /// Returns an inheritance with the listeners that `config` needs. It reuses existing sockets
     /// and binds the missing ones. The running agent is not disturbed, so it can go on if this
     /// fails.
-    pub(super) fn adapt(&self, config: &Config) -> Result<Self, Problems> {
-        let problem = |key, message| config.problems(vec![config.problem(key, message)]);
+    pub(super) fn with_listeners_for(&self, config: &Config) -> Result<Self, Problems> {
+        let problem =
+            |key, message| config.problems_with_file_name(vec![config.problem(key, message)]);
         let mut wanted = config.client_listeners();
         if let Some(passed) = self
-            .activated()
+            .socket_activated_addresses()
             .into_iter()
             .find(|address| !wanted.contains(address))
         {
@@ -110,9 +112,9 @@ impl Inheritance {
             vec![config.peer.listen, config.gossip.listen]
         };
         // The running agent still has its ports, so they are passed as the addresses that
-        // `try_listeners` skips. It binds all others as a test.
+        // `check_ports_bindable` skips. It binds all others as a test.
         let all = wanted.iter().chain(&member_addresses).copied();
-        config.try_listeners(&Vec::from_iter(
+        config.check_ports_bindable(&Vec::from_iter(
             all.filter(|address| self.has_port(address.port())),
         ))?;
 

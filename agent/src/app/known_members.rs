@@ -52,7 +52,7 @@ pub(super) async fn run(dir: PathBuf, mut roster: watch::Receiver<Arc<Roster>>) 
         let (members, epoch) = {
             let roster = roster.borrow_and_update();
             let members = roster
-                .members
+                .other_members
                 .values()
                 .map(|member| member.gossip)
                 .take(SAVED_MEMBERS_MAX);
@@ -151,7 +151,7 @@ mod tests {
         let mut me = Member {
             id: NodeId::from_bytes([1; 16]),
             gossip: at,
-            peer: at,
+            peer_address: at,
             epoch: 1,
             role: Role::Node,
             zone: 0,
@@ -159,7 +159,7 @@ mod tests {
         let roster = |me| {
             Arc::new(Roster {
                 me,
-                members: BTreeMap::new(),
+                other_members: BTreeMap::new(),
             })
         };
         let (sender, receiver) = watch::channel(roster(me));
@@ -176,7 +176,7 @@ mod tests {
             }
         });
         waited.await.unwrap();
-        assert_eq!(epoch::next(dir.path()), BELIEVED + 1);
+        assert_eq!(epoch::advance_and_save(dir.path()), BELIEVED + 1);
         drop(sender);
         saving.await.unwrap();
     }
@@ -188,7 +188,7 @@ mod tests {
         let me = Member {
             id: NodeId::from_bytes([1; 16]),
             gossip: at,
-            peer: at,
+            peer_address: at,
             epoch: 7,
             role: Role::Node,
             zone: 0,
@@ -199,7 +199,7 @@ mod tests {
         };
         let (sender, receiver) = watch::channel(Arc::new(Roster {
             me,
-            members: [(other.id, other)].into(),
+            other_members: [(other.id, other)].into(),
         }));
         let saving = tokio::spawn(run(dir.path().to_owned(), receiver));
         for _ in 0..2 {

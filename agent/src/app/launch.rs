@@ -20,7 +20,7 @@ use super::hot_restart::{GAVE_UP, HotRestart, HotRestartSocket, Step, TOOK_OVER}
 use super::inheritance::Inheritance;
 use super::notify::{self, ServiceState};
 use super::running::{RunningAgent, Setup};
-use super::service::{Service, Signals, load};
+use super::service::{Service, Signals, load_config};
 use super::start::{start, start_when_free};
 use super::telemetry::LogHandle;
 use super::{descriptors, pass_through};
@@ -43,7 +43,7 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
     // An agent in a pod watches its mounted ConfigMap for changes to the section `hold`.
     let hold_watch =
         config_map.map(|_| HoldWatch::new(&args.config, args.pod.pod_checksum.clone()));
-    let config = load(&args.config);
+    let config = load_config(&args.config);
     let files = config.iter().flat_map(Config::credential_files).collect();
     let credential_watch = CredentialWatch::new(files).await;
     // A successor with an invalid configuration still needs the directory of the socket for hot
@@ -57,19 +57,19 @@ pub async fn run(args: &AgentArgs, activated: InheritedListeners) -> anyhow::Res
         pod: args.pod.clone(),
         // A container that restarts during a rollout may read the file of the next pod. The
         // credentials of its `hold` entries may be meant for another hub than this agent's.
-        withholds_credentials: hold_watch
+        omits_hold_credentials: hold_watch
             .as_ref()
             .is_some_and(HoldWatch::has_started_with_file_for_next_pod),
         ..setup
     });
-    // An *inheritance* is what an agent starts with, above all its listeners. `adapt` binds those
-    // that a configuration needs and the inheritance lacks. A fresh inheritance has only the
-    // listeners from systemd, and is used if there is no predecessor.
+    // An *inheritance* is what an agent starts with, above all its listeners. `with_listeners_for`
+    // binds those that a configuration needs and the inheritance lacks. A fresh inheritance has
+    // only the listeners from systemd, and is used if there is no predecessor.
     let fresh = Inheritance::new(activated)?;
     let (agent, has_taken_over) = match directory.as_ref().filter(|_| args.take_over) {
         Some(directory) => tokio::select! {
             agent = start_as_successor(directory, setup, fresh) => agent?,
-            () = signals.stop() => return Ok(()),
+            () = signals.wait_for_stop() => return Ok(()),
         },
         None => (start_without_predecessor(args, setup, fresh).await?, false),
     };
@@ -106,12 +106,12 @@ async fn start_without_predecessor(
     setup: anyhow::Result<Setup>,
     fresh: Inheritance,
 ) -> anyhow::Result<RunningAgent> {
-    let activated = fresh.activated();
+    let activated = fresh.socket_activated_addresses();
     for address in &activated {
         tracing::info!(proxy = %address,
             "the proxy takes over the socket that the service manager holds");
     }
-    let start = async |setup: Setup| start(&setup, &fresh.adapt(&setup.config)?).await;
+    let start = async |setup: Setup| start(&setup, &fresh.with_listeners_for(&setup.config)?).await;
     let error = match async { start(setup?).await }.await {
         Err(error) if !activated.is_empty() => error,
         started => return started,
@@ -137,7 +137,7 @@ async fn start_as_successor(
             break predecessor;
         }
         let valid = setup?;
-        match fresh.adapt(&valid.config) {
+        match fresh.with_listeners_for(&valid.config) {
             Ok(adapted) => return Ok((start_when_free(&valid, &adapted).await?, false)),
             Err(problems) if !has_waited && is_port_taken_by_other_user(&valid.config) => {
                 return Err(problems.into());
@@ -155,7 +155,7 @@ async fn start_as_successor(
     };
     let agent = take_over(&mut predecessor, setup).await;
     if let Err(error) = &agent {
-        predecessor.fail(&format!("{error:#}")).await;
+        predecessor.send_failure(&format!("{error:#}")).await;
         _ = print(GAVE_UP);
     }
     Ok((agent?, true))
@@ -170,7 +170,7 @@ fn is_port_taken_by_other_user(config: &Config) -> bool {
         config.gossip.listen,
     ];
     let addresses = config.client_listeners().into_iter().chain(others);
-    let mut users = addresses.flat_map(listening::users);
+    let mut users = addresses.flat_map(listening::listener_user_ids);
     users.any(|user| user != geteuid().as_raw())
 }
 
@@ -184,11 +184,11 @@ async fn take_over(
     let inheritance = predecessor
         .receive_inheritance()
         .await?
-        .adapt(&setup.config)?;
+        .with_listeners_for(&setup.config)?;
     predecessor.send_step(Step::Prepared).await?;
     predecessor.expect_step(Step::Released).await?;
     let agent = start(&setup, &inheritance).await?;
-    agent.joined().await;
+    agent.wait_briefly_for_members().await;
     predecessor.send_step(Step::Started).await?;
     predecessor.expect_step(Step::Retired).await?;
     predecessor.send_listener_addresses(&inheritance).await;

@@ -25,10 +25,10 @@ use darter_exchange::gossip::tracker::GossipTracker;
 use darter_exchange::gossip::{Gossip, LEAVE_TIMEOUT};
 use darter_exchange::pull::Pulls;
 use darter_images::Images;
-use darter_proxy::{ListenerKind, NEXT_REQUEST_MAX, Proxy};
+use darter_proxy::{ListenerKind, Proxy, REQUEST_GAP_MAX};
 use darter_store::Store;
 use darter_tracker::NodeId;
-use darter_transport::{CLOSE_MAX, Transport};
+use darter_transport::{TRANSPORT_CLOSE_TIMEOUT, Transport};
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join, maybe_done};
 use tokio::net::TcpListener;
@@ -83,7 +83,7 @@ const _: () = {
         PULL_STOP_TIMEOUT,
         DISCONNECT_TIMEOUT,
         UPLOAD_DRAIN,
-        CLOSE_MAX,
+        TRANSPORT_CLOSE_TIMEOUT,
         STOP_RESERVE,
     ];
     let mut index = 0;
@@ -108,7 +108,7 @@ pub(super) struct Setup {
     /// The failed reloads and hot restarts, which the health checks report.
     pub(super) degradations: Degradations,
     /// The earlier agents of this process that still have clients.
-    pub(super) retired: TaskTracker,
+    pub(super) retired_agents: TaskTracker,
     pub(super) pod: PodEnvironment,
     /// The hash of the mounted file that the entries of `hold` come from. `hold` is the
     /// configuration's list of images and models that nodes must always have. The hash is `None`
@@ -118,7 +118,7 @@ pub(super) struct Setup {
     /// already updated the file for the next agent pod. That pod's environment may name another
     /// model hub, and this agent's hub must not get the credentials that are meant for the other
     /// hub.
-    pub(super) withholds_credentials: bool,
+    pub(super) omits_hold_credentials: bool,
 }
 
 impl Setup {
@@ -127,24 +127,24 @@ impl Setup {
             config: config.into(),
             passes_through: false,
             degradations: Degradations::default(),
-            retired: TaskTracker::new(),
+            retired_agents: TaskTracker::new(),
             pod: PodEnvironment::default(),
             hold_hash: None,
-            withholds_credentials: false,
+            omits_hold_credentials: false,
         }
     }
 
     /// Takes the entries of `hold` from a changed file.
-    pub(super) fn take_hold_entries(&mut self, file: ChangedFile) {
+    pub(super) fn adopt_hold_entries(&mut self, file: ChangedFile) {
         self.config = file.config.into();
         self.hold_hash = Some(file.hash);
-        self.withholds_credentials = false;
+        self.omits_hold_credentials = false;
     }
 
     /// Returns the entries of `hold` that the agent is to apply.
     pub(super) fn hold_list(&self) -> HoldList {
         let mut entries = self.config.hold.clone();
-        if self.withholds_credentials {
+        if self.omits_hold_credentials {
             for entry in &mut entries {
                 entry.login_file = None;
             }
@@ -206,11 +206,11 @@ impl AgentTasks {
     }
 
     /// Waits until the connections have closed, or carry no transfer any more. The check for
-    /// transfers begins after `NEXT_REQUEST_MAX`, the longest gap between two requests of an
-    /// image's pull or push.
+    /// transfers begins after `REQUEST_GAP_MAX`, the longest gap between two requests of an image's
+    /// pull or push.
     async fn finish_clients(&self, proxy: &Proxy) {
         let ended = async {
-            sleep(NEXT_REQUEST_MAX).await;
+            sleep(REQUEST_GAP_MAX).await;
             proxy.transfers.wait_until_idle().await;
         };
         tokio::select! {
@@ -242,7 +242,7 @@ impl RunningAgent {
 
     /// Waits briefly until the agent knows the other members. Before that, it would ask the
     /// upstream for blobs that those members already have.
-    pub(super) async fn joined(&self) {
+    pub(super) async fn wait_briefly_for_members(&self) {
         let _ = timeout(JOIN_WAIT_MAX, self.admin.readiness.wait()).await;
     }
 
@@ -320,7 +320,7 @@ impl RunningAgent {
     /// # Errors
     /// Fails if the successor cannot start. Call [`Self::restart_if_released`] then.
     pub async fn replace(&mut self, config: Config) -> anyhow::Result<()> {
-        let inheritance = self.inheritance.adapt(&config)?;
+        let inheritance = self.inheritance.with_listeners_for(&config)?;
         let setup = Setup {
             config: config.into(),
             passes_through: false,
@@ -350,13 +350,13 @@ impl RunningAgent {
     ) -> anyhow::Result<()> {
         let joined = Box::pin(async {
             let successor = start.await?;
-            successor.joined().await;
+            successor.wait_briefly_for_members().await;
             anyhow::Ok(successor)
         });
         let successor = self.release_and_start(joined).await?;
         successor.serve();
         let retired = std::mem::replace(self, successor);
-        self.setup.retired.spawn(retired.retire());
+        self.setup.retired_agents.spawn(retired.retire());
         Ok(())
     }
 
@@ -393,7 +393,7 @@ impl RunningAgent {
             backend.tasks.stop_accepting();
             // A busy client may be about to send its next request. The wait lets that request still
             // use the peers.
-            let stop_at = Instant::now() + NEXT_REQUEST_MAX;
+            let stop_at = Instant::now() + REQUEST_GAP_MAX;
             backend.pulls.running.announce_stop(stop_at.into_std());
             sleep_until(stop_at).await;
             self.proxy.save_outages();
@@ -403,7 +403,7 @@ impl RunningAgent {
             tokio::spawn(
                 sender
                     .clone()
-                    .send_facts(backend.images.facts().late_facts()),
+                    .send_facts(backend.images.facts().start_forwarding_to_successor()),
             );
             backend
                 .pulls
@@ -448,10 +448,11 @@ impl RunningAgent {
     /// without any transfer. If systemd holds all client listeners (socket activation), the first
     /// wait is skipped, because the remaining requests of a pull can queue there for the next
     /// agent.
-    pub(super) fn transfers_ended(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
+    pub(super) fn wait_for_drain(&self, deadline: Instant) -> impl Future<Output = ()> + use<> {
         let transfers = self.proxy.transfers.clone();
-        let can_clients_queue = self.inheritance.activated().len() == self.listener_kinds.len();
-        let final_phase_start = deadline - FINAL_PHASE_MAX.min(self.setup.config.drain / 2);
+        let can_clients_queue =
+            self.inheritance.socket_activated_addresses().len() == self.listener_kinds.len();
+        let final_phase_start = deadline - FINAL_PHASE_MAX.min(self.setup.config.drain_timeout / 2);
         // This announces the stop, so that idle tunnels are closed. It cancels no transfer.
         transfers.stopping.cancel();
         // The future of an earlier call may have been dropped while it had the listeners paused.
@@ -482,8 +483,8 @@ impl RunningAgent {
     /// Serves until the clients' running image pulls and pushes have ended, for at most the time
     /// `drain`. Then leaves the cluster, and closes everything.
     pub async fn stop(self) {
-        let deadline = Instant::now() + self.setup.config.drain;
-        self.transfers_ended(deadline).await;
+        let deadline = Instant::now() + self.setup.config.drain_timeout;
+        self.wait_for_drain(deadline).await;
         self.stop_by(deadline).await;
     }
 
@@ -554,6 +555,6 @@ impl Backend {
         self.node_loop.abort();
         let _ = (&mut self.node_loop).await;
         tokio::join!(self.images.close(), self.store.close());
-        self.store.release().await;
+        self.store.close_and_unlock().await;
     }
 }

@@ -28,7 +28,7 @@ pub(super) async fn run(
     store: Arc<Store>,
 ) {
     // A seed exists to store blobs, so it waits for a slow disk instead of dropping them.
-    store.keep_everything();
+    store.require_every_blob_cached();
     let mut waiting = BTreeMap::new();
     let mut jobs = JoinSet::new();
     loop {

@@ -58,7 +58,7 @@ impl Signals {
     }
 
     /// Waits for SIGTERM or SIGINT.
-    pub(super) async fn stop(&mut self) {
+    pub(super) async fn wait_for_stop(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -67,7 +67,7 @@ impl Signals {
 }
 
 /// Reads a configuration file, and the environment.
-pub(super) fn load(file: &Path) -> Result<Config, Problems> {
+pub(super) fn load_config(file: &Path) -> Result<Config, Problems> {
     Config::load(file, env_variables())
 }
 
@@ -94,7 +94,7 @@ impl Service {
         loop {
             let drained = self
                 .stop_deadline
-                .map(|deadline| self.agent.transfers_ended(deadline).map(move |()| deadline));
+                .map(|deadline| self.agent.wait_for_drain(deadline).map(move |()| deadline));
             tokio::select! {
                 Some(deadline) = OptionFuture::from(drained) => {
                     drop(self.socket);
@@ -146,7 +146,7 @@ impl Service {
         tracing::info!(transfers = self.agent.proxy.transfers.running(), "{cause}");
         notify::report(ServiceState::Stopping);
         self.stop_deadline
-            .get_or_insert(Instant::now() + self.agent.setup.config.drain);
+            .get_or_insert(Instant::now() + self.agent.setup.config.drain_timeout);
     }
 
     /// Acts on files that have changed. Returns whether the agent is still in pass-through mode.
@@ -155,7 +155,7 @@ impl Service {
         self.follow_hold().await;
         if self.agent.setup.passes_through {
             self.replace(Degradation::Configuration).await?;
-        } else if self.credential_watch.has_changed().await {
+        } else if self.credential_watch.poll_for_change().await {
             tracing::info!("a certificate, a key or a secret has changed");
             self.replace(Degradation::CredentialReload).await?;
         }
@@ -169,10 +169,10 @@ impl Service {
             return;
         };
         let status = &self.agent.admin.hold;
-        match watch.changed().await {
+        match watch.load_if_changed().await {
             Some(Ok(file)) => {
                 // An agent that this process starts later must not go back to the earlier entries.
-                self.agent.setup.take_hold_entries(file);
+                self.agent.setup.adopt_hold_entries(file);
                 status.request_list(self.agent.setup.hold_list());
             }
             Some(Err(problems)) => status.reject_list(&problems),
@@ -190,7 +190,7 @@ impl Service {
             // Only the certificates and secrets are read again. An edit of the configuration takes
             // effect only when the operator reloads it.
             Degradation::CredentialReload => running.reload_files(),
-            Degradation::Configuration | Degradation::Successor => load(&file),
+            Degradation::Configuration | Degradation::Successor => load_config(&file),
         });
         let replaced = async {
             let config = read.await??;
@@ -205,7 +205,7 @@ impl Service {
         let degradations = &self.agent.setup.degradations;
         match replaced {
             Ok(()) => {
-                degradations.clear(kind);
+                degradations.clear_resolved_by(kind);
                 tracing::info!("the configuration was read again: all of it is in force");
             }
             Err(error) => degradations.record(kind, &error, None),
@@ -263,12 +263,12 @@ impl Service {
         // Cancelling `stopping` closes idle tunnels, so that they do not delay the exit.
         let stopping = self.agent.proxy.transfers.stopping.clone();
         // `retired` also tracks the agents that reloads have replaced, while they have clients.
-        let retired = self.agent.setup.retired.clone();
+        let retired = self.agent.setup.retired_agents.clone();
         retired.spawn(self.agent.retire());
         retired.close();
         if self.stop_deadline.is_none() {
             tokio::select! {
-                () = self.signals.stop() => stopping.cancel(),
+                () = self.signals.wait_for_stop() => stopping.cancel(),
                 () = retired.wait() => {}
             }
         }
@@ -279,16 +279,16 @@ impl Service {
     /// Returns the service with a new agent if the successor ends first.
     async fn stand_by(mut self, mut successor: HotRestart) -> anyhow::Result<Option<Self>> {
         self.socket.close();
-        // If the successor has ended since, `Standby::wait` notices that.
+        // If the successor has ended since, `Standby::wait_until_no_successor` notices that.
         let _ = successor.send_step(Step::Retired).await;
-        let mut standby = Standby::new(&self.agent, &successor.receive_listening().await);
+        let mut standby = Standby::new(&self.agent, &successor.receive_listener_addresses().await);
         let stopping = self.agent.proxy.transfers.stopping.clone();
-        let retired = self.agent.setup.retired.clone();
+        let retired = self.agent.setup.retired_agents.clone();
         retired.spawn(self.agent.retire());
         let is_told_to_stop = self.stop_deadline.is_some()
             || tokio::select! {
-                () = self.signals.stop() => true,
-                () = standby.wait() => false,
+                () = self.signals.wait_for_stop() => true,
+                () = standby.wait_until_no_successor() => false,
             };
         if is_told_to_stop {
             drop(standby);
@@ -300,14 +300,14 @@ impl Service {
 
         // The successor may have applied changes of `hold`, which the new agent must keep.
         if let Some(watch) = &mut self.hold_watch {
-            if let Some(Ok(file)) = watch.changed().await {
-                standby.setup.take_hold_entries(file);
+            if let Some(Ok(file)) = watch.load_if_changed().await {
+                standby.setup.adopt_hold_entries(file);
             }
             // The next poll loads the file again, so that the new agent also learns of an invalid
             // list.
             watch.reset();
         }
-        self.agent = standby.take_back().await?;
+        self.agent = standby.restart_agent().await?;
         let cause = anyhow!("the successor has ended after it took over");
         let degradations = &self.agent.setup.degradations;
         degradations.record(Degradation::Successor, &cause, Some(CONTAINER_FAILURE_TTL));

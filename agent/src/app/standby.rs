@@ -51,7 +51,7 @@ impl Standby {
         Self {
             setup: agent.setup.clone(),
             listeners,
-            key: agent.inheritance.key,
+            key: agent.inheritance.sealing_key,
             successor: agent.inheritance.back_channel.sender.clone(),
             admin: agent.admin.clone(),
         }
@@ -59,28 +59,30 @@ impl Standby {
 
     /// Waits until no successor is left. Meanwhile, it serves the admin port if the successor
     /// hangs.
-    pub(super) async fn wait(&self) {
+    pub(super) async fn wait_until_no_successor(&self) {
         tokio::select! {
-            () = self.successor.closed() => {}
+            () = self.successor.wait_until_no_successor() => {}
             () = self.answer_for_hung_successor() => {}
         }
     }
 
     /// Starts an agent with the configuration from before the hot restart.
-    pub(super) async fn take_back(self) -> anyhow::Result<RunningAgent> {
+    pub(super) async fn restart_agent(self) -> anyhow::Result<RunningAgent> {
         let inheritance = Inheritance {
             listeners: self.listeners,
             back_channel: BackChannel::new()?,
-            key: self.key,
+            sealing_key: self.key,
             // The standby no longer has the ports for gossip and peers.
             member_ports: Vec::new(),
             cache_dir: self.setup.config.cache.dir.clone(),
         };
         // This opens the missing listeners at once, even if the cache is still locked. After a
         // failure, `start_when_free` tries that again.
-        let inheritance = inheritance.adapt(&self.setup.config).unwrap_or(inheritance);
+        let inheritance = inheritance
+            .with_listeners_for(&self.setup.config)
+            .unwrap_or(inheritance);
         let agent = start_when_free(&self.setup, &inheritance).await?;
-        agent.joined().await;
+        agent.wait_briefly_for_members().await;
         Ok(agent)
     }
 

@@ -65,8 +65,9 @@ pub(super) async fn start_when_free(
     let deadline = Instant::now() + STEP_TIMEOUT;
     let mut has_waited = false;
     loop {
-        // `adapt` reuses the inherited sockets, and binds those that the configuration adds.
-        let attempt = async { start(setup, &inheritance.adapt(&setup.config)?).await };
+        // `with_listeners_for` reuses the inherited sockets, and binds those that the configuration
+        // adds.
+        let attempt = async { start(setup, &inheritance.with_listeners_for(&setup.config)?).await };
         match attempt.await {
             Err(error) if Instant::now() < deadline => {
                 if !has_waited {
@@ -94,7 +95,7 @@ pub(super) async fn start(
     let upstream = build_upstream(config, &metrics)?;
     let (mut backend, peer_requests, member_names) =
         Box::pin(start_backend(config, &upstream, metrics)).await?;
-    let proxy = match backend.proxy(config, upstream, inheritance.key) {
+    let proxy = match backend.proxy(config, upstream, inheritance.sealing_key) {
         Ok(proxy) => Arc::new(proxy),
         Err(error) => {
             backend.close().await;
@@ -105,7 +106,7 @@ pub(super) async fn start(
     if let Some(reports) = &admin.reports {
         // This does not wait. It lets requests during an outage wait for the members that are in a
         // hot restart.
-        proxy.await_successors(reports.clone());
+        proxy.enable_waiting_for_successors(reports.clone());
     }
     backend.serve_peers(peer_requests, admin.clone());
     // An agent in pass-through mode could not use the operator's configuration, and only forwards
@@ -131,7 +132,7 @@ pub(super) async fn start(
             tasks.spawn(make_room::run(pod.clone(), admin.clone()));
         }
     }
-    if config.cache.runtime_blobs.is_some() {
+    if config.cache.runtime_blobs_dir.is_some() {
         // Registries are asked for the images that containerd has got without the agent, so that
         // the cluster can serve those images during an outage.
         let confirmer = backend.images.confirmer();
@@ -189,7 +190,7 @@ async fn start_backend(
         transport,
         gossip,
         keys,
-        node: node.clone(),
+        node_key: node.clone(),
         limits: wiring::limits(config),
         piece_size: config.piece_size,
         sizes: config.sizes,
@@ -201,7 +202,7 @@ async fn start_backend(
     // which are served even if the registry lacks an image, or with repositories whose images a
     // number of nodes must keep. Such an image is only available if one node has all of it.
     if config.node.role == Role::Node && !config.repositories.shares_or_keeps() {
-        pulls.drop_redundant_layers();
+        pulls.enable_dropping_redundant_layers();
     }
     let images = Images::new(
         config,
@@ -223,14 +224,18 @@ async fn start_backend(
         node_loop: AbortOnDropHandle::new(node_loop),
         tasks,
     };
-    Ok((backend, handle.peers, member_names))
+    Ok((backend, handle.peer_requests, member_names))
 }
 
 /// Builds the client for upstreams, with the agent's own credentials for pull-through caches.
 fn build_upstream(config: &Config, metrics: &Arc<Metrics>) -> anyhow::Result<Arc<Upstream>> {
     let mut upstream = Upstream::new(proxy_settings::upstream(config), metrics.clone())?;
     for registry in config.registries.values() {
-        if let Some((via, file)) = registry.via.as_ref().zip(registry.credentials_file.clone()) {
+        if let Some((via, file)) = registry
+            .via
+            .as_ref()
+            .zip(registry.via_credentials_file.clone())
+        {
             upstream.add_credentials_file(via, file)?;
         }
     }
@@ -244,7 +249,7 @@ fn create_keys(config: &Config) -> anyhow::Result<(Arc<ClusterKeys>, Arc<NodeKey
         // A throwaway secret. Anything signed with it stays on this node's disk.
         None => ClusterKeys::new(&config.node.cluster, &[rand::rng().random::<[u8; 32]>()])?,
     };
-    let epoch = epoch::next(&config.cache.dir);
+    let epoch = epoch::advance_and_save(&config.cache.dir);
     let node =
         NodeKey::new(&keys, &rand::rng().random(), epoch).context("cannot generate a key pair")?;
     Ok((Arc::new(keys), Arc::new(node)))
@@ -288,7 +293,7 @@ async fn join(
     )
     .context("peer.listen")?;
     // The lookup of the zone goes on in the background if it exceeds its timeout.
-    let mut zone = Box::pin(zone::find(config, zone_name.clone()));
+    let mut zone = Box::pin(zone::look_up_number(config, zone_name.clone()));
     let known_zone = tokio::time::timeout(zone::LOOKUP_TIMEOUT, &mut zone)
         .await
         .ok();
@@ -309,7 +314,7 @@ async fn join(
         listen: config.gossip.listen,
         advertise: config.node.advertise,
         advertise_is_detected: config.node.is_advertise_detected,
-        tcp: config.peer.transport != TransportMode::Quic,
+        falls_back_to_tcp: config.peer.transport != TransportMode::Quic,
         peer_port: transport.local_addr().port(),
         role: config.node.role,
         // The default, 0, stands for no zone.
@@ -336,7 +341,7 @@ fn start_traces(
     upstream: &Arc<Upstream>,
     tasks: &AgentTasks,
 ) -> Traces {
-    let Some(url) = &config.traces else {
+    let Some(url) = &config.trace_collector_url else {
         return Traces::default();
     };
     let host = config.node.name.clone();
@@ -354,8 +359,8 @@ fn start_traces(
 }
 
 impl Backend {
-    /// Builds the proxy. `key` is that of the [`Inheritance`], so what the proxy derives from it
-    /// stays valid after a hot restart.
+    /// Builds the proxy. `sealing_key` is that of the [`Inheritance`], so what the proxy derives
+    /// from it stays valid after a hot restart.
     fn proxy(
         &self,
         config: &Config,
@@ -388,7 +393,7 @@ impl Backend {
         // Members share their lookups of a tag through its home, which the tracker calls.
         let tag_homes = self.tracker.clone();
         Ok(proxy
-            .with_tags(proxy_settings::tag_ttls(config), tag_homes)
+            .with_shared_tag_lookups(proxy_settings::tag_ttls(config), tag_homes)
             .with_images(self.images.clone()))
     }
 
@@ -428,10 +433,10 @@ impl Backend {
                     proxy: proxy.clone(),
                     hub: config.endpoints.hf.clone(),
                     commander: commander.clone(),
-                    name: config.node.name.clone(),
-                    names: member_names.clone(),
+                    node_name: config.node.name.clone(),
+                    member_names: member_names.clone(),
                     reports: reports.clone(),
-                    ready: readiness.token(),
+                    cancelled_once_ready: readiness.cancelled_when_ready(),
                     images: self.images.clone(),
                     pulls: self.pulls.clone(),
                     store: self.store.clone(),
@@ -448,24 +453,24 @@ impl Backend {
             member_names,
             reports,
             runtime_problems: RuntimeProblems::default(),
-            registries: config.registries.keys().cloned().collect(),
+            trusted_registries: config.registries.keys().cloned().collect(),
             // These are the hosts of `hijack.hosts` for which the CA may sign.
-            hijack_hosts: config.hijack.covered(),
+            hijack_hosts: config.hijack.signable_hosts(),
             sizes: config.sizes,
             // With the runtime's socket, the agent also lists images that were imported into the
             // runtime or built on this node. So images are expected to arrive without a pull.
-            expects_imports: config.cache.runtime_socket.is_some(),
+            expects_unpulled_images: config.cache.runtime_socket.is_some(),
             name: config.node.name.clone(),
             certificates: crate::admin::Certificates::new(config, &self.metrics),
             access: wiring::access(config),
             feed_permits: FeedPermits::default(),
-            leaving: stop_clients.clone(),
+            stop_clients: stop_clients.clone(),
             cluster: config.node.cluster.clone(),
             proxy_address: config.proxy.listen,
             proxy: proxy.clone(),
             readiness,
-            is_making_room: AtomicBool::new(false),
-            predecessors: History::load(&config.cache.dir).into(),
+            is_yielding_to_new_pod: AtomicBool::new(false),
+            predecessor_history: History::load(&config.cache.dir).into(),
             degradations: setup.degradations.clone(),
         })
     }
@@ -491,7 +496,7 @@ impl Backend {
         let why_state = admin.clone();
         let why: AnswerWhy = Box::new(move |what| {
             let admin = why_state.clone();
-            Box::pin(async move { admin.answer_member(&what).await })
+            Box::pin(async move { admin.answer_why_query(&what).await })
         });
         let traffic_state = admin.clone();
         let responders = Responders {
@@ -527,7 +532,7 @@ impl Backend {
         let pulls = self.pulls.clone();
         let tracker = self.tracker.clone();
         self.tasks
-            .spawn(repair::run(pulls.clone(), config.cache.scrub));
+            .spawn(repair::run(pulls.clone(), config.cache.scrub_interval));
         self.tasks.spawn(housekeeping::run(
             store.clone(),
             self.gossip(),
@@ -548,7 +553,11 @@ impl Backend {
         self.tasks
             .spawn(RuntimeBlobSharer::share_requested(pulls.clone()));
         if config.node.role == Role::Seed {
-            let seed = seed::run(tracker.completed(), pulls.clone(), store.clone());
+            let seed = seed::run(
+                tracker.subscribe_to_completed_tasks(),
+                pulls.clone(),
+                store.clone(),
+            );
             self.tasks.spawn(seed);
         }
         self.tasks.spawn(become_ready(
@@ -598,7 +607,7 @@ async fn become_ready(
 /// Waits until this node and the other members know each other. Before that, this node would ask
 /// the registry for blobs that the other members already have.
 async fn wait_until_joined(mut roster: watch::Receiver<Arc<Roster>>) {
-    let answered = roster.wait_for(|roster| !roster.members.is_empty());
+    let answered = roster.wait_for(|roster| !roster.other_members.is_empty());
     if tokio::time::timeout(FIRST_REPLY_TIMEOUT, answered)
         .await
         .is_ok()

@@ -43,7 +43,8 @@ pub(super) struct LogHandle(reload::Handle<LogOutput, Registry>);
 impl LogHandle {
     /// Sets up logging to stderr. Call this once, at startup.
     pub(super) fn start() -> Self {
-        let (output, handle) = reload::Layer::new(lines(None).and_then(LevelFilter::INFO).boxed());
+        let (output, handle) =
+            reload::Layer::new(line_layer(None).and_then(LevelFilter::INFO).boxed());
         tracing_subscriber::registry().with(output).init();
         Self(handle)
     }
@@ -53,8 +54,8 @@ impl LogHandle {
         let open =
             |path: PathBuf| LogFile::open(&path).map_err(|error| LogError::File { path, error });
         let file = config.log_file.clone().map(open).transpose()?;
-        let filter = log_filter::parse(config.log.as_deref().unwrap_or_default())?;
-        Ok(lines(file).and_then(filter).boxed())
+        let filter = log_filter::parse(config.log_filter.as_deref().unwrap_or_default())?;
+        Ok(line_layer(file).and_then(filter).boxed())
     }
 
     /// Logs to `output` from now on, beginning with a warning for each word of the filter in
@@ -63,7 +64,7 @@ impl LogHandle {
         if let Err(error) = self.0.reload(output) {
             tracing::error!(%error, "the log could not be changed");
         }
-        for word in log_filter::possible_typos(config.log.as_deref().unwrap_or_default()) {
+        for word in log_filter::possible_typos(config.log_filter.as_deref().unwrap_or_default()) {
             tracing::warn!(
                 "log: {word:?} is no level, so it is treated as a module and logged in full"
             );
@@ -72,10 +73,10 @@ impl LogHandle {
 }
 
 /// Returns the layer that writes lines to `file`, or else to stderr.
-fn lines(file: Option<LogFile>) -> LogOutput {
+fn line_layer(file: Option<LogFile>) -> LogOutput {
     match file {
         Some(file) => text_lines(BoxMakeWriter::new(Mutex::new(file)), false),
-        None if journal::is_stderr() => journal_lines(BoxMakeWriter::new(io::stderr)),
+        None if journal::receives_stderr() => journal_lines(BoxMakeWriter::new(io::stderr)),
         None => text_lines(BoxMakeWriter::new(io::stderr), io::stderr().is_terminal()),
     }
 }

@@ -14,18 +14,21 @@ use crate::admin::AdminAccess;
 pub fn store(config: &Config) -> store::StoreSettings {
     store::StoreSettings {
         dir: config.cache.dir.clone(),
-        runtime_blobs: config.cache.runtime_blobs.clone(),
+        runtime_blobs: config.cache.runtime_blobs_dir.clone(),
         max_size: config.cache.max_size,
         min_free: config.cache.min_free,
         // This much may be stored despite `min_free`, so that the node can pass blobs on to peers.
-        relay_bytes: store::RELAY_BYTES,
+        relay_allowance_bytes: store::RELAY_ALLOWANCE_BYTES,
         // Without `cache.idle`, an unused blob stays until its space is needed.
-        idle: config.cache.idle.unwrap_or(std::time::Duration::MAX),
+        idle_timeout: config
+            .cache
+            .idle_timeout
+            .unwrap_or(std::time::Duration::MAX),
         verify_before_stream: config.verify == VerifyMode::BeforeStream,
         // This is for recently received pieces, and is separate from the write buffer.
         memory_bytes: store::MEMORY_BYTES,
-        write_buffer: config.cache.write_buffer,
-        buffered_bytes_min: config.sizes.buffered_bytes_min,
+        write_buffer: config.cache.write_buffer_bytes,
+        buffered_blob_bytes_min: config.sizes.buffered_bytes_min,
         write_delay: config.cache.write_delay,
     }
 }
@@ -51,6 +54,6 @@ pub fn access(config: &Config) -> AdminAccess {
             .as_ref()
             .map(|token| token.expose().as_str().into()),
         public_metrics: config.admin.public_metrics,
-        names: HostNames::new(&config.node.name, &config.node.host_names),
+        allowed_host_names: HostNames::new(&config.node.name, &config.node.host_names),
     }
 }

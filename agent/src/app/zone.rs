@@ -21,7 +21,7 @@ pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the number that stands for this node's zone in gossip, or 0 for no zone. Stores the
 /// zone's name in `known`.
-pub(super) fn find(
+pub(super) fn look_up_number(
     config: &Config,
     known: Arc<OnceLock<String>>,
 ) -> impl Future<Output = u16> + Send + 'static + use<> {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 use clap_complete::Shell;
-use darter_config::CONFIG_FILE;
+use darter_config::DEFAULT_CONFIG_FILE;
 use darter_config::scalar;
 use darter_runtimes::args::NodeCommand;
 use darter_tools::get::options::GetArgs;
@@ -103,7 +103,7 @@ pub enum CliCommand {
 #[derive(Clone, Debug, clap::Args)]
 pub struct AgentArgs {
     /// The configuration file.
-    #[arg(long, value_name = "FILE", env = "DARTER_CONFIG", default_value = CONFIG_FILE)]
+    #[arg(long, value_name = "FILE", env = "DARTER_CONFIG", default_value = DEFAULT_CONFIG_FILE)]
     pub config: PathBuf,
     /// Take over from the running agent, or wait for its end if it cannot hand over.
     #[arg(long, env = "TAKE_OVER")]
@@ -229,13 +229,17 @@ mod tests {
         ));
         for (line, path, expected) in [
             ("darter config check f.yaml", "f.yaml", (false, false)),
-            ("darter config check", CONFIG_FILE, (false, false)),
+            ("darter config check", DEFAULT_CONFIG_FILE, (false, false)),
             (
                 "darter config check --offline f.yaml",
                 "f.yaml",
                 (true, false),
             ),
-            ("darter config check --show", CONFIG_FILE, (false, true)),
+            (
+                "darter config check --show",
+                DEFAULT_CONFIG_FILE,
+                (false, true),
+            ),
         ] {
             let CliCommand::Config {
                 command:

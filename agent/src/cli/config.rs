@@ -9,7 +9,7 @@ use darter_common::terminal::{fail, fail_as_usage_error, print, print_error};
 use darter_config::{CacheConfig, Config, OfflineReport, defaults, dfdaemon};
 use darter_store::DiskSpace;
 
-use darter_config::CONFIG_FILE;
+use darter_config::DEFAULT_CONFIG_FILE;
 use darter_config::env_variables;
 use darter_tools::atomic_file;
 
@@ -21,7 +21,7 @@ pub enum ConfigCommand {
     /// Check a file, and print OK or every problem with its line and column.
     Check {
         /// The configuration file.
-        #[arg(value_name = "FILE", env = "DARTER_CONFIG", default_value = CONFIG_FILE)]
+        #[arg(value_name = "FILE", env = "DARTER_CONFIG", default_value = DEFAULT_CONFIG_FILE)]
         file: PathBuf,
         /// Check for another machine: do not verify the files and addresses that it refers to.
         #[arg(long)]
@@ -110,12 +110,12 @@ fn check_offline(file: &Path, show: bool) -> ExitCode {
         Ok(OfflineReport {
             warnings,
             unchecked,
-            shown,
+            effective_yaml,
         }) => {
             if !unchecked.is_empty() {
                 print_error(&format!("not checked: {}", unchecked.join(", ")));
             }
-            print_ok(&warnings, if show { shown.trim_end() } else { OK })
+            print_ok(&warnings, if show { effective_yaml.trim_end() } else { OK })
         }
         Err(problems) => fail_as_usage_error(&problems.to_string()),
     }

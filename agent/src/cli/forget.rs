@@ -34,7 +34,7 @@ pub async fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
     );
     let (status, _) = args
         .agent
-        .call(
+        .request_json(
             Method::DELETE,
             &format!("/api/v1/tags/{name}"),
             &Value::Null,

@@ -95,7 +95,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
             // The error may be that no entries are left. The files of removed entries may still
             // take space, so that space is shown with the error.
             if views.is_err()
-                && let Some(space) = folder_space(&args.agent).await
+                && let Some(space) = folder_space_summary(&args.agent).await
             {
                 print_error(&space);
             }
@@ -107,7 +107,7 @@ pub async fn hold(args: &HoldArgs) -> anyhow::Result<ExitCode> {
                 if lines.is_empty() {
                     lines.push("hold has no entries".to_owned());
                 }
-                lines.extend(folder_space(&args.agent).await);
+                lines.extend(folder_space_summary(&args.agent).await);
                 print(&lines.join("\n"))
             };
             ensure!(args.wait.is_none() || is_ready(&views), "not ready in time");
@@ -190,7 +190,7 @@ pub(super) async fn entries(
 
 /// Says how much space the entries that are stored as folders of plain files take on the agent's
 /// node. Returns `None` if they take none, or if the agent is of a release that does not say.
-pub(super) async fn folder_space(agent: &AdminArgs) -> Option<String> {
+pub(super) async fn folder_space_summary(agent: &AdminArgs) -> Option<String> {
     let space = agent.get("/api/v1/folders").await.ok()?;
     Some(sanitized(space["summary"].as_str()?).into_owned())
 }

@@ -70,7 +70,7 @@ pub async fn images(args: &ImagesArgs) -> anyhow::Result<ExitCode> {
             "no node keeps {name}; `darter images` lists the kept images"
         );
         let (status, _) = agent
-            .call(
+            .request_json(
                 Method::DELETE,
                 &format!("/api/v1/kept/{name}"),
                 &Value::Null,

@@ -82,7 +82,8 @@ pub async fn run(command: &PodCommand) -> anyhow::Result<()> {
             // `darter pod containerd` saves its problems with configuring the runtime in the cache
             // directory, and those of an earlier pod may be outdated. That command runs in the next
             // init container and saves them again, unless the pod no longer configures the node.
-            let done = chown(*owner, directory).and_then(|()| forget_problems(directory));
+            let done = set_cache_owner_and_mode(*owner, directory)
+                .and_then(|()| forget_problems(directory));
             if let Err(error) = done {
                 print_error(&format!(
                     "{}: {error}; the agent may have to run without a cache",
@@ -118,7 +119,7 @@ fn parse_owner(text: &str) -> Result<(u32, u32), String> {
 /// Changes the owner recursively, without following links. The previous pod's agent may be using
 /// the cache, so files can vanish meanwhile. Files that already have the right owner are not
 /// touched. It also sets the mode of `directory` to `CACHE_MODE`.
-fn chown(owner: (u32, u32), directory: &Path) -> io::Result<()> {
+fn set_cache_owner_and_mode(owner: (u32, u32), directory: &Path) -> io::Result<()> {
     let mut folders = vec![directory.to_owned()];
     while let Some(folder) = folders.pop() {
         chown_one(owner, &folder)?;
@@ -170,7 +171,7 @@ mod tests {
             })
         });
         while !agent.is_finished() {
-            chown((meta.uid(), meta.gid()), cache.path())?;
+            set_cache_owner_and_mode((meta.uid(), meta.gid()), cache.path())?;
         }
         assert!(matches!(agent.join(), Ok(Ok(()))));
         Ok(())

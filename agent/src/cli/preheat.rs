@@ -11,7 +11,7 @@ use darter_common::model::{self, Model};
 use darter_common::readable::{ByteSize, sanitized};
 use darter_common::terminal::{print, print_error};
 use darter_common::url::redact;
-use darter_config::{KEEP_MAX, host};
+use darter_config::{KEPT_COPIES_MAX, host};
 use darter_exchange::command::NodeSelector;
 use darter_images::UnpackState;
 use darter_tools::admin_client::AdminArgs;
@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::preheat::docker_credentials::{self, basic};
 use crate::preheat::{
-    CANCELLED, NodeUnpack, PreheatError, PreheatKind, PreheatPhase, PreheatReply, PreheatRequest,
-    PreheatStatus, STOPPED,
+    AGENT_STOPPED_MESSAGE, CANCELLED_MESSAGE_SUFFIX, NodeUnpack, PreheatError, PreheatKind,
+    PreheatPhase, PreheatReply, PreheatRequest, PreheatStatus,
 };
 
 /// The interval between progress polls.
@@ -74,7 +74,7 @@ pub struct PreheatArgs {
     #[arg(
         long,
         value_name = "COUNT",
-        value_parser = clap::value_parser!(u8).range(1..=i64::from(KEEP_MAX))
+        value_parser = clap::value_parser!(u8).range(1..=i64::from(KEPT_COPIES_MAX))
     )]
     pub keep: Option<u8>,
     /// Also unpack the image into containerd, so that its pods start at once. Nodes need
@@ -217,7 +217,9 @@ async fn build_request(args: &PreheatArgs) -> anyhow::Result<PreheatRequest> {
         }
     }
     let patterns = args.patterns.patterns(kind == PreheatKind::Model);
-    let [include, exclude] = patterns.map_err(anyhow::Error::msg)?.to_texts();
+    let [include, exclude] = patterns
+        .map_err(anyhow::Error::msg)?
+        .to_include_and_exclude();
     if args.agent.token_file.is_some() {
         secrets.push("the admin token");
     }
@@ -289,7 +291,9 @@ async fn start_at_successor(agent: &AdminArgs, request: &PreheatRequest) -> anyh
 async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<String> {
     let request = serde_json::to_value(request)?;
     let post = async || {
-        let (status, reply) = agent.call(Method::POST, "/preheats", &request).await?;
+        let (status, reply) = agent
+            .request_json(Method::POST, "/preheats", &request)
+            .await?;
         let reply: PreheatReply = serde_json::from_value(reply).unwrap_or_default();
         anyhow::Ok((status, reply))
     };
@@ -298,7 +302,9 @@ async fn start(agent: &AdminArgs, request: &PreheatRequest) -> anyhow::Result<St
     // started again.
     if let (StatusCode::ALREADY_REPORTED, Some(id)) = (status, &reply.id) {
         let path = format!("/preheats/{id}");
-        agent.call(Method::DELETE, &path, &Value::Null).await?;
+        agent
+            .request_json(Method::DELETE, &path, &Value::Null)
+            .await?;
         (status, reply) = post().await?;
     }
     let reason = reply.message.as_deref().unwrap_or("no reason given");
@@ -320,18 +326,18 @@ async fn show_progress(agent: &AdminArgs, id: &str) -> anyhow::Result<Option<Pre
         bar.set_style(style);
     }
     loop {
-        let Ok((code, status)) = agent.call(Method::GET, &path, &Value::Null).await else {
+        let Ok((code, status)) = agent.request_json(Method::GET, &path, &Value::Null).await else {
             return Ok(None);
         };
         // A preheat that a user has cancelled must not be started again.
         if status["message"]
             .as_str()
-            .is_some_and(|message| message.ends_with(CANCELLED))
+            .is_some_and(|message| message.ends_with(CANCELLED_MESSAGE_SUFFIX))
         {
-            bail!("the agent no longer has this preheat: {CANCELLED}");
+            bail!("the agent no longer has this preheat: {CANCELLED_MESSAGE_SUFFIX}");
         }
         // Either a new agent does not know the ID, or the old one has ended the preheat to stop.
-        if !code.is_success() || status["errorMsg"] == STOPPED {
+        if !code.is_success() || status["errorMsg"] == AGENT_STOPPED_MESSAGE {
             return Ok(None);
         }
         let status: PreheatStatus =
@@ -422,8 +428,10 @@ fn read_credentials(user: &str, input: impl io::Read) -> anyhow::Result<String> 
 /// Returns the user's token as an `Authorization` header, if the token is for the model hub that
 /// the agent uses.
 async fn hub_authorization(mut user: UserHub, agent: &AdminArgs) -> anyhow::Result<Option<String>> {
-    let (_, hub) = agent.call(Method::GET, "/api/v1/hub", &Value::Null).await?;
-    let warning = user.prepare_for_agent(hub["url"].as_str()).await;
+    let (_, hub) = agent
+        .request_json(Method::GET, "/api/v1/hub", &Value::Null)
+        .await?;
+    let warning = user.prepare_for_preheat(hub["url"].as_str()).await;
     if let Some(warning) = warning.map_err(anyhow::Error::msg)? {
         print_error(&warning);
     }

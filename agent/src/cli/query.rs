@@ -21,13 +21,13 @@ pub struct ListArgs {
 
 /// Fetches the requests that failed or bypassed the swarm. Returns `null` after any error, as when
 /// an older agent does not serve this path.
-pub(super) async fn missed(agent: &AdminArgs) -> Value {
+pub(super) async fn fetch_misses(agent: &AdminArgs) -> Value {
     agent.get("/api/v1/missed").await.unwrap_or_default()
 }
 
 /// Fetches the upstreams that are down, and the stale responses. Returns an empty view after any
 /// error, as when an older agent does not serve this path.
-pub(super) async fn outages(agent: &AdminArgs) -> OutagesView {
+pub(super) async fn fetch_outages(agent: &AdminArgs) -> OutagesView {
     parse_or_default(&agent.get("/api/v1/outages").await.unwrap_or_default())
 }
 

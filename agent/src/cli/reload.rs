@@ -81,7 +81,7 @@ pub async fn reload(args: &ReloadArgs) -> anyhow::Result<()> {
     // running agent of the failure.
     let reason = "the new agent has ended half-way";
     if let Some(mut running) = HotRestart::connect(&args.handover_dir).await? {
-        running.fail(reason).await;
+        running.send_failure(reason).await;
     }
     bail!("{reason}, so the old one keeps running")
 }

@@ -79,7 +79,7 @@ pub async fn status(args: &StatusArgs) -> anyhow::Result<ExitCode> {
                 view.json["hold"] = json!(entries);
             }
         }
-        if let Some(space) = hold::folder_space(&args.agent).await {
+        if let Some(space) = hold::folder_space_summary(&args.agent).await {
             let _ = writeln!(view.text, "{space}");
         }
         if args.watch {

@@ -20,7 +20,7 @@ use darter_exchange::pull::EndedPull;
 use darter_tools::admin_client::AdminArgs;
 use serde_json::Value;
 
-use super::query::{missed, outages, parse, parse_or_default};
+use super::query::{fetch_misses, fetch_outages, parse, parse_or_default};
 use crate::admin::pull_summary::pull_name;
 use crate::admin::why::{NodeActivity, WhyQuery, WhyView, parse_name};
 
@@ -58,7 +58,7 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
         let mut pulls: Vec<Value> = parse(&args.agent.get("/api/v1/pulls").await?)?;
         pulls.retain(|pull| {
             let pull: EndedPull = parse_or_default(pull);
-            query.matches_entry(&pull.task, pull_name(&pull))
+            query.matches_task_or_name(&pull.task, pull_name(&pull))
         });
         return Ok(print(&sanitized_json(&pulls.into())));
     }
@@ -69,17 +69,17 @@ pub async fn why(args: &WhyArgs) -> anyhow::Result<ExitCode> {
 /// Fetches the records of all nodes. An agent of an earlier release has only its own.
 async fn fetch(agent: &AdminArgs, what: &str, query: &WhyQuery<'_>) -> anyhow::Result<WhyView> {
     let what: String = form_urlencoded::byte_serialize(what.as_bytes()).collect();
-    // `get_if_known` returns `None` if the agent lacks the route.
+    // `get_if_supported` returns `None` if the agent lacks the route.
     if let Some(view) = agent
-        .get_if_known(&format!("/api/v1/why?what={what}"))
+        .get_if_supported(&format!("/api/v1/why?what={what}"))
         .await?
     {
         return parse(&view);
     }
     print_error("This agent runs an earlier release, so the answer covers only its own node.");
     let pulls = parse_or_default(&agent.get("/api/v1/pulls").await?);
-    let missed = parse_or_default(&missed(agent).await);
-    let own = NodeActivity::of_earlier_release(query, pulls, missed, outages(agent).await);
+    let missed = parse_or_default(&fetch_misses(agent).await);
+    let own = NodeActivity::of_earlier_release(query, pulls, missed, fetch_outages(agent).await);
     Ok(WhyView {
         nodes: vec![own],
         ..WhyView::default()

@@ -18,7 +18,7 @@ use crate::preheat::job::{PreheatJob, PreheatQueues};
 
 /// Prepares a client for an entry's downloads. `name` is the entry's name. `previous` has the
 /// downloads of the entry's previous revision, which are not read again if they are still cached.
-pub(super) fn prepare(
+pub(super) fn configure_client(
     context: &HoldContext,
     name: &str,
     client: &mut PreheatClient,
@@ -32,7 +32,7 @@ pub(super) fn prepare(
         .filter(is_cached)
         .map(|(task, _)| *task)
         .collect();
-    client.room = preheats.store.pinnable_bytes(name);
+    client.download_bytes_max = preheats.store.pinnable_bytes(name);
     // The purpose is to store the downloads, so they wait for a slow disk and do not become
     // stream-only.
     client.keeps_copy = true;
@@ -90,10 +90,10 @@ pub(super) async fn pin_and_write(
     let bytes = downloads.iter().map(|(_, length)| length).sum();
     let room = store.pinnable_bytes(name);
     if bytes > room {
-        return Err(FetchError::TooLarge { bytes, room }.into());
+        return Err(FetchError::TooLargeForCache { bytes, room }.into());
     }
     let downloads = Vec::from_iter(downloads);
-    pin(context, name, &downloads);
+    replace_pins(context, name, &downloads);
     for task in tasks(context, &downloads) {
         store.persist(&task).await?;
     }
@@ -102,7 +102,7 @@ pub(super) async fn pin_and_write(
 
 /// Pins those of `downloads` that are cached, and replaces the entry's earlier pins. Returns
 /// whether all of them are cached.
-pub(super) fn pin(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) -> bool {
+pub(super) fn replace_pins(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) -> bool {
     let store = &context.preheats.store;
     let pulls = &context.preheats.pulls;
     store.pin_for(name, tasks(context, downloads));
@@ -112,7 +112,11 @@ pub(super) fn pin(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]
 }
 
 /// Unpins an entry, and evicts its downloads unless something else has pinned them too.
-pub(super) async fn release(context: &HoldContext, name: &str, downloads: &[(TaskId, u64)]) {
+pub(super) async fn unpin_and_evict(
+    context: &HoldContext,
+    name: &str,
+    downloads: &[(TaskId, u64)],
+) {
     let store = context.preheats.store.clone();
     let tasks = tasks(context, downloads);
     store.pin_for(name, BTreeSet::new());

@@ -65,8 +65,8 @@ impl HoldError {
     }
 
     /// Returns whether the upstream is down or rate-limited, which the operator cannot change.
-    pub(super) fn is_outage(&self) -> bool {
-        matches!(self, Self::Fetch(error) if error.is_outage())
+    pub(super) fn is_outage_or_rate_limit(&self) -> bool {
+        matches!(self, Self::Fetch(error) if error.is_outage_or_rate_limit())
     }
 }
 
@@ -156,7 +156,7 @@ impl HoldContext {
     /// current digest, if the registry reports it. The credentials are read anew each time. Like
     /// the kubelet, this tries each password of a pull Secret until one works. The preheat records
     /// in `stale_responses` whether it has got any.
-    pub(super) async fn job(
+    pub(super) async fn build_preheat_job(
         &self,
         entry: &HoldEntry,
         source: &HoldSource,

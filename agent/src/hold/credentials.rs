@@ -116,14 +116,15 @@ fn parse(text: &str, source: &HoldSource) -> Result<Vec<String>, String> {
     match (text.split_once(':'), source) {
         (_, HoldSource::Image(image)) if text.starts_with('{') => {
             let name = image.full_name();
-            match pull_secret_passwords(text, name.repository()) {
+            match pull_secret_passwords(text, name.qualified_repository()) {
                 Ok(passwords) => {
                     let texts = passwords.iter().flat_map(|password| password.to_str());
                     Ok(texts.map(str::to_owned).collect())
                 }
-                Err(PullSecretError::NoPassword) => {
-                    Err(format!("it has no password for {}", name.repository()))
-                }
+                Err(PullSecretError::NoPassword) => Err(format!(
+                    "it has no password for {}",
+                    name.qualified_repository()
+                )),
                 Err(error) => Err(error.to_string()),
             }
         }

@@ -50,7 +50,7 @@ use rustix::io::Errno;
 
 pub(crate) use self::retention::FolderSpace;
 use super::mounts::MountTable;
-use super::record::{HeldFile, HoldRecord, RECORD};
+use super::record::{HeldFile, HoldRecord, RECORD_FILE};
 
 /// The agent's own directory below the root.
 const AGENT_DIRECTORY: &str = ".darter";
@@ -89,7 +89,7 @@ pub(super) struct FolderDisk {
     evict_for: EvictFor,
     mount_table: MountTable,
     /// Held while a revision is published or deleted. It is taken before `links`.
-    revisions: Mutex<()>,
+    revisions_lock: Mutex<()>,
     /// Held while hard links are made or counted, and while space is reserved.
     links: Mutex<()>,
 }
@@ -106,18 +106,18 @@ impl FolderDisk {
             min_free,
             evict_for,
             mount_table,
-            revisions: Mutex::default(),
+            revisions_lock: Mutex::default(),
             links: Mutex::default(),
         }
     }
 
     /// Returns the path of the file `key`.
-    pub(super) fn file(&self, key: &str) -> PathBuf {
-        self.files().join(key)
+    pub(super) fn stored_file_path(&self, key: &str) -> PathBuf {
+        self.stored_files_directory().join(key)
     }
 
     /// Returns the directory that has each file once.
-    fn files(&self) -> PathBuf {
+    fn stored_files_directory(&self) -> PathBuf {
         self.root.join(AGENT_DIRECTORY).join("files")
     }
 
@@ -127,24 +127,26 @@ impl FolderDisk {
     }
 
     /// Returns an entry's own directory.
-    fn entry(&self, name: &str) -> PathBuf {
+    fn entry_directory(&self, name: &str) -> PathBuf {
         self.entries().join(name)
     }
 
     /// Returns the path of the file that reserves disk space for an entry.
     fn reserve(&self, name: &str) -> PathBuf {
-        self.entry(name).join("reserve")
+        self.entry_directory(name).join("reserve")
     }
 
     /// Returns where a file of the revision that is being fetched is linked. `path` is its path in
     /// the folder.
     fn staged(&self, name: &str, path: &str) -> PathBuf {
         let slot = blake3::hash(path.as_bytes()).to_hex();
-        self.entry(name).join("staged").join(slot.as_str())
+        self.entry_directory(name)
+            .join("staged")
+            .join(slot.as_str())
     }
 
     /// Returns the names of the entries that have anything on the disk.
-    pub(super) fn names(&self) -> io::Result<Vec<String>> {
+    pub(super) fn entry_names(&self) -> io::Result<Vec<String>> {
         let names = list(&self.entries())?.into_iter();
         Ok(names
             .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
@@ -152,8 +154,8 @@ impl FolderDisk {
     }
 
     /// Reads what an entry has fetched.
-    pub(super) fn record(&self, name: &str) -> Option<HoldRecord> {
-        RECORD.read(&self.entry(name), |_, body| {
+    pub(super) fn read_record(&self, name: &str) -> Option<HoldRecord> {
+        RECORD_FILE.read(&self.entry_directory(name), |_, body| {
             serde_json::from_slice(body).ok()
         })
     }
@@ -162,9 +164,9 @@ impl FolderDisk {
     /// the file's hub lists one.
     pub(super) fn digests(&self) -> io::Result<BTreeSet<String>> {
         let records = self
-            .names()?
+            .entry_names()?
             .into_iter()
-            .filter_map(|name| self.record(&name));
+            .filter_map(|name| self.read_record(&name));
         Ok(records
             .flat_map(|record| record.files)
             .filter(|file| self.is_complete(&file.key))
@@ -182,7 +184,7 @@ impl FolderDisk {
                 path.file_stem()?.to_str()?.to_owned(),
             ))
         };
-        Ok(list(&self.files())?
+        Ok(list(&self.stored_files_directory())?
             .into_iter()
             .filter_map(with_hash)
             .collect())
@@ -191,14 +193,14 @@ impl FolderDisk {
     /// Returns whether the file `key` has been written to its end, and not been found damaged
     /// since.
     pub(super) fn is_complete(&self, key: &str) -> bool {
-        let path = self.file(key);
+        let path = self.stored_file_path(key);
         path.is_file() && path.with_extension(HASH_EXTENSION).exists()
     }
 
     /// Saves what an entry has fetched.
     pub(super) fn save(&self, name: &str, record: &HoldRecord) -> io::Result<()> {
-        make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
-        RECORD.write(&self.entry(name), &serde_json::to_vec(record)?)
+        make_directory(&self.entry_directory(name), PUBLIC_DIRECTORY_MODE)?;
+        RECORD_FILE.write(&self.entry_directory(name), &serde_json::to_vec(record)?)
     }
 
     /// Prepares the directories for a new revision, and reserves disk space for the `bytes` that
@@ -206,14 +208,14 @@ impl FolderDisk {
     /// during the download and could take that space.
     pub(super) fn begin_revision(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
         // This fails early if something else has the folder's name.
-        self.current(name)?;
-        let staged = self.entry(name).join("staged");
-        make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
+        self.current_revision_path(name)?;
+        let staged = self.entry_directory(name).join("staged");
+        make_directory(&self.entry_directory(name), PUBLIC_DIRECTORY_MODE)?;
         make_directory(&staged, PRIVATE_DIRECTORY_MODE)?;
-        make_directory(&self.files(), PRIVATE_DIRECTORY_MODE)?;
+        make_directory(&self.stored_files_directory(), PRIVATE_DIRECTORY_MODE)?;
         let bytes = bytes.saturating_sub(self.unfinished_bytes(&staged)?);
         // Revisions that no pod uses are deleted before the cache is asked to evict blobs.
-        if bytes > self.room()? {
+        if bytes > self.bytes_above_min_free()? {
             self.delete_unused_revisions()?;
         }
         let _links = lock(&self.links);
@@ -228,7 +230,7 @@ impl FolderDisk {
         let staged: BTreeSet<u64> = staged
             .filter_map(|path| Some(path.metadata().ok()?.ino()))
             .collect();
-        let files = list(&self.files())?.into_iter();
+        let files = list(&self.stored_files_directory())?.into_iter();
         Ok(files
             .filter(|path| !path.with_extension(HASH_EXTENSION).exists())
             .filter_map(|path| path.metadata().ok())
@@ -241,17 +243,17 @@ impl FolderDisk {
     /// the next attempt.
     pub(super) fn release_reservation(&self, name: &str) -> io::Result<()> {
         unless_missing(fs::remove_file(self.reserve(name)))?;
-        remove_tree(&self.entry(name).join("next"))?;
+        remove_tree(&self.entry_directory(name).join("next"))?;
         self.remove_unlinked()
     }
 
     /// Fails unless the disk has `bytes` free beyond `cache.min_free`. If it does not, the cache is
     /// asked to evict first.
     pub(super) fn ensure_room(&self, bytes: u64) -> Result<(), DiskError> {
-        let mut room = self.room()?;
+        let mut room = self.bytes_above_min_free()?;
         if bytes > room {
             (self.evict_for)(&self.root, bytes - room);
-            room = self.room()?;
+            room = self.bytes_above_min_free()?;
         }
         if bytes > room {
             return Err(DiskError::Space { bytes, room });
@@ -260,7 +262,7 @@ impl FolderDisk {
     }
 
     /// Returns the free bytes beyond `cache.min_free`.
-    fn room(&self) -> io::Result<u64> {
+    fn bytes_above_min_free(&self) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(&self.root)?;
         let [total, free] =
             [stat.f_blocks, stat.f_bavail].map(|blocks| blocks.saturating_mul(stat.f_frsize));
@@ -278,7 +280,7 @@ impl FolderDisk {
         length: u64,
     ) -> Result<Option<File>, DiskError> {
         let _links = lock(&self.links);
-        let stored = self.file(key);
+        let stored = self.stored_file_path(key);
         let staged = self.staged(name, path);
         let file = if self.is_complete(key) {
             None
@@ -304,45 +306,45 @@ impl FolderDisk {
 
     /// Adds the file `key` to the next revision as `path` if it is complete, and returns whether it
     /// is.
-    pub(super) fn stage_complete(&self, name: &str, path: &str, key: &str) -> io::Result<bool> {
+    pub(super) fn stage_if_complete(&self, name: &str, path: &str, key: &str) -> io::Result<bool> {
         let _links = lock(&self.links);
         if !self.is_complete(key) {
             return Ok(false);
         }
         let staged = self.staged(name, path);
         unless_missing(fs::remove_file(&staged))?;
-        fs::hard_link(self.file(key), staged)?;
+        fs::hard_link(self.stored_file_path(key), staged)?;
         Ok(true)
     }
 
     /// Replaces an entry's documents, which are the model hub's listing and descriptions of its
     /// revision. Returns the key of each.
-    pub(super) fn store_documents(
+    pub(super) fn replace_documents(
         &self,
         name: &str,
         documents: &[impl AsRef<[u8]>],
     ) -> io::Result<Vec<String>> {
         let _links = lock(&self.links);
-        let directory = self.entry(name).join("documents");
+        let directory = self.entry_directory(name).join("documents");
         remove_tree(&directory)?;
         let mut keys = Vec::new();
         for bytes in documents.iter().map(AsRef::as_ref) {
             let hash = blake3::hash(bytes);
             let key = hash.to_string();
             if !self.is_complete(&key) {
-                let mut file = File::create(self.file(&key))?;
+                let mut file = File::create(self.stored_file_path(&key))?;
                 file.write_all(bytes)?;
-                self.finish(&key, &file, bytes.len() as u64, &hash)?;
+                self.sync_and_mark_complete(&key, &file, bytes.len() as u64, &hash)?;
             }
             make_directory(&directory, PRIVATE_DIRECTORY_MODE)?;
-            fs::hard_link(self.file(&key), directory.join(&key))?;
+            fs::hard_link(self.stored_file_path(&key), directory.join(&key))?;
             keys.push(key);
         }
         Ok(keys)
     }
 
     /// Syncs a written file of `length` bytes, and marks it as complete by saving its hash.
-    pub(super) fn finish(
+    pub(super) fn sync_and_mark_complete(
         &self,
         key: &str,
         file: &File,
@@ -351,7 +353,7 @@ impl FolderDisk {
     ) -> io::Result<()> {
         file.set_len(length)?;
         file.sync_all()?;
-        let mut marker = File::create(self.file(key).with_extension(HASH_EXTENSION))?;
+        let mut marker = File::create(self.stored_file_path(key).with_extension(HASH_EXTENSION))?;
         marker.write_all(hash.as_bytes())?;
         marker.sync_all()
     }
@@ -359,7 +361,7 @@ impl FolderDisk {
     /// Gives a complete file, which is staged as `path`, its final key. The key may change because
     /// the file's hash is known only once the file is written. If an intact file has that key
     /// already, that one is staged instead, and the new one is deleted.
-    pub(super) fn rename(
+    pub(super) fn assign_final_key(
         &self,
         name: &str,
         path: &str,
@@ -367,8 +369,8 @@ impl FolderDisk {
         new_key: &str,
     ) -> Result<(), DiskError> {
         let _links = lock(&self.links);
-        let old = self.file(key);
-        let new = self.file(new_key);
+        let old = self.stored_file_path(key);
+        let new = self.stored_file_path(new_key);
         let staged = self.staged(name, path);
         if key == new_key {
             return Ok(());
@@ -386,13 +388,14 @@ impl FolderDisk {
     /// Returns whether a file is complete and still matches its hash. This reads all of it.
     pub(super) fn is_intact(&self, key: &str) -> bool {
         let mut hasher = blake3::Hasher::new();
-        let read = File::open(self.file(key)).and_then(|file| hasher.update_reader(file).map(drop));
+        let read = File::open(self.stored_file_path(key))
+            .and_then(|file| hasher.update_reader(file).map(drop));
         read.is_ok() && self.has_hash(key, &hasher.finalize())
     }
 
     /// Returns whether `hash` is the one that the file had when it was written.
     pub(super) fn has_hash(&self, key: &str, hash: &blake3::Hash) -> bool {
-        let saved = fs::read(self.file(key).with_extension(HASH_EXTENSION));
+        let saved = fs::read(self.stored_file_path(key).with_extension(HASH_EXTENSION));
         saved.is_ok_and(|saved| saved == hash.as_bytes())
     }
 
@@ -400,20 +403,20 @@ impl FolderDisk {
     /// link to the file still has the damaged bytes. Each entry with that file is therefore
     /// unpublished, so that no new pod gets them.
     pub(super) fn discard_damaged(&self, key: &str) -> io::Result<()> {
-        let _revisions = lock(&self.revisions);
-        for name in self.names()? {
-            let files = self.record(&name).unwrap_or_default().files;
+        let _revisions = lock(&self.revisions_lock);
+        for name in self.entry_names()? {
+            let files = self.read_record(&name).unwrap_or_default().files;
             if files.iter().any(|file| file.key == key) {
                 self.unpublish(&name)?;
             }
         }
         let _links = lock(&self.links);
-        remove_file_and_hash(&self.file(key))
+        remove_file_and_hash(&self.stored_file_path(key))
     }
 
     /// Makes the staged `files` the entry's current revision, with an atomic rename.
     pub(super) fn publish(&self, name: &str, files: &[HeldFile]) -> Result<(), DiskError> {
-        let _revisions = lock(&self.revisions);
+        let _revisions = lock(&self.revisions_lock);
         // The ID includes the inodes, so a file that was fetched again after damage gives a new
         // revision.
         let mut id = blake3::Hasher::new();
@@ -424,7 +427,7 @@ impl FolderDisk {
         let entry = Path::new(AGENT_DIRECTORY).join("entries").join(name);
         let id = &id.finalize().to_hex()[..32];
         let revision = entry.join("revisions").join(id);
-        let next = self.entry(name).join("next");
+        let next = self.entry_directory(name).join("next");
         // The revision exists already if it is the current one, or an old one that has not been
         // deleted yet. It then only gets the files that it has lost.
         if self.root.join(&revision).exists() {
@@ -432,12 +435,17 @@ impl FolderDisk {
         } else {
             remove_tree(&next)?;
             self.assemble(name, files, &next)?;
-            make_directory(&self.entry(name).join("revisions"), PUBLIC_DIRECTORY_MODE)?;
+            make_directory(
+                &self.entry_directory(name).join("revisions"),
+                PUBLIC_DIRECTORY_MODE,
+            )?;
             fs::rename(&next, self.root.join(&revision))?;
-            File::open(self.entry(name).join("revisions"))?.sync_all()?;
+            File::open(self.entry_directory(name).join("revisions"))?.sync_all()?;
         }
-        if self.current(name)?.as_ref() != Some(&revision) {
-            unless_missing(fs::remove_file(self.entry(name).join("retired").join(id)))?;
+        if self.current_revision_path(name)?.as_ref() != Some(&revision) {
+            unless_missing(fs::remove_file(
+                self.entry_directory(name).join("retired").join(id),
+            ))?;
             remove_tree(&next)?;
             symlink(&revision, &next)?;
             fs::rename(&next, self.root.join(name))?;
@@ -472,7 +480,7 @@ impl FolderDisk {
     }
 
     /// Returns the directory of the current revision, relative to the root.
-    pub(super) fn current(&self, name: &str) -> Result<Option<PathBuf>, DiskError> {
+    pub(super) fn current_revision_path(&self, name: &str) -> Result<Option<PathBuf>, DiskError> {
         let link = self.root.join(name);
         match fs::read_link(&link) {
             Ok(target) if target.starts_with(AGENT_DIRECTORY) => Ok(Some(target)),
@@ -485,27 +493,27 @@ impl FolderDisk {
 
     /// Returns whether the entry's folder has all of `files`, at their lengths. A file does not
     /// count once it has been found damaged, even if another entry has fetched it again.
-    pub(super) fn has_folder(&self, name: &str, files: &[HeldFile]) -> bool {
+    pub(super) fn has_complete_folder(&self, name: &str, files: &[HeldFile]) -> bool {
         let has = |held: &HeldFile| {
             let published = self.root.join(name).join(&held.path).metadata();
-            let stored = self.file(&held.key).metadata();
+            let stored = self.stored_file_path(&held.key).metadata();
             published.is_ok_and(|file| {
                 file.len() == held.length && stored.is_ok_and(|stored| stored.ino() == file.ino())
             })
         };
-        matches!(self.current(name), Ok(Some(_))) && files.iter().all(has)
+        matches!(self.current_revision_path(name), Ok(Some(_))) && files.iter().all(has)
     }
 
     /// Discards the staged files of the revision that was being fetched.
     pub(super) fn unstage(&self, name: &str) -> io::Result<()> {
-        remove_tree(&self.entry(name).join("staged"))?;
+        remove_tree(&self.entry_directory(name).join("staged"))?;
         self.clear_progress(name)?;
         self.release_reservation(name)
     }
 
     /// Removes the link to the current revision, so that no new pod gets it.
     pub(super) fn unpublish(&self, name: &str) -> io::Result<()> {
-        match self.current(name) {
+        match self.current_revision_path(name) {
             Ok(Some(_)) => fs::remove_file(self.root.join(name)),
             _ => Ok(()),
         }
@@ -553,9 +561,9 @@ impl FolderDisk {
     /// Moves everything that an entry has to `new_name`, which has nothing yet. Existing mounts
     /// keep working. New pods get no folder until a revision is published under `new_name`.
     pub(super) fn rename_entry(&self, name: &str, new_name: &str) -> io::Result<()> {
-        let _revisions = lock(&self.revisions);
+        let _revisions = lock(&self.revisions_lock);
         self.unpublish(name)?;
-        fs::rename(self.entry(name), self.entry(new_name))
+        fs::rename(self.entry_directory(name), self.entry_directory(new_name))
     }
 
     /// Removes the files that have no other hard link: no revision has them, and they are neither
@@ -567,7 +575,7 @@ impl FolderDisk {
             path.extension().is_none()
                 && path.metadata().is_ok_and(|metadata| metadata.nlink() == 1)
         };
-        let files = list(&self.files())?.into_iter();
+        let files = list(&self.stored_files_directory())?.into_iter();
         files
             .filter(is_unlinked)
             .try_for_each(|path| remove_file_and_hash(&path))

@@ -77,7 +77,7 @@ impl Destination for Download<'_> {
         let file = file.clone();
         let staged = self
             .context
-            .on_disk(move |disk| Ok(disk.stage_complete(&name, &file.path, &file.key)?));
+            .on_disk(move |disk| Ok(disk.stage_if_complete(&name, &file.path, &file.key)?));
         Ok(staged.await?)
     }
 
@@ -88,7 +88,7 @@ impl Destination for Download<'_> {
         let mut held = self.describe(listed, &body)?;
         if listed.size.is_none() {
             self.progress
-                .total
+                .total_bytes
                 .fetch_add(held.length, Ordering::Relaxed);
         }
         // A response with neither a task nor the length that the hub lists may be a sign-in page.
@@ -101,7 +101,7 @@ impl Destination for Download<'_> {
         let is_small = listed.size.is_some_and(HubDocuments::is_small_file);
         let known_key = known_key(&listed.url, &held).filter(|_| !is_small);
         let key = known_key.clone().filter(|_| is_the_file);
-        // A random key is temporary, until `finish` gives the file its final one.
+        // A random key is temporary, until `sync_and_mark_complete` gives the file its final one.
         held.key = key.unwrap_or_else(|| format!("{:x}", rand::random::<u128>()));
         let _writing = self
             .context
@@ -118,7 +118,9 @@ impl Destination for Download<'_> {
         let Some(file) = file else {
             // The node has the complete file already.
             drop(body);
-            self.progress.done.fetch_add(held.length, Ordering::Relaxed);
+            self.progress
+                .received_bytes
+                .fetch_add(held.length, Ordering::Relaxed);
             serve_from_file(self.context, &held, HashCheck::Needed).await?;
             return Ok(held);
         };
@@ -196,7 +198,7 @@ impl<'a> Download<'a> {
             // `Uncached` means that the proxy knew the file's version, and only the pull through
             // the swarm has failed.
             ServedFrom::Missed(reason, _) => (None, reason == MissReason::Uncached),
-            ServedFrom::Other => (None, false),
+            ServedFrom::NotSwarmContent => (None, false),
         };
         let previous = self.previous.get(listed.path.as_str());
         let had_version = previous.is_some_and(|previous| previous.has_version);
@@ -252,7 +254,7 @@ impl<'a> Download<'a> {
         let renamed = held.clone();
         let pulls = self.context.preheats.pulls.clone();
         let finished = self.context.on_disk(move |disk| {
-            disk.finish(&written_as, &writer.file, renamed.length, &hash)?;
+            disk.sync_and_mark_complete(&written_as, &writer.file, renamed.length, &hash)?;
             // The swarm may be serving the file from the path of its temporary key, which the
             // rename removes.
             if let Some(task) = renamed
@@ -261,7 +263,7 @@ impl<'a> Download<'a> {
             {
                 pulls.stop_serving_from_file(task, renamed.length);
             }
-            disk.rename(&name, &renamed.path, &written_as, &renamed.key)
+            disk.assign_final_key(&name, &renamed.path, &written_as, &renamed.key)
         });
         finished.await?;
         serve_from_file(self.context, &held, HashCheck::Done).await?;
@@ -290,13 +292,13 @@ impl<'a> Download<'a> {
         task: Option<TaskId>,
         mut writer: FileWriter,
     ) -> Result<FileWriter, HoldError> {
-        let path = self.context.disk.file(&held.key);
+        let path = self.context.disk.stored_file_path(&held.key);
         loop {
             let mut batch: Vec<Bytes> = Vec::new();
             let mut length = 0;
             let from = writer.written;
             while length < WRITE_BYTES
-                && let Some(chunk) = body.next(&self.progress.done).await?
+                && let Some(chunk) = body.next(&self.progress.received_bytes).await?
             {
                 length += chunk.len();
                 batch.push(chunk);
@@ -327,7 +329,9 @@ impl<'a> Download<'a> {
                     path: &path,
                 };
                 let pulls = &self.context.preheats.pulls;
-                pulls.replace_copies(file, from, writer.written).await?;
+                pulls
+                    .replace_cached_copies_with_file(file, from, writer.written)
+                    .await?;
             }
         }
     }
@@ -369,7 +373,7 @@ pub(super) async fn serve_from_file(
     check: HashCheck,
 ) -> Result<(), HoldError> {
     let pulls = &context.preheats.pulls;
-    let path = context.disk.file(&held.key);
+    let path = context.disk.stored_file_path(&held.key);
     let length = held.length;
     let Some(task) = held
         .task
@@ -398,6 +402,8 @@ pub(super) async fn serve_from_file(
         length,
         path: &path,
     };
-    pulls.replace_copies(file, 0, length).await?;
+    pulls
+        .replace_cached_copies_with_file(file, 0, length)
+        .await?;
     Ok(pulls.serve_from_file(file).await?)
 }

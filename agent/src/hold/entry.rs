@@ -60,9 +60,10 @@ impl HeldEntry {
     /// Reads what was fetched for the entry before this start, and pins it before the cache can
     /// evict it. Blocking.
     pub(super) fn restore(context: Arc<HoldContext>, entry: HoldEntry) -> Self {
-        let record = context.disk.record(&entry.name).unwrap_or_default();
-        let is_cached = cached::pin(&context, &entry.name, &record.cached);
-        let has_folder = !entry.folder || context.disk.has_folder(&entry.name, &record.files);
+        let record = context.disk.read_record(&entry.name).unwrap_or_default();
+        let is_cached = cached::replace_pins(&context, &entry.name, &record.cached);
+        let has_folder = !entry.wants_held_folder
+            || context.disk.has_complete_folder(&entry.name, &record.files);
         let state = EntryState {
             is_ready: record.entry_id == entry_id(&entry) && is_cached && has_folder,
             commit: record.commit.clone(),
@@ -91,7 +92,7 @@ impl HeldEntry {
         };
         // If the entry does not select this node, its files are removed at this time. `None` means
         // that they are gone.
-        let mut remove_at = Some(Instant::now() + context.status.labels.grace());
+        let mut remove_at = Some(Instant::now() + context.status.labels.removal_delay());
         loop {
             match is_selected().await {
                 Ok(true) => {
@@ -100,11 +101,11 @@ impl HeldEntry {
                         () = deselected() => {}
                     }
                     self.state.progress = None;
-                    remove_at = Some(Instant::now() + context.status.labels.grace());
+                    remove_at = Some(Instant::now() + context.status.labels.removal_delay());
                     continue;
                 }
                 Ok(false) => {
-                    context.status.set(&entry.name, None);
+                    context.status.set_entry_state(&entry.name, None);
                     if remove_at.is_some_and(|at| at <= Instant::now()) {
                         let is_removed = remove(&context, &entry.name).await;
                         if is_removed {
@@ -124,9 +125,9 @@ impl HeldEntry {
     /// returns.
     async fn hold(&mut self) {
         self.update_state(|state| state.problem = None);
-        // The token `ready` is cancelled once the agent has joined the cluster. Before that, the
-        // agent would fetch from the upstream what its peers have.
-        self.context.preheats.ready.cancelled().await;
+        // The token `cancelled_once_ready` is cancelled once the agent has joined the cluster.
+        // Before that, the agent would fetch from the upstream what its peers have.
+        self.context.preheats.cancelled_once_ready.cancelled().await;
         let mut due = Instant::now();
         let mut retry = RETRY_MIN;
         loop {
@@ -138,7 +139,7 @@ impl HeldEntry {
                 let delay = match &outcome {
                     Ok(()) => {
                         retry = RETRY_MIN;
-                        self.entry.refresh
+                        self.entry.refresh_interval
                     }
                     Err(error) => {
                         let delay = if error.is_refusal() {
@@ -173,10 +174,10 @@ impl HeldEntry {
     async fn check(&self) -> bool {
         let context = &self.context;
         let name = &self.entry.name;
-        if !self.entry.folder {
-            return cached::pin(context, name, &self.record.cached);
+        if !self.entry.wants_held_folder {
+            return cached::replace_pins(context, name, &self.record.cached);
         }
-        let checked = folder::check(context, name, &self.record).await;
+        let checked = folder::check_and_resume_sharing(context, name, &self.record).await;
         let warn =
             |error: &HoldError| tracing::warn!(entry = name, %error, "a folder fails its check");
         checked.inspect_err(warn).unwrap_or(false)
@@ -205,7 +206,7 @@ impl HeldEntry {
             // That does not hold for a file without a task. The swarm does not share such a file,
             // so it never comes from the cache, and is downloaded even if it is unchanged.
             None => {
-                progress.total.load(Ordering::Relaxed) > 0
+                progress.total_bytes.load(Ordering::Relaxed) > 0
                     && self.record.files.iter().all(|file| file.task.is_some())
             }
         };
@@ -214,8 +215,8 @@ impl HeldEntry {
             Err(error) => Err(error),
         };
         self.free_staged(outcome.as_ref().err()).await;
-        if self.entry.folder {
-            upkeep::sweep(&self.context).await;
+        if self.entry.wants_held_folder {
+            upkeep::sweep_old_revisions(&self.context).await;
         }
         let met_rate_limit = stale_responses.has_rate_limit.load(Ordering::Relaxed)
             || outcome.as_ref().is_err_and(|error| error.pause().is_some());
@@ -236,9 +237,9 @@ impl HeldEntry {
             state.is_refused = outcome.as_ref().is_err_and(HoldError::is_refusal);
             // A failure means that the node's revision may be outdated. An outage is the exception,
             // unless the upstream has shown another revision or the entry was behind already.
-            state.is_behind = outcome
-                .as_ref()
-                .is_err_and(|error| has_upstream_moved || !error.is_outage() || state.is_behind);
+            state.may_be_outdated = outcome.as_ref().is_err_and(|error| {
+                has_upstream_moved || !error.is_outage_or_rate_limit() || state.may_be_outdated
+            });
             state.got_stale_response = stale_responses.has_any.load(Ordering::Relaxed);
             state.is_check_rate_limited = is_check_rate_limited;
         });
@@ -314,9 +315,11 @@ impl HeldEntry {
         self.activate().await?;
         let name = &self.entry.name;
         let source = self.entry.parsed_source()?;
-        let (mut job, digest) = context.job(&self.entry, &source, &stale_responses).await?;
-        if !self.entry.folder {
-            cached::prepare(context, name, &mut job.client, &self.record.cached);
+        let (mut job, digest) = context
+            .build_preheat_job(&self.entry, &source, &stale_responses)
+            .await?;
+        if !self.entry.wants_held_folder {
+            cached::configure_client(context, name, &mut job.client, &self.record.cached);
         }
         record.commit = digest.map(hex_digits);
         // A model always has a hub here, because `context.job` fails without one.
@@ -333,7 +336,7 @@ impl HeldEntry {
             {
                 record.clone_from(&self.record);
             }
-            (HoldSource::File(url), _) if self.entry.folder => {
+            (HoldSource::File(url), _) if self.entry.wants_held_folder => {
                 let resumption =
                     Resumption::load(context, name, progress, &self.record, record).await?;
                 let mut download = Download::new(context, name, &job.client, progress).await?;
@@ -374,7 +377,9 @@ impl HeldEntry {
         let largest = held.max_by_key(|file| file.length);
         // The hub names the commit in its response for any file, so the path of a held one is
         // passed.
-        record.commit = model.commit(largest.map(|file| file.path.as_str())).await?;
+        record.commit = model
+            .resolve_commit(largest.map(|file| file.path.as_str()))
+            .await?;
         // If the node has this commit already, one byte of its largest file is requested. That
         // checks the credentials, and renews the grant on which the model is served in an outage.
         if let Some(file) = largest.filter(|_| self.has_checked_listing && self.holds(record)) {
@@ -384,8 +389,8 @@ impl HeldEntry {
             record.clone_from(&self.record);
             return Ok(());
         }
-        let revision = model.revision(record.commit.clone()).await?;
-        let advice = model.format_advice(&revision);
+        let revision = model.list_and_authorize(record.commit.clone()).await?;
+        let advice = model.weight_format_advice(&revision);
         if let Some(advice) = advice.as_ref().filter(|_| advice != self.state.advice) {
             tracing::warn!(entry = self.entry.name, "{advice}");
         }
@@ -398,7 +403,7 @@ impl HeldEntry {
             previous: &self.record,
             progress,
         };
-        if self.entry.folder {
+        if self.entry.wants_held_folder {
             fetch.into_folder(&revision, record).await?;
         } else {
             fetch.into_cache(&revision, record).await?;
@@ -408,11 +413,11 @@ impl HeldEntry {
     }
 
     /// Marks the entry on the disk as one that this node holds. Otherwise the deletion of old
-    /// revisions (`upkeep::sweep`) could take it for an entry that has been removed.
+    /// revisions (`upkeep::sweep_old_revisions`) could take it for an entry that has been removed.
     async fn activate(&self) -> Result<(), DiskError> {
         let entry = self.entry.clone();
         self.context
-            .on_disk(move |disk| Ok(disk.activate(&entry)?))
+            .on_disk(move |disk| Ok(disk.mark_entry_held(&entry)?))
             .await
     }
 
@@ -421,14 +426,14 @@ impl HeldEntry {
         if record != self.record {
             let name = self.entry.name.clone();
             let saved = record.clone();
-            let is_folder = self.entry.folder;
+            let is_folder = self.entry.wants_held_folder;
             self.context
                 .on_disk(move |disk| {
                     if !is_folder {
                         // The entry may have been a folder before. So the link through which pods
                         // get the folder is removed, as are the hub's documents beside it.
                         disk.unpublish(&name)?;
-                        disk.store_documents(&name, &[] as &[&[u8]])?;
+                        disk.replace_documents(&name, &[] as &[&[u8]])?;
                     }
                     Ok(disk.save(&name, &saved)?)
                 })
@@ -447,7 +452,7 @@ impl HeldEntry {
         self.context
             .on_disk(move |disk| Ok(disk.link_volumes(&entry)?))
             .await?;
-        cached::pin(&self.context, &self.entry.name, &record.cached);
+        cached::replace_pins(&self.context, &self.entry.name, &record.cached);
         self.update_state(|state| {
             state.is_ready = true;
             state.commit.clone_from(&record.commit);
@@ -461,6 +466,6 @@ impl HeldEntry {
         change(&mut self.state);
         self.context
             .status
-            .set(&self.entry.name, Some(self.state.clone()));
+            .set_entry_state(&self.entry.name, Some(self.state.clone()));
     }
 }

@@ -34,7 +34,7 @@ pub(super) async fn fetch(
         .fold(0, u64::saturating_add);
     download
         .progress
-        .total
+        .total_bytes
         .store(revision.bytes(), Ordering::Relaxed);
     let name = download.name.to_owned();
     context
@@ -42,11 +42,11 @@ pub(super) async fn fetch(
         .await?;
 
     // This reuses or downloads each file.
-    let files = resumption.complete(revision, download).await?;
+    let files = resumption.reuse_or_fetch_all(revision, download).await?;
     let name = download.name.to_owned();
     let is_unchanged = download.matches_previous_revision(&files);
     let publish = context.on_disk(move |disk| {
-        if !is_unchanged || !disk.has_folder(&name, &files) {
+        if !is_unchanged || !disk.has_complete_folder(&name, &files) {
             disk.publish(&name, &files)?;
         }
         Ok(files)
@@ -63,7 +63,7 @@ pub(super) async fn store_documents(
 ) -> Result<Vec<HeldFile>, HoldError> {
     let name = name.to_owned();
     let contents = Vec::from_iter(documents.values().cloned());
-    let keys = context.on_disk(move |disk| Ok(disk.store_documents(&name, &contents)?));
+    let keys = context.on_disk(move |disk| Ok(disk.replace_documents(&name, &contents)?));
     let mut stored = Vec::new();
     for ((task, bytes), key) in documents.into_iter().zip(keys.await?) {
         // A document has no path, because pods do not see it. Its key is its name on the disk.
@@ -85,7 +85,7 @@ pub(super) async fn store_documents(
 /// Returns whether the folder has all its files, and none is known to be damaged. If the swarm has
 /// stopped serving one of the files from the folder, this hashes the file and makes the swarm serve
 /// it again. Fails if that file is damaged.
-pub(super) async fn check(
+pub(super) async fn check_and_resume_sharing(
     context: &HoldContext,
     name: &str,
     record: &HoldRecord,
@@ -99,7 +99,7 @@ pub(super) async fn check(
         let is_complete = record
             .files_outside_cache()
             .all(|file| disk.is_complete(&file.key));
-        Ok(is_complete && disk.has_folder(&name, &record.files))
+        Ok(is_complete && disk.has_complete_folder(&name, &record.files))
     });
     Ok(is_intact.await?)
 }

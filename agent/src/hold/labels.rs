@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use darter_common::labels::{LabelSelector, Labels, ZONE};
+use darter_common::labels::{LabelSelector, Labels, ZONE_LABEL};
 use darter_config::Config;
 use darter_discovery::kubernetes;
 use darter_tracker::Role;
@@ -34,7 +34,13 @@ impl NodeLabels {
     /// `pod_node` is the Kubernetes node of the agent's pod, if the agent runs in one.
     pub(super) fn new(config: &Config, pod_node: Option<String>) -> Self {
         let mut configured = config.node.labels.clone();
-        configured.extend(config.node.zone.clone().map(|zone| (ZONE.to_owned(), zone)));
+        configured.extend(
+            config
+                .node
+                .zone
+                .clone()
+                .map(|zone| (ZONE_LABEL.to_owned(), zone)),
+        );
         let node = config.node.kubernetes_node.clone().or(pod_node);
         Self {
             is_seed: config.node.role == Role::Seed,
@@ -50,20 +56,20 @@ impl NodeLabels {
         if self.is_seed {
             return Ok(false);
         }
-        if selector.is_all() {
+        if selector.selects_every_node() {
             return Ok(true);
         }
         let mut labels = self.kubernetes_labels().await?;
         // A selector may name Kubernetes' `topology.kubernetes.io/zone` as just `zone`.
         if let Some(zone) = labels.get(kubernetes::ZONE).cloned() {
-            labels.insert(ZONE.to_owned(), zone);
+            labels.insert(ZONE_LABEL.to_owned(), zone);
         }
         labels.extend(self.configured.clone());
         Ok(selector.matches(&labels))
     }
 
     /// Returns how long the files of an entry stay after it has ceased to select this node.
-    pub(super) fn grace(&self) -> Duration {
+    pub(super) fn removal_delay(&self) -> Duration {
         if self.node.is_some() {
             LABELS_GRACE
         } else {

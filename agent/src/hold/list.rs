@@ -11,7 +11,7 @@ use super::status::content_id;
 use super::{cached, upkeep};
 
 /// Prepares the disk for the entries that are about to start. Blocking.
-pub(super) fn prepare(context: &HoldContext, starting: &[HoldEntry]) {
+pub(super) fn prepare_disk(context: &HoldContext, starting: &[HoldEntry]) {
     if let Err(error) = apply_renames(context, starting) {
         tracing::warn!(%error, "a renamed entry is fetched again");
     }
@@ -29,8 +29,8 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
     context.disk.retain_volumes(&context.status.entries())?;
     for entry in starting {
         // This undoes any earlier removal of the entry, and saves its settings for old revisions.
-        context.disk.activate(entry)?;
-        let record = context.disk.record(&entry.name);
+        context.disk.mark_entry_held(entry)?;
+        let record = context.disk.read_record(&entry.name);
         // A content ID identifies what the entry names. All revisions of a model share one ID.
         if record.is_none_or(|record| record.content_id != content_id(entry)) {
             context.disk.unpublish(&entry.name)?;
@@ -46,13 +46,13 @@ fn update_volume_links(context: &HoldContext, starting: &[HoldEntry]) -> io::Res
 fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()> {
     let disk = &context.disk;
     let entries = context.status.entries();
-    let names = disk.names()?;
+    let names = disk.entry_names()?;
     let mut new = Vec::from_iter(starting.iter().filter(|entry| !names.contains(&entry.name)));
     for name in names
         .iter()
         .filter(|name| entries.iter().all(|entry| entry.name != **name))
     {
-        let content = disk.record(name).map(|record| record.content_id);
+        let content = disk.read_record(name).map(|record| record.content_id);
         if let Some(index) = new
             .iter()
             .position(|entry| Some(content_id(entry)) == content)
@@ -65,7 +65,7 @@ fn apply_renames(context: &HoldContext, starting: &[HoldEntry]) -> io::Result<()
 
 /// Removes the entries that are on the disk, but not in the current list.
 pub(super) async fn remove_unlisted(context: &HoldContext) {
-    let names = context.on_disk(|disk| Ok(disk.names()?));
+    let names = context.on_disk(|disk| Ok(disk.entry_names()?));
     for name in names.await.unwrap_or_default() {
         if context
             .status
@@ -83,19 +83,19 @@ pub(super) async fn remove_unlisted(context: &HoldContext) {
 pub(super) async fn remove(context: &HoldContext, name: &str) -> bool {
     let owned = name.to_owned();
     let removed = context.on_disk(move |disk| {
-        let record = disk.record(&owned);
+        let record = disk.read_record(&owned);
         Ok(disk.mark_removed(&owned).map(|()| record)?)
     });
     match removed.await {
         Ok(record) => {
             // This unpins the entry's tasks in the cache, and evicts those that have no other pin.
-            cached::release(
+            cached::unpin_and_evict(
                 context,
                 name,
                 record.as_ref().map_or(&[], |record| &record.cached),
             )
             .await;
-            upkeep::sweep(context).await;
+            upkeep::sweep_old_revisions(context).await;
             if record.is_some() {
                 // The sweep above deletes the old revisions of folders. This one is the cache's own
                 // eviction.

@@ -76,7 +76,7 @@ impl ModelFetch<'_> {
         self.client.add_to_total(revision.bytes(), progress)?;
         let resumption = Resumption::load(context, name, progress, previous, record).await?;
         // This fetches only the files that no earlier attempt has left in the cache.
-        record.files = resumption.complete(revision, &self).await?;
+        record.files = resumption.reuse_or_fetch_all(revision, &self).await?;
         let files = record
             .files
             .iter()

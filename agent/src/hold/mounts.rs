@@ -26,12 +26,12 @@ pub(super) struct MountTable(pub(super) Option<PathBuf>);
 pub(super) struct Mounts {
     /// Their IDs, which are the names of their directories.
     pub(super) revisions: BTreeSet<String>,
-    pub(super) visibility: Visibility,
+    pub(super) visibility: MountCoverage,
 }
 
 /// The kind of mounts of which the agent is sure to have seen every one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Visibility {
+pub(super) enum MountCoverage {
     /// The persistent volume claims of pods. The kubelet mounts those on the host, unlike a
     /// `hostPath` volume.
     Claims,
@@ -56,9 +56,9 @@ impl MountTable {
         Mounts {
             revisions: mounted_revisions(&table),
             visibility: if shows_claims {
-                Visibility::Claims
+                MountCoverage::Claims
             } else {
-                Visibility::Nothing
+                MountCoverage::Nothing
             },
         }
     }
@@ -77,9 +77,9 @@ impl Mounts {
         Self {
             revisions: tables.flat_map(|table| mounted_revisions(&table)).collect(),
             visibility: if sees_host {
-                Visibility::Containers
+                MountCoverage::Containers
             } else {
-                Visibility::Nothing
+                MountCoverage::Nothing
             },
         }
     }
@@ -129,14 +129,17 @@ mod tests {
         for (text, expected) in [
             (
                 format!("330 21 0:76 / {token} rw - tmpfs tmpfs rw\n"),
-                Visibility::Claims,
+                MountCoverage::Claims,
             ),
             (
                 "21 1 8:1 / / rw - ext4 /dev/sda1 rw\n".to_owned(),
-                Visibility::Nothing,
+                MountCoverage::Nothing,
             ),
-            (format!("tmpfs {token} tmpfs rw 0 0\n"), Visibility::Nothing),
-            (String::new(), Visibility::Nothing),
+            (
+                format!("tmpfs {token} tmpfs rw 0 0\n"),
+                MountCoverage::Nothing,
+            ),
+            (String::new(), MountCoverage::Nothing),
         ] {
             let file = tempfile::NamedTempFile::new().unwrap();
             fs::write(&file, &text).unwrap();

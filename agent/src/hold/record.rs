@@ -10,7 +10,7 @@ use darter_tracker::{Digest, TaskId};
 use serde::{Deserialize, Serialize};
 
 /// The file in an entry's directory. Its body is a [`HoldRecord`] in JSON.
-pub(super) const RECORD: SavedFile = SavedFile {
+pub(super) const RECORD_FILE: SavedFile = SavedFile {
     name: "record",
     version: 1,
 };

@@ -88,7 +88,7 @@ impl<'a> Resumption<'a> {
 
     /// Brings all files of `revision` to `destination`, and returns them in the order of their
     /// paths.
-    pub(super) async fn complete(
+    pub(super) async fn reuse_or_fetch_all(
         &self,
         revision: &Revision,
         destination: &impl Destination,
@@ -113,7 +113,7 @@ impl<'a> Resumption<'a> {
             && destination.reuse(earlier).await?
         {
             self.progress
-                .done
+                .received_bytes
                 .fetch_add(earlier.length, Ordering::Relaxed);
             return Ok(earlier.clone());
         }

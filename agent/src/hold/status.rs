@@ -83,7 +83,7 @@ pub(super) struct EntryState {
     /// Whether the revision on this node may be outdated. That is so if the last attempt failed
     /// after the upstream had named another revision, or for any reason but an outage. Once set, it
     /// stays set until an attempt succeeds.
-    pub(super) is_behind: bool,
+    pub(super) may_be_outdated: bool,
     /// Whether the last attempt got a stale response, because the upstream was down.
     pub(super) got_stale_response: bool,
     /// Whether the hub's rate limit has kept the last attempt from learning a branch's commit.
@@ -97,8 +97,8 @@ impl EntryState {
     fn bytes(&self) -> (u64, u64) {
         self.progress.as_ref().map_or((0, 0), |progress| {
             (
-                progress.done.load(Ordering::Relaxed),
-                progress.total.load(Ordering::Relaxed),
+                progress.received_bytes.load(Ordering::Relaxed),
+                progress.total_bytes.load(Ordering::Relaxed),
             )
         })
     }
@@ -131,20 +131,21 @@ impl EntryState {
         if needs_attempt && may_start && age.is_some_and(|age| age >= delay) {
             self.wake.notify_one();
         }
-        if awaits_rate_limit && self.is_ready && !self.is_behind && done == 0 {
+        if awaits_rate_limit && self.is_ready && !self.may_be_outdated && done == 0 {
             return HoldState::Failed(
                 "it keeps its last revision, and waits for the end of the hub's rate limit".into(),
             );
         }
         // A node that has a revision reports `Working`, and not `Ready`, until a recent attempt has
         // confirmed that revision.
-        let awaits_attempt = needs_attempt && self.is_ready && !self.is_behind && !is_rate_limited;
+        let awaits_attempt =
+            needs_attempt && self.is_ready && !self.may_be_outdated && !is_rate_limited;
         let is_downloading = done > 0 && done < bytes;
         if awaits_attempt || is_downloading {
             return HoldState::Working { done, bytes };
         }
         match problem {
-            Some(problem) if self.is_ready && self.is_behind => {
+            Some(problem) if self.is_ready && self.may_be_outdated => {
                 HoldState::Failed(format!("it keeps its last revision: {problem}"))
             }
             _ if self.is_ready => {
@@ -202,7 +203,7 @@ impl HoldStatus {
     /// Returns whether the applied list is that of the configuration file with this hash, which is
     /// in hexadecimal.
     #[must_use]
-    pub fn follows(&self, file_hash: &str) -> bool {
+    pub fn has_applied_config(&self, file_hash: &str) -> bool {
         let applied = lock(&self.applied).file_hash;
         applied.is_some_and(|hash| hash.to_hex().as_str() == file_hash)
     }
@@ -219,7 +220,7 @@ impl HoldStatus {
     }
 
     /// Replaces the state of an entry. It has none while it does not select this node.
-    pub(super) fn set(&self, name: &str, state: Option<EntryState>) {
+    pub(super) fn set_entry_state(&self, name: &str, state: Option<EntryState>) {
         let mut states = lock(&self.states);
         states.remove(name);
         if let Some(state) = state {
@@ -293,15 +294,15 @@ impl HoldStatus {
     }
 
     /// Sets the gauges of the entries and their folders.
-    pub fn update(&self, metrics: &Metrics) {
+    pub fn update_gauges(&self, metrics: &Metrics) {
         let gauge = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         let space = self.space();
         metrics.hold_folder_bytes.set(gauge(space.bytes));
         metrics.hold_old_revision_bytes.set(gauge(space.old_bytes));
         let states = lock(&self.states);
-        metrics.set_hold(states.iter().map(|(name, state)| {
+        metrics.set_hold_gauges(states.iter().map(|(name, state)| {
             let (done, bytes) = state.bytes();
-            let is_ready = state.is_ready && !state.is_behind;
+            let is_ready = state.is_ready && !state.may_be_outdated;
             (name.as_str(), is_ready, bytes.saturating_sub(done))
         }));
     }
@@ -311,7 +312,7 @@ impl HoldStatus {
 /// count, so the ID survives a rename or an update.
 pub(super) fn content_id(entry: &HoldEntry) -> [u8; 32] {
     let content = match entry.parsed_source() {
-        Ok(HoldSource::Model(model)) => model.without_revision(),
+        Ok(HoldSource::Model(model)) => model.name_without_revision(),
         _ => entry.source.clone(),
     };
     blake3::derive_key("darter: the subject of an entry", content.as_bytes())
@@ -322,11 +323,11 @@ pub(super) fn entry_id(entry: &HoldEntry) -> [u8; 32] {
     let mut id = blake3::Hasher::new_derive_key("darter: an entry of hold");
     add_field(&mut id, entry.name.as_bytes());
     add_field(&mut id, entry.source.as_bytes());
-    id.update(&[entry.folder.into(), entry.unpack.into()]);
+    id.update(&[entry.wants_held_folder.into(), entry.unpack.into()]);
     // An entry without patterns keeps the ID that earlier releases give it.
     if !entry.patterns.is_empty() {
         id.update(
-            serde_json::json!(entry.patterns.to_texts())
+            serde_json::json!(entry.patterns.to_include_and_exclude())
                 .to_string()
                 .as_bytes(),
         );

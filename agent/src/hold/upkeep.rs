@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use darter_common::rate::RateLimit;
-use darter_exchange::pull::repair::SCRUB_RATE;
+use darter_exchange::pull::repair::SCRUB_BYTES_PER_SECOND;
 use tokio::time::sleep;
 
 use super::context::HoldContext;
@@ -29,7 +29,7 @@ const READ_BYTES: u64 = 1 << 20;
 
 /// Deletes the old revisions that are due, and updates the held folders' disk usage in the node's
 /// status.
-pub(super) async fn sweep(context: &HoldContext) {
+pub(super) async fn sweep_old_revisions(context: &HoldContext) {
     let space = match context.on_disk(|disk| Ok(disk.sweep()?)).await {
         Ok(space) => space,
         Err(error) => return tracing::warn!(%error, "old revisions cannot be deleted"),
@@ -49,7 +49,7 @@ pub(super) async fn sweep(context: &HoldContext) {
 /// Sweeps at intervals. Never returns.
 pub(super) async fn keep_sweeping(context: &HoldContext) {
     loop {
-        sweep(context).await;
+        sweep_old_revisions(context).await;
         sleep(SWEEP_INTERVAL).await;
     }
 }
@@ -62,7 +62,7 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
         return std::future::pending().await;
     };
     // The folders are read at as many bytes per second as the cache's own scrub reads its blobs.
-    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_RATE)));
+    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
     loop {
         sleep(interval).await;
         if let Err(error) = scrub(context, &limit).await {
@@ -74,7 +74,11 @@ pub(super) async fn keep_scrubbing(context: &HoldContext, interval: Option<Durat
 async fn scrub(context: &HoldContext, limit: &RateLimit) -> Result<(), DiskError> {
     let by_key = context.on_disk(|disk| {
         let mut by_key = BTreeMap::<String, Vec<HeldFile>>::new();
-        for record in disk.names()?.iter().filter_map(|name| disk.record(name)) {
+        for record in disk
+            .entry_names()?
+            .iter()
+            .filter_map(|name| disk.read_record(name))
+        {
             for file in record.files_outside_cache() {
                 by_key
                     .entry(file.key.clone())
@@ -118,7 +122,7 @@ async fn hash_matches(
     key: &str,
     limit: &RateLimit,
 ) -> Result<bool, DiskError> {
-    let path = context.disk.file(key);
+    let path = context.disk.stored_file_path(key);
     let mut file = context.on_disk(move |_| Ok(File::open(path)?)).await?;
     let mut hasher = blake3::Hasher::new();
     loop {
@@ -129,7 +133,7 @@ async fn hash_matches(
         });
         let read;
         (file, hasher, read) = step.await?;
-        limit.count(read);
+        limit.record_bytes(read);
         if read < READ_BYTES {
             let key = key.to_owned();
             return context

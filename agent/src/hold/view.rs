@@ -59,7 +59,7 @@ impl EntryView {
     }
 
     /// Shows that the agent has not got the newest list of entries yet.
-    pub(crate) fn mark_outdated(&mut self) {
+    pub(crate) fn mark_list_outdated(&mut self) {
         self.is_ready = false;
         self.states.push(OUTDATED.to_owned());
     }
@@ -105,7 +105,7 @@ impl EntryView {
         let line = |(state, nodes)| format!("{}: {state}", abbreviated_list(nodes));
         let mut states = Vec::from_iter(groups.into_iter().map(line));
         if selected.is_empty() {
-            states.push(format!("no node has {}", entry.nodes));
+            states.push(format!("no node has {}", entry.node_selector));
         }
         Self {
             name: entry.name.clone(),
@@ -154,7 +154,7 @@ pub(crate) async fn views(
 ) -> Vec<EntryView> {
     let query = |entry: &HoldEntry| HoldQuery {
         entry: entry_id(entry),
-        nodes: entry.nodes.clone(),
+        nodes: entry.node_selector.clone(),
         age_max: age_max(&entry.name),
     };
     let entries = status.entries();
@@ -168,7 +168,7 @@ pub(crate) async fn views(
     for (member, response) in others.filter(|(member, _)| member.role != Role::Seed) {
         let unknown = |reason: &str| {
             let states = vec![HoldState::Failed(reason.to_owned()); queries.len()];
-            (member.peer.to_string(), states)
+            (member.peer_address.to_string(), states)
         };
         nodes.push(match response {
             MemberResponse::Replied(report) => (report.name, report.states),

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use darter_common::headers::STALE_RESPONSE;
+use darter_common::headers::STALE_RESPONSE_HEADER;
 use darter_common::image::accept_any_manifest;
 use darter_common::metrics::MissReason;
 use darter_common::server::Server;
@@ -49,9 +49,9 @@ const HEAD_UNSUPPORTED: [StatusCode; 3] = [
 #[derive(Debug, Default)]
 pub(crate) struct PreheatProgress {
     /// The bytes to download, as far as they are known.
-    pub(crate) total: AtomicU64,
+    pub(crate) total_bytes: AtomicU64,
     /// The bytes received.
-    pub(crate) done: AtomicU64,
+    pub(crate) received_bytes: AtomicU64,
     /// The number of nodes that are to get the content.
     pub(crate) nodes: AtomicU64,
     /// The number of nodes that have everything.
@@ -75,7 +75,7 @@ pub(crate) struct PreheatClient {
     pub(crate) stale_responses: Arc<StaleResponses>,
     /// The most bytes to download, or `u64::MAX` for no limit. A download of known length that
     /// would exceed this is refused before it starts.
-    pub(crate) room: u64,
+    pub(crate) download_bytes_max: u64,
     /// The tasks that are known to be cached. Their request is still sent, so that the upstream
     /// authorizes it, but the body is not read.
     pub(crate) cached: BTreeSet<TaskId>,
@@ -91,7 +91,7 @@ impl PreheatClient {
             headers,
             delegates: AtomicBool::new(false),
             stale_responses: Arc::default(),
-            room: u64::MAX,
+            download_bytes_max: u64::MAX,
             cached: BTreeSet::new(),
             keeps_copy: false,
         }
@@ -126,7 +126,7 @@ impl PreheatClient {
     /// belongs to. The documents are the repository's listings, descriptions and small files.
     /// Returns `None` if the cluster does not save them for outages.
     pub(super) fn hub_documents(&self, url: Uri) -> Option<HubDocuments> {
-        self.proxy.hub_documents(url, self.headers.clone())
+        self.proxy.hub_document_names(url, self.headers.clone())
     }
 
     /// Sends a HEAD for a file of the hub, and returns the response whatever its status.
@@ -134,7 +134,7 @@ impl PreheatClient {
         let headers = self.headers.clone();
         let keeps_copy = false;
         let agent_signs_in = false;
-        let sent = self.proxy.fetch(
+        let sent = self.proxy.fetch_for_preheat(
             Method::HEAD,
             url.clone(),
             headers,
@@ -167,7 +167,7 @@ impl PreheatClient {
                 None => return Ok((url, response)),
             }
         }
-        Err(FetchError::Redirects { path: redact(&url) })
+        Err(FetchError::TooManyRedirects { path: redact(&url) })
     }
 
     /// Downloads blobs or files into the cache, and discards the responses. Each is given by its
@@ -198,11 +198,11 @@ impl PreheatClient {
         bytes: u64,
         progress: &PreheatProgress,
     ) -> Result<(), FetchError> {
-        let before = progress.total.fetch_add(bytes, Ordering::Relaxed);
+        let before = progress.total_bytes.fetch_add(bytes, Ordering::Relaxed);
         let bytes = before.saturating_add(bytes);
-        let room = self.room;
+        let room = self.download_bytes_max;
         if bytes > room {
-            return Err(FetchError::TooLarge { bytes, room });
+            return Err(FetchError::TooLargeForCache { bytes, room });
         }
         Ok(())
     }
@@ -232,7 +232,7 @@ impl PreheatClient {
         let reply = self.get(url, self.headers.clone()).await?;
         let mut body = FileBody::new(url, reply, length.is_some());
         let sent_length = body.length;
-        let missed = |reason| FetchError::Missed {
+        let missed = |reason| FetchError::Bypassed {
             path: redact(url),
             reason,
         };
@@ -241,25 +241,30 @@ impl PreheatClient {
             ServedFrom::Swarm(task) => task,
             ServedFrom::Missed(MissReason::Small, _) => None,
             _ if sent_length.or(length) == Some(0) => None,
-            ServedFrom::Missed(reason, detail) => return Err(missed(reason.with_detail(&detail))),
+            ServedFrom::Missed(reason, detail) => {
+                return Err(missed(reason.message_with_detail(&detail)));
+            }
             // The body is no content that the swarm could serve, such as a web page.
-            ServedFrom::Other => return Err(missed(MissReason::Unusual.to_string())),
+            ServedFrom::NotSwarmContent => return Err(missed(MissReason::Unusual.to_string())),
         };
         if let (None, Some(size)) = (length, sent_length) {
             self.add_to_total(size, progress)?;
         }
         let cached = task.filter(|task| self.cached.contains(task));
         if let Some((task, size)) = cached.zip(sent_length) {
-            progress.done.fetch_add(size, Ordering::Relaxed);
+            progress.received_bytes.fetch_add(size, Ordering::Relaxed);
             return Ok(Some((task, size)));
         }
-        while body.next(&progress.done).await?.is_some() {}
+        while body.next(&progress.received_bytes).await?.is_some() {}
         Ok(task.zip(sent_length))
     }
 
     /// Returns the digest of a manifest, if its registry reports it in response to a `HEAD`. Unlike
     /// a `GET`, that does not count against a pull quota.
-    pub(super) async fn resolve(&self, url: &Uri) -> Result<Option<Digest>, FetchError> {
+    pub(super) async fn resolve_manifest_digest(
+        &self,
+        url: &Uri,
+    ) -> Result<Option<Digest>, FetchError> {
         let mut headers = self.headers.clone();
         headers.extend(HeaderValue::try_from(accept_any_manifest()).map(|value| (ACCEPT, value)));
         let response = match self.send(Method::HEAD, url, headers).await {
@@ -274,7 +279,11 @@ impl PreheatClient {
 
     /// Has the upstream authorize this client for a file of `length` bytes, by requesting its first
     /// byte.
-    pub(crate) async fn check(&self, url: &Uri, length: Option<u64>) -> Result<(), FetchError> {
+    pub(crate) async fn check_file_access(
+        &self,
+        url: &Uri,
+        length: Option<u64>,
+    ) -> Result<(), FetchError> {
         let mut headers = self.headers.clone();
         headers.insert(RANGE, HeaderValue::from_static("bytes=0-0"));
         let response = self.get_file(url, headers).await?.response;
@@ -308,12 +317,12 @@ impl PreheatClient {
                     Some(next) => next,
                     None => return Ok(reply),
                 },
-                Err(FetchError::Redirected { next, .. }) => next,
+                Err(FetchError::UnusableRedirect { next, .. }) => next,
                 Err(error) => return Err(error),
             };
             if url.scheme_str() == Some("https") && next.scheme() != url.scheme() {
                 // A redirect from HTTPS to plain HTTP is not followed.
-                return Err(FetchError::Redirected {
+                return Err(FetchError::UnusableRedirect {
                     path: redact(&url),
                     next,
                 });
@@ -326,7 +335,7 @@ impl PreheatClient {
             }
             url = next;
         }
-        Err(FetchError::Redirects {
+        Err(FetchError::TooManyRedirects {
             path: redact(original),
         })
     }
@@ -337,7 +346,7 @@ impl PreheatClient {
 
     /// Sends a request with the headers as they are. Once an upstream has asked for a token, the
     /// proxy is told to sign in, for this request and all later ones. The last argument of
-    /// `Proxy::fetch` tells it so.
+    /// `Proxy::fetch_for_preheat` tells it so.
     async fn send(
         &self,
         method: Method,
@@ -347,7 +356,7 @@ impl PreheatClient {
         if !self.delegates.load(Ordering::Relaxed) {
             let outcome = self
                 .proxy
-                .fetch(
+                .fetch_for_preheat(
                     method.clone(),
                     url.clone(),
                     headers.clone(),
@@ -362,7 +371,7 @@ impl PreheatClient {
         }
         let outcome = self
             .proxy
-            .fetch(method, url.clone(), headers, self.keeps_copy, true)
+            .fetch_for_preheat(method, url.clone(), headers, self.keeps_copy, true)
             .await;
         self.reply(url, outcome).await
     }
@@ -379,7 +388,7 @@ impl PreheatClient {
     }
 
     fn note_stale(&self, response: &Response<ResponseBody>) {
-        let Some(reason) = response.headers().get(STALE_RESPONSE) else {
+        let Some(reason) = response.headers().get(STALE_RESPONSE_HEADER) else {
             return;
         };
         let seen = &self.stale_responses;
@@ -444,7 +453,7 @@ async fn collect(
     let path = || redact(url);
     match body.collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(FetchError::TooLong {
+        Err(error) if error.is::<LengthLimitError>() => Err(FetchError::ResponseTooLong {
             path: path(),
             bytes_max: bytes_max as u64,
         }),
@@ -455,7 +464,7 @@ async fn collect(
 /// Returns the error for a response with an unexpected status.
 pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) -> FetchError {
     if let Some(next) = redirect_target(url, &response) {
-        return FetchError::Redirected {
+        return FetchError::UnusableRedirect {
             path: redact(url),
             next,
         };
@@ -463,7 +472,7 @@ pub(super) async fn status_error(url: &Uri, response: Response<ResponseBody>) ->
     let status = response.status();
     let reset = rate_limit_reset(&response);
     // The error quotes the reason that a hub gives in a header, or else the start of the body.
-    let explanation = hub::explanation(response.headers());
+    let explanation = hub::error_explanation(response.headers());
     let text = collect(url, response, MESSAGE_BYTES_MAX).await;
     FetchError::Status {
         path: redact(url),

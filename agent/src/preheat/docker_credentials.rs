@@ -6,7 +6,7 @@ use std::{env, fs, iter};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_common::host::DOCKER_HUB;
+use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_common::image::ImageReference;
 use darter_common::readable::sanitized;
 use darter_common::terminal::print_error;
@@ -62,9 +62,10 @@ fn lookup_keys(image: &ImageReference) -> Vec<String> {
     let as_written = image.registry.iter().map(ToString::to_string);
     let hosts = as_written.chain([name.registry().to_owned()]);
     let keys = hosts.flat_map(|host| [host.clone(), format!("https://{host}")]);
-    let docker_hub_key = (name.registry() == DOCKER_HUB[0]).then(|| DOCKER_HUB_KEY.to_owned());
+    let docker_hub_key =
+        (name.registry() == DOCKER_HUB_HOSTS[0]).then(|| DOCKER_HUB_KEY.to_owned());
     // `repository()` includes the registry, as in `docker.io/library/alpine`.
-    let paths = iter::successors(Some(name.repository()), |path| {
+    let paths = iter::successors(Some(name.qualified_repository()), |path| {
         let (parent, _) = path.rsplit_once('/')?;
         Some(parent)
     });

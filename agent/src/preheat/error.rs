@@ -28,17 +28,17 @@ pub(crate) enum FetchError {
     Broken { path: String },
     /// A response that is read into memory, such as a manifest, exceeds its size limit.
     #[error("{path} is longer than the limit of {}", ByteSize(*bytes_max))]
-    TooLong { path: String, bytes_max: u64 },
+    ResponseTooLong { path: String, bytes_max: u64 },
     /// The response is no error, but is not the requested file either. It may be a gateway's
     /// sign-in page.
     #[error("{path} returned {status}, but not the file")]
     OtherContent { path: String, status: StatusCode },
     /// The target of a redirect has failed, or is not followed.
     #[error("{path} redirects to {}, where the agent cannot read it", redact(next))]
-    Redirected { path: String, next: Uri },
+    UnusableRedirect { path: String, next: Uri },
     /// The redirects do not end.
     #[error("{path} redirects too often")]
-    Redirects { path: String },
+    TooManyRedirects { path: String },
     /// The manifest cannot be parsed.
     #[error("{path} is not a supported manifest")]
     Manifest { path: String },
@@ -56,19 +56,19 @@ pub(crate) enum FetchError {
         "{path} is too short for the swarm, or its source reports no length or does not allow \
          sharing: only this node fetched it"
     )]
-    Unshared { path: String },
+    NotShareable { path: String },
     /// The proxy has forwarded the request to the upstream as a bypass, so nothing is cached.
     #[error("{path} is not cached: {reason}")]
-    Missed { path: String, reason: String },
+    Bypassed { path: String, reason: String },
     /// The cache has evicted some of the content to make room for the rest.
     #[error("only {} of {} stay in the cache: raise cache.max_size, or free disk space", ByteSize(*cached), ByteSize(*all))]
     Evicted { cached: u64, all: u64 },
     /// The content is larger than the part of the cache that may be pinned for it.
     #[error("it has {}, and the cache can keep {} of it: raise cache.max_size, or free disk space", ByteSize(*bytes), ByteSize(*room))]
-    TooLarge { bytes: u64, room: u64 },
+    TooLargeForCache { bytes: u64, room: u64 },
     /// The content is cached here, but not on all target nodes.
     #[error("it is in the cache of {done} of {wanted} nodes, {missing}")]
-    Nodes {
+    NotOnAllNodes {
         done: usize,
         wanted: usize,
         /// A text that names the nodes without the content, with advice.
@@ -87,7 +87,7 @@ pub(crate) enum FetchError {
 
 impl FetchError {
     /// Returns whether the upstream is down or rate-limited, so that a later request may succeed.
-    pub(crate) fn is_outage(&self) -> bool {
+    pub(crate) fn is_outage_or_rate_limit(&self) -> bool {
         match self {
             Self::Status { status, .. } => darter_tools::revision::is_outage(*status),
             error => matches!(error, Self::Broken { .. }),

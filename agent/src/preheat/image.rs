@@ -106,8 +106,10 @@ pub(super) async fn fetch(
         entries.sort_by_key(|entry| preference(entry));
         for entry in entries {
             let digest: Digest = entry.digest.parse().map_err(|_| invalid_manifest())?;
-            manifests
-                .push(sibling_url(url, Resource::Manifest(digest)).ok_or_else(invalid_manifest)?);
+            manifests.push(
+                sibling_url(url, Resource::ManifestByDigest(digest))
+                    .ok_or_else(invalid_manifest)?,
+            );
         }
         if manifests.len() > MANIFESTS_MAX {
             return Err(invalid_manifest());

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use darter_common::headers::FILE_REQUEST;
+use darter_common::headers::FILE_REQUEST_HEADER;
 use darter_common::model::{FilePatterns, Model};
 use darter_common::readable::abbreviated_list;
 use darter_common::registry::{RegistryPath, Resource, sibling_url};
 use darter_common::url::redact;
-use darter_config::KEEP_MAX;
+use darter_config::KEPT_COPIES_MAX;
 use darter_exchange::command::{CommandReport, Commander, NodeSelector};
 use darter_exchange::gossip::Member;
 use darter_exchange::member_names::MemberNames;
@@ -138,14 +138,14 @@ pub struct PreheatContext {
     /// Sends commands to other members; `None` without peers.
     pub commander: Option<Commander>,
     /// This node's name.
-    pub name: String,
+    pub node_name: String,
     /// The names of the other members; `None` without peers.
-    pub names: Option<Arc<MemberNames>>,
+    pub member_names: Option<Arc<MemberNames>>,
     /// Finds the agents that replace restarted members; `None` without peers.
     pub reports: Option<Arc<MemberReports>>,
     /// A signal that preheats wait for. Its cancellation stops nothing, and means that this agent
     /// is ready: it has joined the cluster, or has found no member to join.
-    pub ready: CancellationToken,
+    pub cancelled_once_ready: CancellationToken,
     /// Keeps and unpacks images.
     pub images: Arc<Images>,
     /// Looks up which downloads the cache has.
@@ -162,7 +162,7 @@ impl PreheatContext {
         let mut all = 0;
         for &(task, length) in BTreeSet::from_iter(tasks) {
             all += length;
-            if self.pulls.has_cached(task, length).await {
+            if self.pulls.is_cached_after_pulls_end(task, length).await {
                 cached += length;
             }
         }
@@ -194,8 +194,10 @@ impl PreheatSource {
     /// Validates a request to keep this content on `copies` nodes.
     fn validate_keep(&self, copies: u8) -> Result<(ImageName, u8), String> {
         match self.image_name() {
-            Some(name) if (1..=KEEP_MAX).contains(&copies) => Ok((name, copies)),
-            _ => Err(format!("keep is for images, on 1 to {KEEP_MAX} nodes")),
+            Some(name) if (1..=KEPT_COPIES_MAX).contains(&copies) => Ok((name, copies)),
+            _ => Err(format!(
+                "keep is for images, on 1 to {KEPT_COPIES_MAX} nodes"
+            )),
         }
     }
 }
@@ -283,7 +285,7 @@ impl PreheatJob {
             }
             // Form encoding always produces a valid header value.
             headers.insert(
-                FILE_REQUEST,
+                FILE_REQUEST_HEADER,
                 HeaderValue::try_from(form.finish()).map_err(|_| "invalid filter")?,
             );
         }
@@ -304,7 +306,7 @@ impl PreheatJob {
             context
                 .images
                 .repositories()
-                .policy(name.repository())
+                .policy(name.qualified_repository())
                 .unpack
         };
         let unpack = match request.unpack {
@@ -330,9 +332,9 @@ impl PreheatJob {
         let PreheatSource::Image(url, _) = &mut self.source else {
             return Ok(None);
         };
-        let digest = self.client.resolve(url).await?;
+        let digest = self.client.resolve_manifest_digest(url).await?;
         if let Some(by_digest) =
-            digest.and_then(|digest| sibling_url(url, Resource::Manifest(digest)))
+            digest.and_then(|digest| sibling_url(url, Resource::ManifestByDigest(digest)))
         {
             *url = by_digest;
         }
@@ -350,7 +352,7 @@ impl PreheatJob {
         progress.nodes.store(1, Ordering::Relaxed);
         // This waits until the agent is ready. Before it has joined the cluster, it would fetch
         // from the upstream what its peers have.
-        context.ready.cancelled().await;
+        context.cancelled_once_ready.cancelled().await;
         // The downloads are meant for the cache, so they must wait even for a slow disk.
         self.client.keeps_copy = true;
         let reports = context.reports.as_deref();
@@ -396,8 +398,13 @@ impl PreheatJob {
             // A failure to fetch is reported first, because it names the nodes.
             Err(error) => return fetched.and(Err(error)),
         };
-        let nodes =
-            unpack::list_nodes(context.names.as_deref(), &context.name, members, progress).await;
+        let nodes = unpack::list_nodes_as_waiting(
+            context.member_names.as_deref(),
+            &context.node_name,
+            members,
+            progress,
+        )
+        .await;
         let queues = &queues.unpack;
         let deadline = self.unpack_deadline;
         let unpacked = unpack::run(
@@ -433,7 +440,10 @@ impl PreheatJob {
         // `select_peers` derives its choice of members from the ID of one task. The smallest ID is
         // used, so that the choice does not depend on the order of the downloads.
         let Some((first, _)) = tasks.iter().min() else {
-            return (Vec::new(), Err(FetchError::Unshared { path: self.name() }));
+            return (
+                Vec::new(),
+                Err(FetchError::NotShareable { path: self.name() }),
+            );
         };
         let images = &context.images;
         let reports = context.reports.as_deref();
@@ -453,16 +463,17 @@ impl PreheatJob {
         if let Some(name) = &name {
             tasks.extend(images.manifests(name, &*context.proxy).await);
         }
-        let report = members::fetch(commander, reports, &mut members, &tasks, done).await;
+        let report =
+            members::command_to_fetch(commander, reports, &mut members, &tasks, done).await;
         if let Some(name) = &name {
             images.share_facts(name, members.clone()).await;
         }
         if report.failed.is_empty() {
             return (members, Ok(()));
         }
-        members.retain(|member| !report.failed.contains(&member.peer));
-        let error = FetchError::Nodes {
-            done: report.done + 1,
+        members.retain(|member| !report.failed.contains(&member.peer_address));
+        let error = FetchError::NotOnAllNodes {
+            done: report.done_count + 1,
             wanted,
             missing: describe_failures(&report),
         };

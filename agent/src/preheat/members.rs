@@ -15,18 +15,20 @@ const REPEATS_MAX: usize = 8;
 
 /// Has `members` fetch `tasks`, and replaces each member that restarts meanwhile with its successor
 /// in `members`. `on_done` is called for each member that has fetched them all.
-pub(super) async fn fetch(
+pub(super) async fn command_to_fetch(
     commander: &Commander,
     reports: Option<&MemberReports>,
     members: &mut [Member],
     tasks: &[(TaskId, u64)],
     on_done: impl Fn() + Copy,
 ) -> CommandReport {
-    let mut report = commander.fetch(members.to_vec(), tasks, on_done).await;
+    let mut report = commander
+        .make_members_fetch(members.to_vec(), tasks, on_done)
+        .await;
     for _ in 0..REPEATS_MAX {
         let failed = members
             .iter()
-            .filter(|member| report.failed.contains(&member.peer));
+            .filter(|member| report.failed.contains(&member.peer_address));
         let successors = successors(reports, failed.copied().collect()).await;
         if successors.is_empty() {
             break;
@@ -36,13 +38,17 @@ pub(super) async fn fetch(
                 .iter()
                 .find(|successor| successor.gossip == member.gossip)
             {
-                report.failed.retain(|peer| *peer != member.peer);
-                report.unsupported.retain(|peer| *peer != member.peer);
+                report.failed.retain(|peer| *peer != member.peer_address);
+                report
+                    .unsupported
+                    .retain(|peer| *peer != member.peer_address);
                 *member = *successor;
             }
         }
-        let again = commander.fetch(successors, tasks, on_done).await;
-        report.done += again.done;
+        let again = commander
+            .make_members_fetch(successors, tasks, on_done)
+            .await;
+        report.done_count += again.done_count;
         report.failed.extend(again.failed);
         report.unsupported.extend(again.unsupported);
     }
@@ -70,16 +76,16 @@ pub(super) async fn keep(
         if let KeepError::Unanswered { silent, .. } = &error {
             // Members that did not answer may be restarting, so this waits for their successors.
             let silent = before
-                .members
+                .other_members
                 .values()
-                .filter(|member| silent.contains(&member.peer));
+                .filter(|member| silent.contains(&member.peer_address));
             successors(reports, silent.copied().collect()).await;
         }
         let after = member_reports.wait_for_successors().await;
         let has_newcomer = after
-            .members
+            .other_members
             .keys()
-            .any(|id| !before.members.contains_key(id));
+            .any(|id| !before.other_members.contains_key(id));
         if !has_newcomer || matches!(error, KeepError::Superseded(_)) {
             return Err(error);
         }

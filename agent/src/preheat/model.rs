@@ -32,8 +32,8 @@ use super::error::FetchError;
 /// fetched. The public hub has 1,000 entries on each page.
 const ROOT_PAGES_MAX: usize = 100;
 
-/// The file that `HubModel::commit` asks for if it knows no other. The public hub puts it into
-/// every new repository.
+/// The file that `HubModel::resolve_commit` asks for if it knows no other. The public hub puts it
+/// into every new repository.
 const USUAL_FILE: &str = ".gitattributes";
 
 /// A model on the agent's hub, as one set of credentials sees it.
@@ -87,11 +87,13 @@ impl<'a> HubModel<'a> {
     /// The hub names the commit in its response for any file, even a missing one. Such requests
     /// have a higher rate limit than those to its API:
     /// <https://huggingface.co/docs/hub/rate-limits>.
-    pub(crate) async fn commit(
+    pub(crate) async fn resolve_commit(
         &self,
         known_file: Option<&str>,
     ) -> Result<Option<String>, FetchError> {
-        let file = known_file.or(self.model.file()).unwrap_or(USUAL_FILE);
+        let file = known_file
+            .or(self.model.possible_file_path())
+            .unwrap_or(USUAL_FILE);
         let url = self.file_url(None, file)?;
         let response = self.api.client.head(&url).await;
         let status = response.status();
@@ -107,7 +109,7 @@ impl<'a> HubModel<'a> {
             Some(commit) if is_commit(commit) => Ok(Some(commit.to_owned())),
             _ => self
                 .repository()
-                .commit()
+                .resolve_commit()
                 .await
                 .map_err(|error| self.explain(error)),
         }
@@ -150,8 +152,14 @@ impl<'a> HubModel<'a> {
 
     /// Lists the selected files of a commit, gets its documents, and has the hub authorize the
     /// download.
-    pub(crate) async fn revision(&self, commit: Option<String>) -> Result<Revision, FetchError> {
-        let revision = self.repository().revision(commit, self.patterns).await?;
+    pub(crate) async fn list_and_authorize(
+        &self,
+        commit: Option<String>,
+    ) -> Result<Revision, FetchError> {
+        let revision = self
+            .repository()
+            .list_revision(commit, self.patterns)
+            .await?;
         // The first download of a file makes the proxy fetch the documents that the cluster lacks,
         // and each node would do that by itself. So they are fetched before any download, through
         // `SharedApi`, which asks the hub once for the whole cluster.
@@ -167,7 +175,7 @@ impl<'a> HubModel<'a> {
 
     /// Returns advice if the selected files have the weights in several formats, or have no weights
     /// at all.
-    pub(crate) fn format_advice(&self, revision: &Revision) -> Option<String> {
+    pub(crate) fn weight_format_advice(&self, revision: &Revision) -> Option<String> {
         let advice = self.repository().format_advice(revision)?;
         Some(advice.to_string())
     }
@@ -190,7 +198,7 @@ impl<'a> HubModel<'a> {
         }
         self.api
             .client
-            .check(&self.file_url(commit, path)?, size)
+            .check_file_access(&self.file_url(commit, path)?, size)
             .await
     }
 
@@ -207,7 +215,7 @@ impl<'a> HubModel<'a> {
             return;
         }
         for with_sizes in [false, true] {
-            if let Some(url) = self.model.description_url(&self.hub, commit, with_sizes) {
+            if let Some(url) = self.model.revision_info_url(&self.hub, commit, with_sizes) {
                 let _ = self.api.get(&url).await;
             }
         }
@@ -264,7 +272,7 @@ impl<'a> HubModel<'a> {
         let mut body = client.open_file(&file.url, file.size).await?;
         let mut bytes = Vec::new();
         while HubDocuments::is_small_file(bytes.len() as u64)
-            && let Some(chunk) = body.next(&progress.done).await?
+            && let Some(chunk) = body.next(&progress.received_bytes).await?
         {
             bytes.extend_from_slice(&chunk);
         }
@@ -289,9 +297,12 @@ impl<'a> HubModel<'a> {
         &self,
         progress: &PreheatProgress,
     ) -> Result<Vec<(TaskId, u64)>, FetchError> {
-        let resolve = || async { self.revision(self.commit(None).await?).await };
+        let resolve = || async {
+            self.list_and_authorize(self.resolve_commit(None).await?)
+                .await
+        };
         let revision = despite_rate_limit(resolve, progress).await?;
-        *lock(&progress.notice) = self.format_advice(&revision);
+        *lock(&progress.notice) = self.weight_format_advice(&revision);
         // This fails if the total exceeds the client's limit on the bytes to download.
         self.api.client.add_to_total(revision.bytes(), progress)?;
         // The hub's list of branches and tags (its refs) names the newest commit of `main`. The

@@ -69,7 +69,7 @@ pub(super) async fn plan(
 
 /// Returns this node, as `None`, followed by `members`. It also lists them in `progress` as
 /// waiting.
-pub(super) async fn list_nodes(
+pub(super) async fn list_nodes_as_waiting(
     names: Option<&MemberNames>,
     own_name: &str,
     members: Vec<Member>,
@@ -84,7 +84,7 @@ pub(super) async fn list_nodes(
     let waiting = |node: &Option<Member>| NodeUnpack {
         node: node.map_or(own_name.to_owned(), |member| {
             let known = names.and_then(|names| names.get(&member.id));
-            known.map_or(member.peer.to_string(), |known| known.name)
+            known.map_or(member.peer_address.to_string(), |known| known.name)
         }),
         state: UnpackState::Waiting,
     };
@@ -92,7 +92,8 @@ pub(super) async fn list_nodes(
     nodes
 }
 
-/// Has the nodes from [`list_nodes`] unpack the plan for their platform, until `deadline`.
+/// Has the nodes from [`list_nodes_as_waiting`] unpack the plan for their platform, until
+/// `deadline`.
 ///
 /// # Errors
 /// Fails if a node has tried and failed. A node that cannot unpack at all, or has not finished by

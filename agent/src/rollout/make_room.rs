@@ -27,11 +27,11 @@ const INTERVAL_MIN: Duration = Duration::from_secs(20);
 /// Spaces the checks so that a cluster of any size makes at most five a second.
 const INTERVAL_PER_NODE: Duration = Duration::from_millis(200);
 
-/// Keeps [`AdminState::is_making_room`] up to date for the pod `own_name`. Never returns.
+/// Keeps [`AdminState::is_yielding_to_new_pod`] up to date for the pod `own_name`. Never returns.
 pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
     loop {
         let peers = admin.gossip.as_ref();
-        let nodes = peers.map_or(0, |gossip| gossip.roster().borrow().members.len());
+        let nodes = peers.map_or(0, |gossip| gossip.roster().borrow().other_members.len());
         let interval = INTERVAL_PER_NODE * u32::try_from(nodes).unwrap_or(u32::MAX);
         sleep(interval.max(INTERVAL_MIN)).await;
 
@@ -44,7 +44,7 @@ pub(crate) async fn run(own_name: String, admin: Arc<AdminState>) {
                     false
                 });
         let was_making_room = admin
-            .is_making_room
+            .is_yielding_to_new_pod
             .swap(should_make_room, Ordering::Relaxed);
         if should_make_room && !was_making_room {
             tracing::info!("the node has no room for the new pod, so this one asks to be deleted");

@@ -60,7 +60,10 @@ async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
     }
     // Each agent sent its client's first GET, and no other request.
     let after = stage.settled().await;
-    assert_eq!(after.manifests - before.manifests, AGENTS as u64);
+    assert_eq!(
+        after.manifest_requests - before.manifest_requests,
+        AGENTS as u64
+    );
 
     // The grant from that GET outlasts a HEAD, and does not depend on `Accept`.
     let before = stage.settled().await;
@@ -79,7 +82,7 @@ async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
         assert!(reply.whole().await == stage.image.manifest()[..], "{at}");
     }
     assert_eq!(
-        stage.settled().await.manifests - before.manifests,
+        stage.settled().await.manifest_requests - before.manifest_requests,
         AGENTS as u64,
         "HEADs alone"
     );
@@ -92,7 +95,10 @@ async fn a_manifest_is_fetched_once_and_served_to_authorized_clients() {
         assert_eq!(reply.status, StatusCode::OK, "{at}");
         assert!(reply.whole().await == stage.image.manifest()[..], "{at}");
     }
-    assert_eq!(stage.settled().await.manifests, before.manifests);
+    assert_eq!(
+        stage.settled().await.manifest_requests,
+        before.manifest_requests
+    );
 
     // The manifest authorizes its blobs, no matter where it came from.
     let blob = stage.image.layers()[0].clone();

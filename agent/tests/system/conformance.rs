@@ -37,7 +37,7 @@ async fn registries(stage: &Stage) -> (ScriptedServer, ScriptedServer) {
     let store = Arc::new(FakeRegistry::default());
     let plain = Arc::clone(&store);
     let secure = store;
-    let host = stage.subnet.registry().to_string();
+    let host = stage.subnet.registry_ip().to_string();
     let tls = TlsAcceptor::from(stage.authority.server_config(&host).unwrap());
     let secure = ScriptedServer::start_at(&format!("{host}:0"), Some(tls), move |seen| {
         secure.answer(seen)
@@ -81,7 +81,7 @@ async fn every_route_matches_the_registry_in_each_case() {
     };
     let hijacked = RegistryTarget {
         proxy: proxy(1),
-        tls: stage.agent(1).tls(),
+        tls: stage.agent(1).client_tls_config(),
         ..direct.clone()
     };
     let mirror = RegistryTarget::direct(

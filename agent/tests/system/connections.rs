@@ -35,7 +35,7 @@ async fn a_large_file_gets_more_connections_from_a_source_that_limits_each() {
     let mut stage = stage().await;
     let pause = Duration::from_millis(100);
     stage.resize(Sizes {
-        whole_bytes_max: 4 * MIB,
+        unsplit_file_bytes_max: 4 * MIB,
         part_bytes: 2 * MIB,
         ..Sizes::DEFAULT
     });

@@ -154,7 +154,7 @@ impl CorpusWorld {
             ..StagePlan::default()
         })
         .await;
-        let host = stage.subnet.registry();
+        let host = stage.subnet.registry_ip();
         assert_ne!(
             host,
             IpAddr::from(Ipv4Addr::LOCALHOST),
@@ -273,7 +273,7 @@ impl CorpusWorld {
                 let to = self.registry.address;
                 let (status, stream) = wire::tunnel(self.proxy(), &to.to_string()).await;
                 assert_eq!(status, 200);
-                let tls = TlsConnector::from(self.stage.agent(0).tls());
+                let tls = TlsConnector::from(self.stage.agent(0).client_tls_config());
                 let stream = tls
                     .connect(ServerName::IpAddress(to.ip().into()), stream)
                     .await
@@ -461,7 +461,7 @@ impl CorpusWorld {
         ] {
             let (status, stream) = wire::tunnel(self.proxy(), &to).await;
             assert_eq!(status, 200);
-            let tls = TlsConnector::from(self.stage.agent(0).tls());
+            let tls = TlsConnector::from(self.stage.agent(0).client_tls_config());
             let came = tls
                 .connect(ServerName::try_from(name).unwrap(), stream)
                 .await

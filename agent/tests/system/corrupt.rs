@@ -169,7 +169,7 @@ async fn the_source_finishes_a_response_that_the_cache_fails() {
             overrides: written_at_once(),
             ..StagePlan::default()
         };
-        plan.registry.ranges = has_ranges;
+        plan.registry.supports_ranges = has_ranges;
         let stage = Stage::start(plan).await;
         let blob = &stage.image.layers()[0];
         stage.pull([0]).await;

@@ -293,8 +293,10 @@ fn pods_run_with_least_privilege() {
 fn the_grace_period_covers_the_drain() {
     for file in configurations() {
         let drain = format!("drain: {}", documents(&file)[0]["drain"]);
-        let drain = Config::parse("", &drain, std::iter::empty()).unwrap().drain;
-        assert!(drain >= defaults().drain, "{}", file.display());
+        let drain = Config::parse("", &drain, std::iter::empty())
+            .unwrap()
+            .drain_timeout;
+        assert!(drain >= defaults().drain_timeout, "{}", file.display());
         for workload in workloads() {
             let grace = &workload["spec"]["template"]["spec"]["terminationGracePeriodSeconds"];
             assert!(grace.as_u64().unwrap() > drain.as_secs() + STOP_SECONDS);

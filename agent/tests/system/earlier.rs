@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use darter_common::sizes::Sizes;
-use darter_swarm::wire::Open;
+use darter_swarm::wire::OpeningFrame;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, digest, reply, said, serve};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -17,13 +17,13 @@ use crate::wait;
 use crate::wire::{self, RequestPath};
 
 const SIZES: Sizes = Sizes {
-    whole_bytes_max: 8 * MIB,
+    unsplit_file_bytes_max: 8 * MIB,
     part_bytes: MIB,
     ..Sizes::DEFAULT
 };
 
 /// The length of a file that is normally shared in parts.
-const LARGE_BYTES: u64 = SIZES.whole_bytes_max + MIB;
+const LARGE_BYTES: u64 = SIZES.unsplit_file_bytes_max + MIB;
 
 /// The header with which `darter get` describes its file.
 const MARK: &str = "darter-file";
@@ -96,11 +96,11 @@ impl EarlierMember {
             let count = count.clone();
             async move {
                 match incoming.stream.receive().await? {
-                    Some(Open::Call(call)) => {
+                    Some(OpeningFrame::Call(call)) => {
                         let reply = member.answer(incoming.peer, call).await;
                         incoming.stream.send_last(&reply).await?;
                     }
-                    Some(Open::Command(_)) => _ = count.fetch_add(1, Ordering::SeqCst),
+                    Some(OpeningFrame::Command(_)) => _ = count.fetch_add(1, Ordering::SeqCst),
                     _ => {}
                 }
                 Ok(())
@@ -122,7 +122,7 @@ async fn a_large_file_is_shared_in_parts_beside_an_earlier_member() {
     read_start(&stage.way(0, source.address), "/files/split", &[]).await;
     assert_eq!(cached(&stage, 0, 1).await, [SIZES.part_bytes]);
     assert_eq!(Sizes::DEFAULT.part_bytes, 128 * MIB);
-    assert_eq!(Sizes::DEFAULT.whole_bytes_max, 1024 * MIB);
+    assert_eq!(Sizes::DEFAULT.unsplit_file_bytes_max, 1024 * MIB);
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +131,7 @@ async fn a_large_file_stays_whole_while_a_member_holds_it_so() {
     let source = large_source(&stage).await;
     stage.stop(1).await;
     stage.resize(Sizes {
-        whole_bytes_max: u64::MAX,
+        unsplit_file_bytes_max: u64::MAX,
         ..SIZES
     });
     stage

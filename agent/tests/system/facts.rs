@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use darter_common::clock::WallTime;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
-use darter_swarm::wire::Open;
+use darter_swarm::wire::OpeningFrame;
 use darter_transport::Peer;
 
 use crate::member::TestMember;
@@ -26,7 +26,7 @@ async fn store(member: &TestMember, agent: Peer, tag: &str, sent_at: WallTime) -
     };
     let facts: TimedFacts = (sent_at, vec![(Subject::Tag(tag.to_owned()), fact)]);
     let mut stream = member.transport.open(agent).await.unwrap();
-    stream.send(&Open::Images).await.unwrap();
+    stream.send(&OpeningFrame::Images).await.unwrap();
     let request = (
         STORE,
         Scope::for_server("https://registry:443"),
@@ -52,7 +52,7 @@ async fn a_late_fact_keeps_its_age_whatever_the_senders_clock() {
         let [delay, behind, ahead] = seconds.map(Duration::from_secs);
         let clock = move || WallTime::now().minus(behind).plus(ahead);
         let _serving = member.serve(move |_, mut incoming| async move {
-            if let Some(Open::Images) = incoming.stream.receive().await? {
+            if let Some(OpeningFrame::Images) = incoming.stream.receive().await? {
                 let _: Option<((u8, u8), Scope, TimedFacts, usize)> =
                     incoming.stream.receive().await?;
                 let none: TimedFacts = (clock(), Vec::new());

@@ -535,7 +535,7 @@ const SHORT_LARGE_BYTES: u64 = 10 * SHORT_PART + MIB;
 async fn tight_stage(agents: usize) -> Stage {
     let mut plan = plan(agents);
     plan.sizes.part_bytes = SHORT_PART;
-    plan.sizes.whole_bytes_max = 8 * SHORT_PART;
+    plan.sizes.unsplit_file_bytes_max = 8 * SHORT_PART;
     plan.sizes.excerpt_bytes_max = SHORT_PART / 2;
     plan.overrides["cache"]["max_size"] = (SHORT_PART * 7 / 3).into();
     Stage::start(plan).await
@@ -653,7 +653,7 @@ async fn the_progress_of_a_file_in_parts_counts_their_stored_bytes() {
     let stage = Stage::start(StagePlan {
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
         sizes: Sizes {
-            whole_bytes_max: 2 * MIB,
+            unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
             ..Sizes::DEFAULT
         },

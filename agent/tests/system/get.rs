@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 use std::sync::Arc;
 
-use darter_common::proxy_status::is_own_error;
+use darter_common::proxy_status::is_agent_error;
 use darter_testing::{ScriptedReply, ScriptedServer, SeenRequest, reply, said};
 use regex::Regex;
 use tempfile::TempDir;
@@ -393,7 +393,7 @@ async fn a_wrong_password_is_not_tried_again() {
         let to = source.address;
         let reply = wire::get(&RequestPath::Absolute { proxy, to }, "/f", &[]).await;
         assert_eq!(
-            (reply.status.as_u16(), is_own_error(&reply.headers)),
+            (reply.status.as_u16(), is_agent_error(&reply.headers)),
             (status, is_own)
         );
     }

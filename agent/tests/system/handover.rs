@@ -84,7 +84,7 @@ async fn files_of_every_form_arrive_through_a_hand_over() {
         layers: vec![4 * MIB],
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}, "rules": [{"regex": "/files/"}]}),
         sizes: Sizes {
-            whole_bytes_max: 2 * MIB,
+            unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
             ..Sizes::DEFAULT
         },

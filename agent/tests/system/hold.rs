@@ -38,7 +38,7 @@ async fn start(agents: usize) -> (Stage, ModelHub) {
         registry: private(),
         overrides: json!({"registries": {"{host}": {"insecure_http": true}}}),
         sizes: Sizes {
-            whole_bytes_max: 2 * MIB,
+            unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
             ..Sizes::DEFAULT
         },

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use darter_swarm::task::neighbour::PIPELINE;
+use darter_swarm::task::neighbour::BATCHES_PER_PEER_MAX;
 use darter_tools::demo::image::DemoBlob;
 use darter_tracker::TaskId;
 use futures_util::future::join_all;
@@ -27,7 +27,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_sends_corrupt_data_is_not_used_again() {
-    let asked_max = |_| PIPELINE;
+    let asked_max = |_| BATCHES_PER_PEER_MAX;
     lied_to(LiarBehaviour::WrongBytes, asked_max).await;
 }
 
@@ -38,7 +38,7 @@ async fn a_peer_that_aborts_is_rarely_retried_and_avoided_by_others() {
             *sum += PAUSE * 2u32.pow(at);
             Some(*sum)
         });
-        PIPELINE * (1 + pauses.take_while(|sum| *sum <= pulled).count())
+        BATCHES_PER_PEER_MAX * (1 + pauses.take_while(|sum| *sum <= pulled).count())
     };
     lied_to(LiarBehaviour::BreaksOff, asked_max).await;
 }

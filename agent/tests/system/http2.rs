@@ -98,7 +98,7 @@ impl Http2Client {
 async fn tunnel(stage: &Stage, at: usize, to: SocketAddr) -> TlsStream<TcpStream> {
     let (status, stream) = wire::tunnel(stage.agent(at).addresses().proxy, &to.to_string()).await;
     assert_eq!(status, 200);
-    let tls = TlsConnector::from(over_http2(&stage.agent(at).tls()));
+    let tls = TlsConnector::from(over_http2(&stage.agent(at).client_tls_config()));
     let stream = tls
         .connect(ServerName::IpAddress(to.ip().into()), stream)
         .await

@@ -66,7 +66,7 @@ async fn two_images_go_through_the_swarm_and_nothing_else_does() {
         ..StagePlan::default()
     })
     .await;
-    let host = stage.subnet.registry().to_string();
+    let host = stage.subnet.registry_ip().to_string();
     let authority = CertificateAuthority::new("wikimedia", &[&host]).unwrap();
     let names = [
         "wikimedia/mediawiki",

@@ -39,7 +39,7 @@ impl Setting {
         let cache = directory.path().join("cache");
         write(&secret_file, &secret, 0o600);
         let subnet = Subnet::claim().unwrap();
-        let host = subnet.registry();
+        let host = subnet.registry_ip();
         let ports = free_ports(host);
         let [proxy, peer, gossip, admin] = ports;
         let lines = vec![
@@ -112,7 +112,7 @@ impl Setting {
     /// Waits until all ports can be bound. A process forked by another test shares this process's
     /// sockets until it execs.
     async fn all_free(&self) {
-        let host = self.subnet.registry();
+        let host = self.subnet.registry_ip();
         for port in self.ports {
             crate::wait::until("nobody listens", async || {
                 TcpListener::bind((host, port)).is_ok() && UdpSocket::bind((host, port)).is_ok()
@@ -250,9 +250,9 @@ async fn all_mistakes_are_reported_at_once() {
 async fn an_address_in_use_prevents_startup() {
     let setting = Setting::new();
     let [proxy, _, gossip, admin] = setting.ports;
-    let taken = TcpListener::bind((setting.subnet.registry(), proxy)).unwrap();
-    let also = UdpSocket::bind((setting.subnet.registry(), gossip)).unwrap();
-    let and = TcpListener::bind((setting.subnet.registry(), admin)).unwrap();
+    let taken = TcpListener::bind((setting.subnet.registry_ip(), proxy)).unwrap();
+    let also = UdpSocket::bind((setting.subnet.registry_ip(), gossip)).unwrap();
+    let and = TcpListener::bind((setting.subnet.registry_ip(), admin)).unwrap();
     let refused = setting.refused(&[]).await;
     assert_eq!(refused.code, Some(2), "{:#?}", refused.lines);
     for (line, begins) in refused.lines.iter().zip([

@@ -119,7 +119,7 @@ async fn a_file_in_parts_is_logged_with_the_reason_for_using_its_source() {
             "piece_size": "256KiB",
         }),
         sizes: Sizes {
-            whole_bytes_max: 2 * MIB,
+            unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
             ..Sizes::DEFAULT
         },

@@ -86,7 +86,7 @@ async fn a_source_that_limits_connections_sends_the_parts_of_a_file_in_turn() {
             "rules": [{"regex": "/files/"}],
         }),
         sizes: Sizes {
-            whole_bytes_max: 2 * MIB,
+            unsplit_file_bytes_max: 2 * MIB,
             part_bytes: MIB,
             ..Sizes::DEFAULT
         },
@@ -308,7 +308,7 @@ async fn blob_redirects_to_storage_are_followed() {
     .await
     .unwrap();
     let options = registry::RegistryOptions {
-        storage: Some(format!("http://{}", storage.address())),
+        blob_redirect_origin: Some(format!("http://{}", storage.address())),
         ..registry::RegistryOptions::default()
     };
     // Agents connect to a loopback address only if the configuration names it.

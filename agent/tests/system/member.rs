@@ -15,9 +15,9 @@ use darter_store::{self as store, Store};
 use darter_swarm::batch;
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::tags::TagId;
-use darter_swarm::voucher::{Claim, Voucher};
+use darter_swarm::voucher::{PieceClaim, Voucher};
 use darter_swarm::wire::{
-    Call, Offer, Open, PieceReply, Reply, SessionFrame, Shortcuts, TurnReply,
+    Call, Offer, OpeningFrame, PieceReply, Reply, SessionFrame, TurnReply, VerificationShortcuts,
 };
 use darter_tools::demo::image::DemoBlob;
 use darter_tracker::memory::MemoryCluster;
@@ -95,7 +95,7 @@ impl TestMember {
             listen: any,
             advertise: host,
             advertise_is_detected: false,
-            tcp: mode != TransportMode::Quic,
+            falls_back_to_tcp: mode != TransportMode::Quic,
             peer_port,
             role: Role::Node,
             zone: 0,
@@ -110,12 +110,12 @@ impl TestMember {
             runtime_blobs: None,
             max_size: store::DiskSpace::Bytes(homes.map_or(MIB, |_| 64 * MIB)),
             min_free: store::DiskSpace::Bytes(0),
-            relay_bytes: 0,
-            idle: wait::PATIENCE,
+            relay_allowance_bytes: 0,
+            idle_timeout: wait::PATIENCE,
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
-            buffered_bytes_min: 1 << 20,
+            buffered_blob_bytes_min: 1 << 20,
             write_delay: std::time::Duration::ZERO,
         };
         let store = Store::open(settings, metrics.clone()).unwrap();
@@ -124,7 +124,9 @@ impl TestMember {
         let cached = store.clone();
         let counted = metrics.clone();
         let (node, node_loop) = match homes {
-            Some(homes) => NodeHandle::start_with(id, cached, peers, counted, homes.node(id)),
+            Some(homes) => {
+                NodeHandle::start_with_tracker(id, cached, peers, counted, homes.node(id))
+            }
             None => NodeHandle::start(id, cached, peers, counted),
         };
         let tracker = GossipTracker::clone(&node.tracker);
@@ -156,7 +158,7 @@ impl TestMember {
         // Over QUIC, an agent's source port identifies it.
         let member = Self::start(
             keys(stage),
-            stage.subnet.registry(),
+            stage.subnet.registry_ip(),
             TransportMode::Quic,
             seeds,
         );
@@ -174,7 +176,7 @@ impl TestMember {
     /// Waits until this member knows `others` other members.
     pub(crate) async fn meets(&self, others: u64) {
         let mut roster = self.gossip.roster();
-        let met = roster.wait_for(|roster| roster.members.len() as u64 == others);
+        let met = roster.wait_for(|roster| roster.other_members.len() as u64 == others);
         assert!(
             tokio::time::timeout(wait::PATIENCE, met)
                 .await
@@ -208,9 +210,9 @@ impl TestMember {
         let roster = self.gossip.roster();
         let roster = roster.borrow();
         let id = roster
-            .members
+            .other_members
             .values()
-            .find(|member| member.peer == addr)
+            .find(|member| member.peer_address == addr)
             .expect("a member")
             .id;
         Peer { id, addr }
@@ -220,7 +222,7 @@ impl TestMember {
     pub(crate) async fn sees_leave(&self, id: NodeId) {
         let mut roster = self.gossip.roster();
         roster
-            .wait_for(|roster| !roster.members.contains_key(&id))
+            .wait_for(|roster| !roster.other_members.contains_key(&id))
             .await
             .unwrap();
     }
@@ -284,13 +286,15 @@ impl TestMember {
 
     /// Handles a call as a home.
     pub(crate) async fn answer(&self, peer: NodeId, call: Call) -> Reply {
-        self.node.peers.call(peer, call).await
+        self.node.peer_requests.call(peer, call).await
     }
 
     /// Requests a turn from a peer and returns the stream, which can request more turns.
     pub(crate) async fn line(&self, peer: Peer, task: TaskId) -> PeerStream {
         let mut line = self.transport.open(peer).await.unwrap();
-        line.send(&Open::Ask { task, holds: 0 }).await.unwrap();
+        line.send(&OpeningFrame::RequestTurn { task, holds: 0 })
+            .await
+            .unwrap();
         line
     }
 
@@ -304,7 +308,7 @@ impl TestMember {
     ) -> (PieceReply, PeerStream) {
         let mut stream = self.transport.open_bulk(peer).await.unwrap();
         stream
-            .send_last(&Open::Piece {
+            .send_last(&OpeningFrame::Piece {
                 task,
                 piece: PieceIndex(piece),
                 ticket,
@@ -438,16 +442,16 @@ impl Liar {
         piece: PieceIndex,
         right: &[u8],
         sent: &[u8],
-    ) -> (PieceProof, Shortcuts) {
+    ) -> (PieceProof, VerificationShortcuts) {
         let innocent = NodeKey::new(&self.member.keys, &[1; 32], 1).unwrap();
         let mut proof = innocent.sign_piece(task, &self.geometry, piece, PieceDigest::of(right));
-        let mut midstates = darter_sha256::Sha256::default().record(&[sent]);
+        let mut midstates = darter_sha256::Sha256::default().hash_recording_midstates(&[sent]);
         if self.manner == LiarBehaviour::VouchesForWrongProof || midstates.is_none() {
             (proof.digest, midstates) = (PieceDigest::of(sent), None);
         }
         let borders = midstates.as_ref().map(|it| [it.starts[0], it.end]);
-        let claim = Claim::new(task, &self.geometry, piece, &proof, borders);
-        let shortcuts = Shortcuts {
+        let claim = PieceClaim::new(task, &self.geometry, piece, &proof, borders);
+        let shortcuts = VerificationShortcuts {
             midstates: midstates.map(|it| Box::new(it.starts)),
             vouchers: vec![Voucher::sign(&self.member.key, vec![claim])],
         };
@@ -460,17 +464,28 @@ impl Liar {
             remote,
             mut stream,
         } = incoming;
-        match stream.receive::<Open>().await? {
+        match stream.receive::<OpeningFrame>().await? {
             // Ignore these, as an older version does.
-            None | Some(Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_)) => {}
-            Some(Open::Command(_) | Open::Name | Open::Images | Open::Damage(_)) => {}
-            Some(Open::Why(_) | Open::CrossZoneBytes) => {}
-            Some(Open::Call(call)) => {
+            None
+            | Some(
+                OpeningFrame::Search { .. }
+                | OpeningFrame::Report
+                | OpeningFrame::Note(..)
+                | OpeningFrame::Hold(_),
+            ) => {}
+            Some(
+                OpeningFrame::Command(_)
+                | OpeningFrame::Name
+                | OpeningFrame::Images
+                | OpeningFrame::WrongBytesNotice(_),
+            ) => {}
+            Some(OpeningFrame::Why(_) | OpeningFrame::CrossZoneBytes) => {}
+            Some(OpeningFrame::Call(call)) => {
                 stream
-                    .send(&self.member.node.peers.call(peer, call).await)
+                    .send(&self.member.node.peer_requests.call(peer, call).await)
                     .await?
             }
-            Some(Open::Session(Offer { task, .. })) => {
+            Some(OpeningFrame::Session(Offer { task, .. })) => {
                 let have = Some(Bitmap::full(self.geometry.pieces()));
                 let ours = Offer {
                     task,
@@ -486,7 +501,7 @@ impl Liar {
                     .is_some_and(|frame| frame != SessionFrame::Finished)
                 {}
             }
-            Some(Open::Ask { .. }) => {
+            Some(OpeningFrame::RequestTurn { .. }) => {
                 // Grant every turn immediately.
                 let sends_batches =
                     self.vouches() || self.manner == LiarBehaviour::WrongLaterInBatch;
@@ -498,11 +513,11 @@ impl Liar {
                     .await?;
                 stream.receive::<TurnReply>().await?;
             }
-            Some(Open::Piece { task, piece, .. }) => {
+            Some(OpeningFrame::Piece { task, piece, .. }) => {
                 self.send_pieces(stream, remote, task, batch::single(piece))
                     .await?;
             }
-            Some(Open::Batch { task, pieces, .. }) => {
+            Some(OpeningFrame::Batch { task, pieces, .. }) => {
                 self.send_pieces(stream, remote, task, pieces).await?;
             }
         }
@@ -550,7 +565,7 @@ impl Liar {
                 length,
                 shortcuts: Added(shortcuts),
             };
-            stream.send_with(&reply, Bytes::from(sent)).await?;
+            stream.send_with_bytes(&reply, Bytes::from(sent)).await?;
         }
         stream.finish_and_wait().await
     }

@@ -48,7 +48,7 @@ async fn by_default_peers_serve_a_public_image_by_tag() {
         );
         // The agent updates the homes in the background.
         wait::until("the image is known", async || {
-            stage.settled().await.manifests > 0
+            stage.settled().await.manifest_requests > 0
         })
         .await;
         stage.registry.stop().await;
@@ -323,7 +323,10 @@ async fn a_client_that_may_use_only_the_cache_is_served_without_the_registry() {
     let path = format!("{TAG_PATH}?ns={}", registry.address);
     let headers = [
         ("authorization", "Basic a"),
-        ("cache-control", darter_common::cache_control::NO_FALLBACK),
+        (
+            "cache-control",
+            darter_common::cache_control::NO_FALLBACK_DIRECTIVE,
+        ),
     ];
     for (at, trouble) in [(0, 0), (1, 503), (1, 429), (1, HANGS)] {
         cache_trouble.store(trouble, Ordering::Relaxed);

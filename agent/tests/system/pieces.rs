@@ -3,8 +3,8 @@
 
 use darter_sha256::Midstates;
 use darter_swarm::identity::verify_piece;
-use darter_swarm::voucher::Claim;
-use darter_swarm::wire::{Open, PieceReply};
+use darter_swarm::voucher::PieceClaim;
+use darter_swarm::wire::{OpeningFrame, PieceReply};
 use darter_tracker::{Added, Digest, PieceDigest, PieceIndex, PieceRange, TaskId};
 
 use crate::member::{Liar, LiarBehaviour, TestMember, hear, keys, ticket};
@@ -93,7 +93,7 @@ async fn a_batch_ends_at_its_limit_or_with_the_blob() {
         let asks = count == 3;
         let mut stream = member.transport.open_bulk(agent).await.unwrap();
         stream
-            .send_last(&Open::Batch {
+            .send_last(&OpeningFrame::Batch {
                 task,
                 pieces,
                 ticket,
@@ -138,7 +138,7 @@ async fn one_signature_covers_a_batch_and_travels_on_with_it() {
             first: PieceIndex(32),
             count: 16,
         };
-        let open = Open::Batch {
+        let open = OpeningFrame::Batch {
             task,
             pieces,
             ticket: ticket(&mut line).await.unwrap(),
@@ -161,10 +161,10 @@ async fn one_signature_covers_a_batch_and_travels_on_with_it() {
             let shortcuts = shortcuts.0.unwrap();
             let states = shortcuts
                 .midstates
-                .and_then(|it| Midstates::check(&it, &bytes.unwrap()));
+                .and_then(|it| Midstates::from_start_states(&it, &bytes.unwrap()));
             assert_eq!(states.is_some(), darter_sha256::is_fast());
             let borders = states.map(|it| [it.starts[0], it.end]);
-            claims.push(Claim::new(&task, &geometry, piece, &proof, borders));
+            claims.push(PieceClaim::new(&task, &geometry, piece, &proof, borders));
             vouchers.extend(shortcuts.vouchers);
         }
         assert_eq!(vouchers.len(), 1);

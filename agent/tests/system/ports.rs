@@ -93,7 +93,7 @@ async fn the_proxy_is_reached_where_it_listens_and_nowhere_else() {
             let way = RequestPath::Tunnel {
                 proxy: SocketAddr::new(ip, port),
                 to: stage.registry.address(),
-                tls: stage.agent(0).tls(),
+                tls: stage.agent(0).client_tls_config(),
             };
             let path = path.clone();
             async move { wire::get(&way, &path, &[]).await.whole().await }

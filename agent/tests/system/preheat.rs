@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use darter_swarm::wire::{CommandReply, Open};
+use darter_swarm::wire::{CommandReply, OpeningFrame};
 use darter_tools::demo::image::DemoBlob;
 use darter_tools::demo::registry::RegistryOptions;
 use http::{Method, StatusCode};
@@ -307,11 +307,11 @@ async fn many_logins_give_a_member_no_more_orders_at_once_than_one() {
         async move {
             let stream = &mut incoming.stream;
             match stream.receive().await? {
-                Some(Open::Call(call)) => {
+                Some(OpeningFrame::Call(call)) => {
                     let reply = member.answer(incoming.peer, call).await;
                     stream.send_last(&reply).await
                 }
-                Some(Open::Command(_)) => {
+                Some(OpeningFrame::Command(_)) => {
                     let Ok(order) = orders.try_acquire() else {
                         return stream.send_last(&CommandReply::Failed).await;
                     };

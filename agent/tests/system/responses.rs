@@ -152,7 +152,7 @@ async fn site(stage: &mut Stage) -> (DemoRegistry, DemoImage) {
     let image = DemoImage::new("other/app", "latest", &[MIB], 99);
     let tls = stage
         .authority
-        .server_config(&stage.subnet.registry().to_string())
+        .server_config(&stage.subnet.registry_ip().to_string())
         .unwrap();
     let site = stage.site(std::slice::from_ref(&image), Some(tls)).await;
     let main = stage.registry.address().to_string();
@@ -175,7 +175,7 @@ async fn the_system_trust_store_may_hold_the_registry_certificate() {
     .await;
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params =
-        rcgen::CertificateParams::new(vec![stage.subnet.registry().to_string()]).unwrap();
+        rcgen::CertificateParams::new(vec![stage.subnet.registry_ip().to_string()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let certificate = params.self_signed(&key).unwrap();
     let machines = stage.cluster.directory().join("ca-certificates.crt");
@@ -438,7 +438,7 @@ async fn a_registry_with_an_unknown_certificate_is_refused() {
     }
     assert_eq!(
         (
-            stage.registry.stats().manifests,
+            stage.registry.stats().manifest_requests,
             stage.registry.stats().blob_gets()
         ),
         (0, 0)

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use darter_swarm::wire::{Offer, Open, SessionFrame, TurnReply};
+use darter_swarm::wire::{Offer, OpeningFrame, SessionFrame, TurnReply};
 use darter_testing::digest;
 use darter_tracker::{Geometry, PieceSizeRule, TaskId};
 use darter_transport::IncomingStream;
@@ -551,13 +551,15 @@ impl Eavesdropper {
                   }| {
                 let log = log.clone();
                 async move {
-                    let Some(open) = stream.receive::<Open>().await? else {
+                    let Some(open) = stream.receive::<OpeningFrame>().await? else {
                         return Ok(());
                     };
                     note(&log, &open);
                     match open {
-                        Open::Call(call) => stream.send(&member.answer(peer, call).await).await?,
-                        Open::Session(Offer { task, geometry, .. }) => {
+                        OpeningFrame::Call(call) => {
+                            stream.send(&member.answer(peer, call).await).await?
+                        }
+                        OpeningFrame::Session(Offer { task, geometry, .. }) => {
                             let (mut sender, mut receiver) = stream.split();
                             sender
                                 .send(&SessionFrame::Offer(Offer {
@@ -571,12 +573,18 @@ impl Eavesdropper {
                                 note(&log, &frame);
                             }
                         }
-                        Open::Ask { .. } | Open::Piece { .. } | Open::Batch { .. } => {
-                            stream.send(&TurnReply::NotHeld).await?
-                        }
-                        Open::Search { .. } | Open::Report | Open::Note(..) | Open::Hold(_) => {}
-                        Open::Command(_) | Open::Name | Open::Images | Open::Damage(_) => {}
-                        Open::Why(_) | Open::CrossZoneBytes => {}
+                        OpeningFrame::RequestTurn { .. }
+                        | OpeningFrame::Piece { .. }
+                        | OpeningFrame::Batch { .. } => stream.send(&TurnReply::NotHeld).await?,
+                        OpeningFrame::Search { .. }
+                        | OpeningFrame::Report
+                        | OpeningFrame::Note(..)
+                        | OpeningFrame::Hold(_) => {}
+                        OpeningFrame::Command(_)
+                        | OpeningFrame::Name
+                        | OpeningFrame::Images
+                        | OpeningFrame::WrongBytesNotice(_) => {}
+                        OpeningFrame::Why(_) | OpeningFrame::CrossZoneBytes => {}
                     }
                     Ok(())
                 }

@@ -140,14 +140,19 @@ async fn a_node_that_is_a_step_behind_serves_and_the_retired_secret_is_out() {
             .gossip
             .roster()
             .borrow()
-            .members
+            .other_members
             .contains_key(&proof.signer.node())
     );
 
     let seeds = [stage.agent(0).addresses().gossip].into();
-    let outsider = TestMember::start(retired, stage.subnet.registry(), TransportMode::Quic, seeds);
+    let outsider = TestMember::start(
+        retired,
+        stage.subnet.registry_ip(),
+        TransportMode::Quic,
+        seeds,
+    );
     let mut roster = outsider.gossip.roster();
-    let joined = roster.wait_for(|it| !it.members.is_empty());
+    let joined = roster.wait_for(|it| !it.other_members.is_empty());
     assert!(
         tokio::time::timeout(darter_swarm::times::GONE, joined)
             .await

@@ -78,7 +78,7 @@ pub(crate) struct StagePlan {
 impl StagePlan {
     /// Returns the number of clusters that this one counts as.
     fn turns(&self) -> u32 {
-        match self.registry.blob_rate {
+        match self.registry.blob_bytes_per_second {
             _ if is_paused() => 0,
             Some(_) => PACED_TURNS,
             None => 1,
@@ -108,7 +108,7 @@ impl Default for StagePlan {
 /// Options for a registry that limits each blob to this rate, across all its readers.
 pub(crate) fn at_rate(bytes_per_second: u64) -> registry::RegistryOptions {
     registry::RegistryOptions {
-        blob_rate: NonZeroU64::new(bytes_per_second),
+        blob_bytes_per_second: NonZeroU64::new(bytes_per_second),
         ..registry::RegistryOptions::default()
     }
 }
@@ -168,11 +168,11 @@ impl Stage {
                 .await
                 .unwrap();
         let subnet = Subnet::claim().unwrap();
-        let host = subnet.registry().to_string();
+        let host = subnet.registry_ip().to_string();
         let authority = CertificateAuthority::new("registry", &[&host]).unwrap();
         let credentials = plan.registry.credentials.clone();
         let serving = registry::RegistryOptions {
-            listen: SocketAddr::new(subnet.registry(), 0),
+            listen: SocketAddr::new(subnet.registry_ip(), 0),
             tls: plan.tls.then(|| authority.server_config(&host).unwrap()),
             ..plan.registry
         };
@@ -323,7 +323,7 @@ impl Stage {
         images: &[DemoImage],
         tls: Option<Arc<rustls::ServerConfig>>,
     ) -> DemoRegistry {
-        let listen = SocketAddr::new(self.subnet.registry(), 0);
+        let listen = SocketAddr::new(self.subnet.registry_ip(), 0);
         DemoRegistry::start(
             images,
             registry::RegistryOptions {
@@ -341,7 +341,7 @@ impl Stage {
         &self,
         handler: impl Fn(&SeenRequest) -> ScriptedReply + Send + Sync + 'static,
     ) -> ScriptedServer {
-        ScriptedServer::start_at(&format!("{}:0", self.subnet.registry()), None, handler).await
+        ScriptedServer::start_at(&format!("{}:0", self.subnet.registry_ip()), None, handler).await
     }
 
     pub(crate) fn agents(&self) -> &[AgentProcess] {
@@ -379,7 +379,7 @@ impl Stage {
             RequestPath::Tunnel {
                 proxy,
                 to,
-                tls: self.agent(at).tls(),
+                tls: self.agent(at).client_tls_config(),
             }
         } else {
             RequestPath::Absolute { proxy, to }
@@ -414,7 +414,7 @@ impl Stage {
 
     /// Returns a client that pulls through an agent with the registry's credentials.
     pub(crate) fn client(&self, at: usize) -> RegistryClient {
-        let tls = self.tls.then(|| self.agent(at).tls());
+        let tls = self.tls.then(|| self.agent(at).client_tls_config());
         let client = RegistryClient::direct(self.registry.address(), tls)
             .with_proxy(self.agent(at).addresses().proxy);
         RegistryClient {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use darter_swarm::tags::TagId;
-use darter_swarm::wire::{Call, Open};
+use darter_swarm::wire::{Call, OpeningFrame};
 use darter_testing::{FakeRegistry, ScriptedReply, ScriptedServer, SeenRequest, digest, reply};
 use darter_tools::client::MANIFEST_TYPE;
 use darter_transport::IncomingStream;
@@ -190,11 +190,13 @@ async fn a_tag_is_resolved_once_if_its_home_is_unresponsive() {
               }| {
             let drops = drops.clone();
             async move {
-                match stream.receive::<Open>().await? {
-                    Some(Open::Call(Call::AskTag { .. } | Call::TellTag { .. })) => {
+                match stream.receive::<OpeningFrame>().await? {
+                    Some(OpeningFrame::Call(Call::AskTag { .. } | Call::TellTag { .. })) => {
                         _ = drops.fetch_add(1, Ordering::SeqCst)
                     }
-                    Some(Open::Call(call)) => stream.send(&member.answer(peer, call).await).await?,
+                    Some(OpeningFrame::Call(call)) => {
+                        stream.send(&member.answer(peer, call).await).await?
+                    }
                     _ => {}
                 }
                 Ok(())

@@ -43,7 +43,7 @@ async fn one_trace_follows_a_pull_across_agents() {
     .await;
     // Spans from before the collector starts are lost, and the pull does not wait for them.
     stage.pull([0]).await;
-    let address = format!("{}:{PORT}", stage.subnet.registry());
+    let address = format!("{}:{PORT}", stage.subnet.registry_ip());
     let collector = ScriptedServer::start_at(&address, None, |_| {
         ScriptedReply::Say(reply(200, &[], b"{}"))
     })

@@ -54,7 +54,7 @@ impl TrackerNode {
             transport: Some(member.transport.clone()),
             gossip: Some(member.gossip.clone()),
             keys: member.keys.clone(),
-            node: member.key.clone(),
+            node_key: member.key.clone(),
             limits: RateLimits::new(0, 0, 0),
             piece_size: PieceSizeRule::Auto,
             sizes: Sizes::DEFAULT,
@@ -75,7 +75,7 @@ impl TrackerNode {
             hold: Box::new(|_| Box::pin(std::future::pending())),
             why: Box::new(|_| Box::pin(std::future::pending())),
         };
-        let peers = member.node.peers.clone();
+        let peers = member.node.peer_requests.clone();
         let uploader = Uploader::new(pulls.clone(), peers, member_names, responders);
         let uploads =
             tokio::spawn(uploader.run(member.transport.clone(), stopping.clone(), PATIENCE));

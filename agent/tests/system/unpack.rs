@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use darter_swarm::wire::{CommandReply, Open};
+use darter_swarm::wire::{CommandReply, OpeningFrame};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -43,12 +43,12 @@ async fn nodes_that_cannot_unpack_say_why_and_cache_the_image() {
     let _serving = earlier.serve(async |member, mut incoming| {
         let stream = &mut incoming.stream;
         match stream.receive().await? {
-            Some(Open::Call(call)) => {
+            Some(OpeningFrame::Call(call)) => {
                 let reply = member.answer(incoming.peer, call).await;
                 stream.send_last(&reply).await
             }
-            Some(Open::Command(_)) => stream.send_last(&CommandReply::Done).await,
-            Some(Open::Images) => stream.receive::<u8>().await.map(drop),
+            Some(OpeningFrame::Command(_)) => stream.send_last(&CommandReply::Done).await,
+            Some(OpeningFrame::Images) => stream.receive::<u8>().await.map(drop),
             _ => Ok(()),
         }
     });

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use darter_common::runtime::{TEST_DIGEST, TEST_REPOSITORY};
-use darter_swarm::wire::Open;
+use darter_swarm::wire::OpeningFrame;
 use darter_testing::{ScriptedReply, reply, serve};
 use futures_util::future::join;
 use http::StatusCode;
@@ -145,8 +145,8 @@ async fn members_that_cannot_answer_are_named_and_the_rest_is_shown() {
         stage.settled().await;
         let member = Arc::new(TestMember::join(&stage, 0).await);
         let _serving = member.serve(move |_, mut incoming| async move {
-            let request: Option<Open> = incoming.stream.receive().await?;
-            if is_silent && matches!(request, Some(Open::Why(_))) {
+            let request: Option<OpeningFrame> = incoming.stream.receive().await?;
+            if is_silent && matches!(request, Some(OpeningFrame::Why(_))) {
                 std::future::pending::<()>().await;
             }
             Ok(())

@@ -111,7 +111,7 @@ impl TwinCluster {
         let text = self.settings.config(&self.layout, talk.node, self.dir());
         let config = Config::parse("twin", &text.to_string(), std::iter::empty()).unwrap();
         let sealer = PasswordSealer::new(&darter_proxy::settings::proxy(&config).unwrap()).unwrap();
-        let server = sealer.contacted(&self.layout.address(login.site).to_string())?;
+        let server = sealer.contacted_server(&self.layout.address(login.site).to_string())?;
         let sealed = sealer.seal(&server, &login.basic().parse().unwrap());
         Some(sealed.unwrap().parse().unwrap())
     }

@@ -57,7 +57,7 @@ pub(crate) struct PlayReport {
 
 pub(crate) fn play(script: &Script) -> PlayReport {
     let subnet = Subnet::claim().unwrap();
-    let network = match subnet.registry() {
+    let network = match subnet.registry_ip() {
         IpAddr::V4(network) if network.octets()[1] != 0 => network,
         _ => panic!("each host needs a loopback address of its own"),
     };

@@ -29,9 +29,9 @@ pub(crate) const LARGE_CASES: [&str; 7] = [
 pub(crate) fn draw_small(rng: &mut StdRng, has_small_cache: bool) -> Sizes {
     let entries = |count| NonZeroUsize::new(count).unwrap();
     let mut sizes = Sizes {
-        whole_bytes_max: SHARED_BYTES_MIN as u64,
+        unsplit_file_bytes_max: SHARED_BYTES_MIN as u64,
         part_bytes: *[24 << 10, 28 << 10, 48 << 10].choose(rng).unwrap(),
-        tail_bytes_max: *[24 << 10, 48 << 10].choose(rng).unwrap(),
+        short_tail_bytes_max: *[24 << 10, 48 << 10].choose(rng).unwrap(),
         excerpt_bytes_max: 1 << 20,
         withheld_bytes: 1 << 10,
         buffered_bytes_min: 4 << 10,

@@ -102,8 +102,8 @@ impl SimWorld {
             }
             self.pull(node, layer).reading = Some((piece, now));
             self.tell(node, layer, |task| {
-                task.handle_background(false, instant);
-                task.handle_reader(READER, PieceIndex(piece), instant);
+                task.set_is_prefetch(false, instant);
+                task.handle_reader_waiting(READER, PieceIndex(piece), instant);
             });
         }
         self.read_ahead(node);
@@ -150,7 +150,7 @@ impl SimWorld {
             let ahead = &mut self.nodes[node as usize].ahead;
             let place = |task: &TaskId| layers.iter().position(|layer| layer.id == *task);
             let lacks = |task: &TaskId| {
-                let task = &core.pull(task)?.downloader;
+                let task = &core.pull_of(task)?.downloader;
                 let pieces = task.have().pieces() - task.have().count();
                 (pieces > 0)
                     .then(|| u64::from(pieces) * u64::from(task.geometry().piece_size().bytes()))
@@ -212,7 +212,7 @@ impl SimWorld {
     fn begin_ahead(&mut self, node: NodeNumber, layer: LayerNumber) {
         self.begin_layer(node, layer);
         let now = self.instant();
-        self.tell(node, layer, |task| task.handle_background(true, now));
+        self.tell(node, layer, |task| task.set_is_prefetch(true, now));
     }
 
     /// Starts pulling a layer unless it has already started.
@@ -249,7 +249,7 @@ impl SimWorld {
         }
         let instant = self.instant();
         self.tell(node, layer, |task| {
-            task.handle_reader(READER, PieceIndex(next), instant)
+            task.handle_reader_waiting(READER, PieceIndex(next), instant)
         });
         self.given(node, layer);
         if complete {

@@ -93,7 +93,7 @@ impl SimWorld {
         self.nodes[node as usize].gone.insert(other);
         self.with(node, |core, view| {
             core.handle_member_down(name);
-            core.handle_members(view, now);
+            core.handle_membership_change(view, now);
         });
     }
 }

@@ -75,11 +75,11 @@ impl SimWorld {
         let now = self.instant();
         let core = &mut self.cores[node as usize];
         for layer in &self.layers {
-            let Some(pull) = core.pull(&layer.id) else {
+            let Some(pull) = core.pull_of(&layer.id) else {
                 continue;
             };
             let stakes = PullConditions {
-                has_served: pull.downloader.have().contains(PieceIndex(0)),
+                has_client_received_bytes: pull.downloader.have().contains(PieceIndex(0)),
                 has_neighbours: pull.downloader.neighbours().next().is_some(),
             };
             if core.poll_give_up(&layer.id, stakes, now).is_some() {
@@ -121,7 +121,7 @@ impl SimWorld {
         layer: LayerNumber,
         message: NodeMessage,
     ) {
-        if matches!(message, NodeMessage::Ask(_))
+        if matches!(message, NodeMessage::RequestTurn(_))
             && self.nodes[node as usize].plan.character == Character::Lazy
         {
             return;
@@ -190,7 +190,7 @@ impl SimWorld {
                     SimEvent::Have(node, layer, peers.collect(), pieces.into()),
                 );
             }
-            NodeOutput::Announce(task, _, quarters) => {
+            NodeOutput::GossipProgress(task, _, quarters) => {
                 let layer = self.layer_of(&task);
                 self.gossip[layer as usize].push((self.now + GOSSIP, node, quarters));
             }
@@ -209,7 +209,7 @@ impl SimWorld {
                         self.pull(node, layer).runs.insert(run, fetched);
                     }
                     Action::ReadBatch { run, count } => self.read_run(node, layer, run, count),
-                    Action::Stop { run } => self.stop_run(node, layer, run),
+                    Action::StopRun { run } => self.stop_run(node, layer, run),
                     _ => self.peer_traffic.fallbacks += 1,
                 }
             }
@@ -222,10 +222,10 @@ impl SimWorld {
                 let layer = self.layer_of(&task);
                 self.serve(node, ticket, (plan::number(to), layer, pieces));
             }
-            NodeOutput::Stop(ticket) => self.stop_serving(node, ticket),
+            NodeOutput::StopUpload(ticket) => self.stop_serving(node, ticket),
             NodeOutput::Search { task, caller, .. } => self.search(node, task, caller),
             // There are no seeds, and only pulls make calls.
-            NodeOutput::Completed(..) | NodeOutput::Replied(..) => {}
+            NodeOutput::MemberCompleted(..) | NodeOutput::Replied(..) => {}
         }
     }
 
@@ -236,7 +236,7 @@ impl SimWorld {
         let live = self.nodes.iter().zip(&self.cores);
         let holders = live.filter(|(node, _)| node.shows_life() && node.id != caller);
         let holders = holders.filter_map(|(node, core)| {
-            let pulled = core.pull(&task).map(|pull| pull.downloader.have());
+            let pulled = core.pull_of(&task).map(|pull| pull.downloader.have());
             let have = pulled.or(node.stored.get(&layer))?;
             (!have.is_empty()).then(|| {
                 SearchProgress::Holder(Holder {
@@ -259,31 +259,31 @@ impl SimWorld {
         let both = [node, to];
         let now = self.now;
         let (bytes, homes) = match &message {
-            NodeMessage::Call(_, call) if matches!(**call, Call::Compare(_)) => {
+            NodeMessage::Call(_, call) if matches!(**call, Call::ExchangeHomeState(_)) => {
                 (bytes_of(call), &both[..])
             }
             NodeMessage::Call(_, call) => (bytes_of(call), &both[1..]),
-            NodeMessage::Reply(_, reply) if matches!(**reply, Reply::Compared(_)) => {
+            NodeMessage::Reply(_, reply) if matches!(**reply, Reply::HomeState(_)) => {
                 (bytes_of(reply), &both[..])
             }
             NodeMessage::Reply(_, reply) => (bytes_of(reply), &both[..1]),
-            NodeMessage::Offer(_, offer) => (bytes_of(offer), &[][..]),
-            NodeMessage::Offered(_, answer) => match &**answer {
-                SessionAnswer::Open(offer) | SessionAnswer::Final(offer) => {
+            NodeMessage::OfferSession(_, offer) => (bytes_of(offer), &[][..]),
+            NodeMessage::OfferAnswer(_, answer) => match &**answer {
+                SessionAnswer::Open(offer) | SessionAnswer::StoredPiecesOnly(offer) => {
                     (bytes_of(offer), &[][..])
                 }
                 SessionAnswer::Declined => (0, &[][..]),
             },
-            NodeMessage::Ask(holds) => {
+            NodeMessage::RequestTurn(holds) => {
                 (bytes_of(&(self.layers[layer as usize].id, holds)), &[][..])
             }
-            NodeMessage::Turn(..) | NodeMessage::Take(..) => (TURN_BYTES, &[][..]),
+            NodeMessage::Turn(..) | NodeMessage::TakeTurn(..) => (TURN_BYTES, &[][..]),
             NodeMessage::NoTurn(_)
             | NodeMessage::NoPiece(..)
             | NodeMessage::SessionEnded { .. } => (1, &[][..]),
-            NodeMessage::WithdrawAsk | NodeMessage::Pass(_) | NodeMessage::Cancel(_) => {
-                (0, &[][..])
-            }
+            NodeMessage::WithdrawTurnRequest
+            | NodeMessage::PassUpTurn(_)
+            | NodeMessage::CancelBatch(_) => (0, &[][..]),
         };
         for home in homes {
             self.nodes[*home as usize]
@@ -292,10 +292,10 @@ impl SimWorld {
         }
         match &message {
             NodeMessage::Call(..) => self.peer_traffic.calls += 1,
-            NodeMessage::Ask(_) => self.peer_traffic.asked += 1,
-            NodeMessage::Pass(_) => self.peer_traffic.declined += 1,
+            NodeMessage::RequestTurn(_) => self.peer_traffic.asked += 1,
+            NodeMessage::PassUpTurn(_) => self.peer_traffic.declined += 1,
             NodeMessage::NoTurn(None) => self.peer_traffic.busy += 1,
-            NodeMessage::Offer(number, _) => {
+            NodeMessage::OfferSession(number, _) => {
                 self.after(HANDSHAKE_FAILS, SimEvent::NoHandshake(node, *number));
             }
             _ => {}
@@ -314,7 +314,7 @@ impl SimWorld {
         let now = self.instant();
         let content = &self.layers[layer as usize];
         let task = content.id;
-        let bytes = u64::from(batch::length(&content.geometry, pieces));
+        let bytes = u64::from(batch::length_in_bytes(&content.geometry, pieces));
         let peer = self.nodes[from as usize].id;
         let character = self.nodes[from as usize].plan.character;
         if character == Character::Lying {
@@ -344,7 +344,7 @@ impl SimWorld {
     fn end_if_whole(&mut self, node: NodeNumber, layer: LayerNumber) {
         let task = self.layers[layer as usize].id;
         let now = self.instant();
-        let pull = self.cores[node as usize].pull(&task);
+        let pull = self.cores[node as usize].pull_of(&task);
         let Some(pull) = pull.filter(|pull| pull.downloader.is_complete()) else {
             return;
         };
@@ -366,7 +366,7 @@ impl SimWorld {
             u64::from(have.count() - have.prefix())
                 * u64::from(task.geometry().piece_size().bytes())
         };
-        let behind = self.cores[node as usize].tasks().map(behind).sum();
+        let behind = self.cores[node as usize].downloaders().map(behind).sum();
         let this = &mut self.nodes[node as usize];
         this.behind_gaps = this.behind_gaps.max(behind);
         self.middle(node);

@@ -233,7 +233,7 @@ impl Scenario {
         let mut tuning = Tuning::DEFAULT;
         for rule in &self.without {
             tuning
-                .without(rule)
+                .disable_rule(rule)
                 .map_err(|problem| format!("--without: {problem}"))?;
         }
         for setting in &self.set {

@@ -35,7 +35,10 @@ impl SimWorld {
         ticket: TurnTicket,
         (to, layer, pieces): (NodeNumber, LayerNumber, PieceRange),
     ) {
-        let bytes = u64::from(batch::length(&self.layers[layer as usize].geometry, pieces));
+        let bytes = u64::from(batch::length_in_bytes(
+            &self.layers[layer as usize].geometry,
+            pieces,
+        ));
         self.peer_traffic.control_bytes += PROOF_BYTES * u64::from(pieces.count);
         let flow = self.links.open(
             node,
@@ -114,7 +117,10 @@ impl SimWorld {
                 ticket,
             } => {
                 if flow.received
-                    == u64::from(batch::length(&self.layers[layer as usize].geometry, pieces))
+                    == u64::from(batch::length_in_bytes(
+                        &self.layers[layer as usize].geometry,
+                        pieces,
+                    ))
                 {
                     self.links.close(id);
                     let latency = self.scenario.latency.as_nanos() as Nanos;
@@ -212,7 +218,7 @@ impl SimWorld {
             };
             let first = PieceIndex(open.next);
             let pieces = PieceRange { first, count };
-            let end = geometry.offset(first) + u64::from(batch::length(&geometry, pieces));
+            let end = geometry.offset(first) + u64::from(batch::length_in_bytes(&geometry, pieces));
             if received < end - geometry.offset(open.pieces.first) {
                 break;
             }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use darter_swarm::node::Node as Core;
 use darter_swarm::prefetch::{LayerRequest, PrefetchId, PrefetchPlanner};
-use darter_swarm::rendezvous::{self, HOMES};
+use darter_swarm::rendezvous::{self, HOME_CANDIDATE_COUNT};
 use darter_swarm::task::RunId;
 use darter_swarm::tuning::Tuning;
 use darter_swarm::upload::TurnTicket;
@@ -251,7 +251,7 @@ impl SimWorld {
 
     /// Returns the pieces that a node holds of a started layer.
     pub(crate) fn held(&self, node: NodeNumber, layer: LayerNumber) -> Option<&Bitmap> {
-        let pull = self.cores[node as usize].pull(&self.layers[layer as usize].id);
+        let pull = self.cores[node as usize].pull_of(&self.layers[layer as usize].id);
         let pulled = pull.map(|pull| pull.downloader.have());
         pulled.or_else(|| self.nodes[node as usize].stored.get(&layer))
     }
@@ -309,7 +309,9 @@ impl SimWorld {
 fn ranks(scenario: &Scenario, plan: &SimPlan, layers: &[LayerContent], names: &[NodeId]) -> Ranks {
     // Keep enough for the homes that are called or notified, the node itself, and all that may
     // fail.
-    let kept = HOMES.max(Tuning::DEFAULT.homes_told + 1) + plan.killed.len() + plan.frozen.len();
+    let kept = HOME_CANDIDATE_COUNT.max(Tuning::DEFAULT.homes_told + 1)
+        + plan.killed.len()
+        + plan.frozen.len();
     let mut hidden: BTreeSet<NodeId> = BTreeSet::new();
     (0..scenario.views)
         .map(|_| {
@@ -327,7 +329,11 @@ fn ranks(scenario: &Scenario, plan: &SimPlan, layers: &[LayerContent], names: &[
                     order
                 })
                 .collect();
-            hidden.extend(ranks.iter().flat_map(|rank| rank.iter().take(HOMES)));
+            hidden.extend(
+                ranks
+                    .iter()
+                    .flat_map(|rank| rank.iter().take(HOME_CANDIDATE_COUNT)),
+            );
             ranks
         })
         .collect()
@@ -376,7 +382,7 @@ impl SimNode {
             .iter()
             .take(self.plan.view as usize)
             .flatten()
-            .flat_map(|rank| rank.iter().take(HOMES));
+            .flat_map(|rank| rank.iter().take(HOME_CANDIDATE_COUNT));
         other == self.id
             || !self.gone.contains(&plan::number(other)) && !homes.any(|home| *home == other)
     }

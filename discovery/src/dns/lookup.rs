@@ -54,7 +54,7 @@ pub(super) enum LookupError {
         "the name has more records than fit in a DNS response; publish some of them under a \
          separate name, or use another source"
     )]
-    TooMany,
+    TooManyRecords,
     #[error("no complete answer in time")]
     Timeout,
 }
@@ -79,7 +79,7 @@ enum LookupResult {
     /// subdomains of their names.
     Refused,
     /// The records do not fit in a response, even over TCP.
-    TooMany,
+    TooManyRecords,
 }
 
 /// The addresses of one *target* in a round: a host that an SRV record names, or else the queried
@@ -119,7 +119,7 @@ pub(super) struct DnsClient {
 
 impl DnsClient {
     /// Drops the resolver with its connections and server list, but keeps the results.
-    pub(super) fn reset(&mut self) {
+    pub(super) fn drop_resolver(&mut self) {
         self.resolver = None;
     }
 
@@ -177,7 +177,7 @@ impl DnsClient {
                 LookupResult::Refused => {}
                 // Continue with the A and AAAA records, which are much smaller. The SRV records of
                 // the name without `_gossip._udp.` cover all ports and would be larger still.
-                LookupResult::TooMany => {
+                LookupResult::TooManyRecords => {
                     too_many = true;
                     break;
                 }
@@ -185,7 +185,7 @@ impl DnsClient {
         }
         let Some(name) = query.host_name() else {
             if too_many {
-                return Err(LookupError::TooMany);
+                return Err(LookupError::TooManyRecords);
             }
             let ttl = if ttl == Duration::MAX {
                 TTL_DEFAULT
@@ -369,7 +369,7 @@ async fn look_up(
         Err(error) => error,
     };
     match &error {
-        NetError::Truncated => Ok(LookupResult::TooMany),
+        NetError::Truncated => Ok(LookupResult::TooManyRecords),
         NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)) => Ok(LookupResult::Refused),
         NetError::Dns(DnsError::NoRecordsFound(nothing)) => match nothing.response_code {
             ResponseCode::NoError | ResponseCode::NXDomain => Ok(LookupResult::Nothing(
@@ -414,7 +414,7 @@ async fn addresses(
             // A server may serve one family and refuse the other. The result is still complete.
             Ok(LookupResult::Refused) => {}
             // This is an error only if the other address family has no records either.
-            Ok(LookupResult::TooMany) => failure = Some(LookupError::TooMany),
+            Ok(LookupResult::TooManyRecords) => failure = Some(LookupError::TooManyRecords),
             Err(error) => {
                 target.complete = false;
                 failure = Some(error);
@@ -422,7 +422,9 @@ async fn addresses(
         }
     }
     match failure {
-        Some(LookupError::TooMany) if target.addresses.is_empty() => Err(LookupError::TooMany),
+        Some(LookupError::TooManyRecords) if target.addresses.is_empty() => {
+            Err(LookupError::TooManyRecords)
+        }
         failure if !answered => Err(failure.unwrap_or(LookupError::Refused)),
         _ => Ok(target),
     }

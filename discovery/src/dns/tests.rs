@@ -12,7 +12,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::index::SEEDS_PER_SOURCE_MAX;
-use crate::testing::{self, DEADLINE, asked, first_round, until};
+use crate::testing::{self, DEADLINE, first_round, until, wait_until};
 use crate::{Discovery, SeedSource};
 use server::{FakeDnsServer, ServerMode};
 
@@ -246,7 +246,7 @@ async fn too_many_addresses_are_an_error() {
     for name in [NAME, &format!("_gossip._udp.{NAME}")] {
         let asked = client.resolve(&query(name)).await;
         assert!(
-            matches!(asked, Err(lookup::LookupError::TooMany)),
+            matches!(asked, Err(lookup::LookupError::TooManyRecords)),
             "{name}: {asked:?}"
         );
     }
@@ -270,7 +270,7 @@ async fn the_last_good_answer_outlives_the_server() {
         server.zone().mode = mode;
         let before = server.zone().asked.len();
         // Wait for several failed queries.
-        asked(|| server.zone().asked.len() >= before + 4).await;
+        wait_until(|| server.zone().asked.len() >= before + 4).await;
         assert!(
             !seeds.has_changed().unwrap(),
             "{mode:?}: {:?}",

@@ -10,7 +10,7 @@ use kube::core::Status;
 use kube::{Client, Config};
 use serde::de::DeserializeOwned;
 
-use crate::update::chain;
+use crate::update::format_error_chain;
 
 /// The longest backoff that a server can request.
 pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
@@ -42,10 +42,11 @@ pub(super) enum RequestError {
     /// The resource version has expired. This is normal, since the API server keeps its history for
     /// only a few minutes.
     #[error("the version is too old")]
-    Expired,
-    /// The server returned an error other than `Forbidden` and `Expired`, such as 404, 429 or 500.
+    ResourceVersionExpired,
+    /// The server returned an error other than `Forbidden` and `ResourceVersionExpired`, such as
+    /// 404, 429 or 500.
     #[error("the API server refused the request ({code}): {message}")]
-    Refused {
+    OtherErrorStatus {
         code: u16,
         message: String,
         /// The delay that the `Retry-After` header asks for.
@@ -73,7 +74,7 @@ impl RequestError {
 
     /// The backoff that the server asked for, or zero if it asked for none.
     pub(super) fn retry_after(&self) -> Duration {
-        let Self::Refused {
+        let Self::OtherErrorStatus {
             retry_after: Some(retry_after),
             ..
         } = self
@@ -87,7 +88,8 @@ impl RequestError {
 /// Creates a client. Its default namespace comes from the credentials. Without `kubeconfig`, it
 /// uses the defaults of `kubectl`, or else the pod's service account.
 pub(super) async fn connect(kubeconfig: Option<&Path>) -> Result<Client, RequestError> {
-    let unusable = |error: &dyn std::error::Error| RequestError::Configuration(chain(error));
+    let unusable =
+        |error: &dyn std::error::Error| RequestError::Configuration(format_error_chain(error));
     let mut config = match kubeconfig {
         Some(path) => {
             let read = Kubeconfig::read_from(path).map_err(|error| unusable(&error))?;
@@ -111,9 +113,10 @@ pub(super) async fn send(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
 ) -> Result<Body, RequestError> {
-    let request = request.map_err(|error| RequestError::Configuration(chain(&error)))?;
+    let request =
+        request.map_err(|error| RequestError::Configuration(format_error_chain(&error)))?;
     let sent = client.send(request.map(Body::from)).await;
-    let response = sent.map_err(|error| RequestError::Unreachable(chain(&error)))?;
+    let response = sent.map_err(|error| RequestError::Unreachable(format_error_chain(&error)))?;
     if response.status().is_success() {
         return Ok(response.into_body());
     }
@@ -134,13 +137,13 @@ pub(super) async fn send(
 }
 
 /// Reads a body of at most `bytes_max` and parses it as JSON.
-pub(super) async fn body<T: DeserializeOwned>(
+pub(super) async fn read_json_body<T: DeserializeOwned>(
     body: Body,
     bytes_max: usize,
 ) -> Result<T, RequestError> {
     let body = Limited::new(body, bytes_max).collect().await;
     let body = body
-        .map_err(|error| RequestError::Broken(chain(&*error)))?
+        .map_err(|error| RequestError::Broken(format_error_chain(&*error)))?
         .to_bytes();
     serde_json::from_slice(&body).map_err(|error| RequestError::Malformed(error.to_string()))
 }
@@ -157,10 +160,12 @@ pub(super) fn classify_error(
         status.message.clone()
     };
     match code {
-        410 => RequestError::Expired,
-        _ if matches!(status.reason.as_str(), "Expired" | "Gone") => RequestError::Expired,
+        410 => RequestError::ResourceVersionExpired,
+        _ if matches!(status.reason.as_str(), "Expired" | "Gone") => {
+            RequestError::ResourceVersionExpired
+        }
         401 | 403 => RequestError::Forbidden { code, message },
-        _ => RequestError::Refused {
+        _ => RequestError::OtherErrorStatus {
             code,
             message,
             retry_after,

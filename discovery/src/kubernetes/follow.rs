@@ -239,7 +239,7 @@ impl<K: SeedObject> Follower<K> {
         let response = timeout(RESPONSE_TIMEOUT, self.server.watch(version, duration))
             .await
             .unwrap_or(Err(RequestError::Timeout));
-        if matches!(response, Err(RequestError::Expired)) {
+        if matches!(response, Err(RequestError::ResourceVersionExpired)) {
             self.version = None;
         }
         let body = StreamReader::new(response?.into_data_stream().map_err(io::Error::other));
@@ -338,8 +338,8 @@ impl<K: SeedObject> Follower<K> {
             | RequestError::Timeout => {
                 self.server.client = None;
             }
-            RequestError::Expired
-            | RequestError::Refused { .. }
+            RequestError::ResourceVersionExpired
+            | RequestError::OtherErrorStatus { .. }
             | RequestError::Broken(_)
             | RequestError::Malformed(_) => {}
         }

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, body, connect, send};
+use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, connect, read_json_body, send};
 use super::pod::{Pod, PodObject};
 
 /// Maximum size of a list of pods. That is about 20 KiB for each of the 5,000 nodes that Kubernetes
@@ -30,7 +30,7 @@ impl ApiError {
     /// Returns whether the API server has said that the object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
-        matches!(self.0, RequestError::Refused { code: 404, .. })
+        matches!(self.0, RequestError::OtherErrorStatus { code: 404, .. })
     }
 
     /// Returns whether the API server has denied access, with 401 or 403.
@@ -128,7 +128,7 @@ where
         let client = connect(None).await?;
         let objects = Request::new(Kind::url_path(&(), Some(client.default_namespace())));
         let response = send(&client, build(objects)).await?;
-        body(response, bytes_max).await
+        read_json_body(response, bytes_max).await
     };
     let outcome = timeout(RESPONSE_TIMEOUT, exchange).await;
     outcome

@@ -15,7 +15,7 @@ use kube::core::Request;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, body, connect, send};
+use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, connect, read_json_body, send};
 use super::types::KubernetesNode;
 use crate::backoff::Backoff;
 
@@ -61,7 +61,8 @@ async fn read_labels(
     let client = connect(kubeconfig).await?;
     // Request only the metadata, since a node's status lists all its images.
     let request = nodes().get_metadata(node, &GetParams::default());
-    let object: KubernetesNode = body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
+    let object: KubernetesNode =
+        read_json_body(send(&client, request).await?, OBJECT_BYTES_MAX).await?;
     Ok(object.metadata.labels.unwrap_or_default())
 }
 
@@ -87,7 +88,7 @@ async fn remove_taint(
     kubeconfig: Option<&Path>,
 ) -> Result<bool, RequestError> {
     let client = connect(kubeconfig).await?;
-    let object: KubernetesNode = body(
+    let object: KubernetesNode = read_json_body(
         send(&client, nodes().get(node, &GetParams::default())).await?,
         OBJECT_BYTES_MAX,
     )
@@ -134,9 +135,10 @@ where
             Ok(done) => return done,
             Err(failure) => failure,
         };
-        // `Refused` also covers statuses such as 429 and 500, which do not point to a wrong setup.
-        let is_refusal =
-            failure.needs_operator() || matches!(failure, RequestError::Refused { code: 404, .. });
+        // `OtherErrorStatus` also covers statuses such as 429 and 500, which do not point to a
+        // wrong setup.
+        let is_refusal = failure.needs_operator()
+            || matches!(failure, RequestError::OtherErrorStatus { code: 404, .. });
         refusals += u32::from(is_refusal);
         if is_refusal && refusals == WARN_THRESHOLD {
             tracing::warn!(node, %failure, "{failed}");

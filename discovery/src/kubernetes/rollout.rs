@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, GetParams};
 use kube::core::Request;
 use tokio::time::{sleep, timeout};
 
-use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, body, connect, send};
+use super::api::{OBJECT_BYTES_MAX, RESPONSE_TIMEOUT, RequestError, connect, read_json_body, send};
 use super::types::{DaemonSet, DaemonSetStatus};
 
 /// The polling interval.
@@ -29,7 +29,7 @@ pub async fn finish_and_count(name: &str) -> u32 {
             .unwrap_or(Err(RequestError::Timeout))
         {
             Ok(Some(nodes)) => return nodes,
-            Err(RequestError::Refused { code: 404, .. }) => return 0,
+            Err(RequestError::OtherErrorStatus { code: 404, .. }) => return 0,
             Ok(None) => {}
             Err(failure) => {
                 tracing::debug!(name, %failure, "cannot query the DaemonSet, retrying")
@@ -46,7 +46,7 @@ async fn delete_if_complete(name: &str) -> Result<Option<u32>, RequestError> {
         &(),
         Some(client.default_namespace()),
     ));
-    let set: DaemonSet = body(
+    let set: DaemonSet = read_json_body(
         send(&client, sets.get(name, &GetParams::default())).await?,
         OBJECT_BYTES_MAX,
     )

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::api::classify_error;
 use super::*;
 use crate::fixed::SeedAddress;
-use crate::testing::{self, DEADLINE, asked, first_round};
+use crate::testing::{self, DEADLINE, first_round, wait_until};
 use crate::{Discovery, SeedSource};
 use server::{FakeApiServer, InjectedFault};
 
@@ -73,7 +73,7 @@ async fn watched() -> (
     let discovery = start(&server, service());
     let mut seeds = discovery.seeds.clone();
     until(&mut seeds, &["10.0.0.1:9001"]).await;
-    asked(|| server.state().watches().len() == 1).await;
+    wait_until(|| server.state().watches().len() == 1).await;
     (server, discovery, seeds)
 }
 
@@ -143,11 +143,11 @@ fn refusals_are_told_apart() {
     };
     assert_eq!(
         classify_error(410, &status(""), None),
-        RequestError::Expired
+        RequestError::ResourceVersionExpired
     );
     assert_eq!(
         classify_error(0, &status("Expired"), None),
-        RequestError::Expired
+        RequestError::ResourceVersionExpired
     );
     assert!(matches!(
         classify_error(403, &status("Forbidden"), None),
@@ -156,7 +156,7 @@ fn refusals_are_told_apart() {
     let retry_after = Some(Duration::from_secs(3));
     assert_eq!(
         classify_error(429, &status("x"), retry_after),
-        RequestError::Refused {
+        RequestError::OtherErrorStatus {
             code: 429,
             message: "x".into(),
             retry_after
@@ -320,7 +320,7 @@ async fn a_taint_that_returns_with_karpenters_registration_is_removed_again() {
     let [ours, theirs] = ["wait", "karpenter.sh/unregistered"].map(|key| json!({"key": key}));
     server.put("a", json!({"spec": {"taints": [ours, theirs]}}));
     let register = async {
-        asked(|| server.get("a")["spec"]["taints"] == json!([theirs])).await;
+        wait_until(|| server.get("a")["spec"]["taints"] == json!([theirs])).await;
         server.put("a", json!({"spec": {"taints": [ours]}}));
     };
     let both = async { tokio::join!(super::untaint("a", "wait", Some(&kubeconfig)), register) };
@@ -338,7 +338,7 @@ async fn the_default_namespace_comes_from_the_credentials() {
             service: "darter".to_owned(),
         },
     );
-    asked(|| !server.state().asked.is_empty()).await;
+    wait_until(|| !server.state().asked.is_empty()).await;
     assert_eq!(
         server.state().asked[0].path,
         "/apis/discovery.k8s.io/v1/namespaces/of-the-pod/endpointslices"
@@ -366,7 +366,7 @@ async fn an_expired_version_relists_once_and_keeps_the_seeds() {
             .watch_faults
             .push_back(InjectedFault::Status(500));
         server.cut();
-        asked(|| server.state().watches().len() >= 2).await;
+        wait_until(|| server.state().watches().len() >= 2).await;
         // While no watch is open, an object changes and the history is lost.
         server.put("darter-b", endpoints(&["10.0.0.2"]));
         server.forget(in_stream);
@@ -427,7 +427,7 @@ async fn a_watch_resumes_from_its_bookmark() {
     server.put("darter-b", endpoints(&["10.0.0.2"]));
     until(&mut seeds, &["10.0.0.1:9001", "10.0.0.2:9001"]).await;
     server.bookmark(100);
-    asked(|| server.state().all_sent()).await;
+    wait_until(|| server.state().all_sent()).await;
     // The history ends at the bookmark, so only a client that has seen it can resume without a
     // list.
     server.forget(true);
@@ -506,7 +506,7 @@ async fn seeds_outlive_the_server_and_nothing_waits_for_it() {
         .watch_faults
         .extend(vec![InjectedFault::Status(500); 3]);
     server.cut();
-    asked(|| server.state().watches().len() >= 4).await;
+    wait_until(|| server.state().watches().len() >= 4).await;
     assert!(!seeds.has_changed().unwrap());
     drop(server);
     // The server is gone for good, and shutdown does not wait for it.
@@ -569,14 +569,14 @@ async fn a_joined_agent_only_lists_every_half_hour() {
     let discovery = start(&server, WatchedKind::Nodes);
     let mut seeds = discovery.seeds.clone();
     // A lone agent receives every change.
-    asked(|| server.state().watching == 1).await;
+    wait_until(|| server.state().watching == 1).await;
     let listed = server.state().bytes;
     server.put(&name(1), node(101, 51));
-    asked(|| server.state().bytes > listed).await;
+    wait_until(|| server.state().bytes > listed).await;
 
     let link = crate::Seeds::from(&discovery);
     link.set_joined(true);
-    asked(|| server.state().watching == 0).await;
+    wait_until(|| server.state().watching == 0).await;
     let cost = || {
         let state = server.state();
         (state.asked.len(), state.bytes)
@@ -603,12 +603,12 @@ async fn a_joined_agent_only_lists_every_half_hour() {
     link.set_joined(false);
     let moved = |seeds: &BTreeSet<SocketAddr>| seeds.contains(&"10.0.0.7:8002".parse().unwrap());
     let relisted = async {
-        asked(|| server.state().asked.len() > requests).await;
+        wait_until(|| server.state().asked.len() > requests).await;
         // The large pages take many round trips, and each could move the clock.
         darter_testing::frozen(seeds.wait_for(moved)).await.unwrap();
     };
     tokio::time::timeout(REACTION_MAX, relisted).await.unwrap();
-    asked(|| server.state().watching == 1).await;
+    wait_until(|| server.state().watching == 1).await;
     discovery.shutdown().await;
 }
 
@@ -618,7 +618,7 @@ async fn a_joined_agent_lists_once_for_many_viewers() {
     let (server, discovery, mut seeds) = watched().await;
     let link = crate::Seeds::from(&discovery);
     link.set_joined(true);
-    asked(|| server.state().watching == 0).await;
+    wait_until(|| server.state().watching == 0).await;
     server.put("darter-a", endpoints(&["10.0.0.2"]));
     tokio::time::advance(Duration::from_secs(10)).await;
     let before = server.state().asked.len();

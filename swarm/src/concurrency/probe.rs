@@ -27,7 +27,7 @@ const RUNS_PER_SPEEDUP: f64 = 8.0;
 
 /// The measurement of whether more runs gain anything.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Probe {
+pub(super) enum SpeedupProbe {
     /// The node has as few runs as possible. The first delivery from this time on starts a probe.
     Due(Instant),
     /// The node may have `runs`, and many more if they have shown a speedup. Otherwise the probe
@@ -39,9 +39,9 @@ pub(super) enum Probe {
     },
 }
 
-impl Probe {
+impl SpeedupProbe {
     /// The number of runs that are worth opening.
-    pub(super) fn runs(&self) -> usize {
+    pub(super) fn useful_runs(&self) -> usize {
         let Self::Running { speedup, runs, .. } = self else {
             return 1;
         };
@@ -81,7 +81,7 @@ impl Probe {
         Self::Running {
             // The speedup is relative to all open runs together, because several layers often start
             // together, and may fill the link already.
-            speedup: Speedup::over(rate * open as f64),
+            speedup: Speedup::with_base_rate(rate * open as f64),
             runs: PROBE_RUNS_MAX.min(open * PROBE_FACTOR),
             // The two constants serve only as the shortest and the longest duration of a probe.
             ends_at: now + duration.clamp(times::BACKOFF, times::FORGET_AFTER),
@@ -100,13 +100,13 @@ mod tests {
     fn limits<const N: usize>(readers: usize, connections: f64, millis: [u64; N]) -> [usize; N] {
         const CONNECTION_RATE: f64 = 1e7;
         let begin = Instant::now();
-        let mut probe = Probe::Due(begin);
+        let mut probe = SpeedupProbe::Due(begin);
         millis.map(|millis| {
-            let open = probe.runs().max(readers);
+            let open = probe.useful_runs().max(readers);
             let rate = CONNECTION_RATE * (connections / open as f64).min(1.0);
             let now = begin + Duration::from_millis(millis);
             probe.record(1 << 18, &vec![rate; open], now);
-            probe.runs()
+            probe.useful_runs()
         })
     }
 

@@ -109,7 +109,7 @@ impl Leases {
 
     /// Whether a member outside `excluded` is fetching `piece`.
     #[must_use]
-    pub fn covers_excluding(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
+    pub fn is_leased_excluding(&self, piece: PieceIndex, excluded: &BTreeSet<NodeId>) -> bool {
         self.active
             .values()
             .any(|lease| lease.open.contains(piece) && !excluded.contains(&lease.fetcher))
@@ -146,7 +146,7 @@ impl Leases {
     /// registry other than `registry`. Such a lease must not hold up members whose own registry may
     /// work. If `registry` is `None`, which means unknown, no fetcher is returned. `GONE` is used
     /// only for its length.
-    pub fn stuck_elsewhere(
+    pub fn fetchers_stuck_on_other_registry(
         &self,
         registry: Option<UpstreamKey>,
         now: Instant,
@@ -190,12 +190,12 @@ impl Leases {
     }
 
     /// The members whose liveness matters: fetchers, and former fetchers that timed out as silent.
-    pub fn watched(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub fn members_to_watch(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.fetchers().chain(self.silence.timed_out())
     }
 
     /// The outstanding pieces of each lease.
-    pub fn open(&self) -> impl Iterator<Item = &Bitmap> {
+    pub fn outstanding_pieces(&self) -> impl Iterator<Item = &Bitmap> {
         self.active.values().map(|lease| &lease.open)
     }
 
@@ -237,7 +237,7 @@ impl Leases {
     /// upstream's link with it. The period starts with the task's first lease, so a member cannot
     /// block others by repeatedly taking and releasing one.
     #[must_use]
-    pub fn is_first_alone(&self, now: Instant) -> bool {
+    pub fn is_in_lone_fetcher_period(&self, now: Instant) -> bool {
         let early = self
             .first_granted_at
             .is_some_and(|first| now.saturating_duration_since(first) < self.tuning.first_alone);
@@ -384,7 +384,7 @@ impl Leases {
     /// members, so that they are not fetched twice. A lease from [`Self::adopt`] continues until
     /// that home's members `have` its pieces, because the run probably started under that home,
     /// which relies on it.
-    pub fn cede(&mut self, claims: &Bitmap, have: &Bitmap) {
+    pub fn cede_to_other_home(&mut self, claims: &Bitmap, have: &Bitmap) {
         for lease in self.active.values_mut() {
             lease
                 .open
@@ -395,7 +395,7 @@ impl Leases {
 
     /// Takes the `members` that another home lists, and releases those of their leases that have
     /// not been renewed here for [`times::SILENCE`]. Such a fetcher has moved to the other home.
-    pub fn release_moved(&mut self, members: &[NodeId], now: Instant) {
+    pub fn release_moved_fetchers(&mut self, members: &[NodeId], now: Instant) {
         let renews =
             |lease: &ActiveLease| now.saturating_duration_since(lease.renewed_at) < times::SILENCE;
         self.active

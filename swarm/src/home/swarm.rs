@@ -24,13 +24,13 @@ use darter_tracker::{
 use rand::{Rng, RngExt as _};
 
 use self::blame::Complaint;
-use self::bridge::Bridge;
+use self::bridge::OtherHomes;
 use self::zones::{ZoneRequest, Zones};
 use super::introductions::{DEGREE_MAX, Introductions, Zone};
 use super::lease::Leases;
 use super::pause::Pauses;
 use crate::task::upstream_trial;
-use crate::tuning::{PIECES_BEFORE, Tuning};
+use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 use crate::wire::Holder;
 use crate::{scatter, times};
 
@@ -72,14 +72,14 @@ pub struct Swarm {
     /// Members with complaints against them. Only these few can be banned or distrusted (`blame`).
     blamed: BTreeSet<NodeId>,
     pauses: Pauses,
-    bridge: Bridge,
+    other_homes: OtherHomes,
     /// The members that this home has chosen to announce the task by gossip.
     advertisers: BTreeSet<NodeId>,
     /// The member that last got a *trial*, a run that compares upstream and peers, and when.
     trial_fetcher: Option<(NodeId, Instant)>,
     /// Set if another home also grants leases, or did so earlier. Until this time, only pieces that
     /// readers are waiting for are leased.
-    deferred_until: Option<Instant>,
+    leasing_deferred_until: Option<Instant>,
     last_used: Instant,
 }
 
@@ -92,7 +92,7 @@ struct MemberState {
     knows_of_other_zones: bool,
     /// Whether the member's last PullPiece asked for only some pieces (`Mark::Only`), or said that
     /// the registry may allow it just one more request (`Mark::Last`).
-    reads_in_part: bool,
+    may_pull_partially: bool,
     /// The member's pieces. `None` if it has none or the piece layout is unknown.
     have: Option<Bitmap>,
     /// When the member first registered.
@@ -101,7 +101,7 @@ struct MemberState {
     neighbours_sent_at: Option<Instant>,
     /// Whether the member has registered since this process last stalled (`handle_stall`). A holder
     /// that `learn_holder` adds is a member without having registered.
-    registered: bool,
+    has_registered_since_stall: bool,
     /// The member's last observed sign of life.
     last_seen: Option<Instant>,
     /// The piece that, as the member reports, a peer has offered but not delivered, and the time of
@@ -140,10 +140,10 @@ impl Swarm {
             zones: Zones::default(),
             blamed: BTreeSet::new(),
             pauses: Pauses::default(),
-            bridge: Bridge::default(),
+            other_homes: OtherHomes::default(),
             advertisers: BTreeSet::new(),
             trial_fetcher: None,
-            deferred_until: None,
+            leasing_deferred_until: None,
             last_used: now,
         }
     }
@@ -153,14 +153,14 @@ impl Swarm {
     pub(super) fn handle_stall(&mut self, now: Instant) {
         self.leases = Leases::new(self.tuning);
         // Members that moved to another home need this long to register again with their runs.
-        self.deferred_until = Some(now + times::GONE);
+        self.leasing_deferred_until = Some(now + times::GONE);
         self.members
             .values_mut()
-            .for_each(|member| member.registered = false);
+            .for_each(|member| member.has_registered_since_stall = false);
     }
 
     /// The members whose silence matters: recent fetchers, and the subjects of fresh complaints.
-    pub(super) fn watched(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
+    pub(super) fn members_to_watch(&self, now: Instant) -> impl Iterator<Item = NodeId> + '_ {
         let has_complaint = move |node: &NodeId| {
             let member = self.members.get(node);
             member.is_some_and(|member| {
@@ -171,7 +171,7 @@ impl Swarm {
             })
         };
         self.leases
-            .watched()
+            .members_to_watch()
             .chain(self.blamed.iter().copied().filter(has_complaint))
     }
 
@@ -190,17 +190,17 @@ impl Swarm {
     }
 
     /// The number of pieces, or 0 while the piece layout is unknown.
-    pub(super) fn pieces(&self) -> usize {
+    pub(super) fn piece_count(&self) -> usize {
         self.holder_counts.len()
     }
 
     /// An approximate upper bound on memory use. It assumes that every member has a bitmap and
     /// neighbours.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        let pieces = self.pieces();
+    pub fn memory_bytes(&self) -> usize {
+        let pieces = self.piece_count();
         let member_bytes = self.members.len() * (MEMBER_BYTES + pieces / 8);
-        pieces * PIECE_BYTES + member_bytes + self.zones.bytes(pieces)
+        pieces * PIECE_BYTES + member_bytes + self.zones.memory_bytes(pieces)
     }
 
     /// When a member last called this home about the task, or the home learned of a holder.
@@ -226,8 +226,13 @@ impl Swarm {
         // The first member comes from another home, so others may hold pieces that this home does
         // not know of. `Some(now)` defers no lease. It only lifts the rule that the first fetcher
         // gets the first piece before any other run starts (`is_first_alone`).
-        if request.moved && !self.members.values().any(|member| member.registered) {
-            self.deferred_until.get_or_insert(now);
+        if request.moved
+            && !self
+                .members
+                .values()
+                .any(|member| member.has_registered_since_stall)
+        {
+            self.leasing_deferred_until.get_or_insert(now);
         }
         // A member that registers again starts with a clean record. Its earlier pieces and leases
         // no longer count, and nor do the complaints against it.
@@ -239,7 +244,7 @@ impl Swarm {
         self.introductions.insert(from, zone, sort_key);
         self.blamed.remove(&from);
         let member = self.add_to_zone(from, zone);
-        member.registered = true;
+        member.has_registered_since_stall = true;
         member.knows_of_other_zones = false;
         member.neighbours_sent_at = None;
         member.last_seen = Some(now);
@@ -278,7 +283,7 @@ impl Swarm {
             let free = |piece: &PieceIndex| {
                 piece.0 < total
                     && self.holder_counts[piece.0 as usize] == 0
-                    && !self.leases.covers_excluding(*piece, &BTreeSet::new())
+                    && !self.leases.is_leased_excluding(*piece, &BTreeSet::new())
             };
             let count = run.iter().take_while(free).count() as u32;
             if count > 0 {
@@ -326,7 +331,7 @@ impl Swarm {
         self.detect_withholding(from, request, now);
         let distrusted = self.distrusted(from, now);
         if let Some(member) = self.members.get_mut(&from) {
-            member.reads_in_part =
+            member.may_pull_partially =
                 Mark::Only.is_on(&request.lacking) || Mark::Last.is_on(&request.lacking);
         }
         // This is `None` if all members of the task share a zone.
@@ -342,7 +347,7 @@ impl Swarm {
         {
             return Ok(PullPieceResponse::Pieces(vec![source]));
         }
-        let mut sources = self.sources(from, request, zoned.as_ref(), &distrusted, now, rng);
+        let mut sources = self.pick_holders(from, request, zoned.as_ref(), &distrusted, now, rng);
         let urgent_served = request
             .urgent
             .is_none_or(|piece| sources.iter().any(|source| source.pieces.contains(piece)));
@@ -375,7 +380,7 @@ impl Swarm {
                 self.leases
                     .grant(LeaseId(*next_lease), from, pieces, geometry.pieces(), now);
             // A member that fetches many short ranges with one request skips the gaps between them.
-            if let Some(runs) = scatter::runs(&request.lacking) {
+            if let Some(runs) = scatter::runs_if_scattered(&request.lacking) {
                 self.leases.narrow(lease.id, scatter::leased(pieces, runs));
             }
             return Ok(PullPieceResponse::Lease(lease));
@@ -388,7 +393,8 @@ impl Swarm {
         }
         // The member is not told of the registry's pause if other zones have pieces for its zone. A
         // long pause would make it give up, although its zone is about to get those pieces.
-        let awaits_imports = |zoned: &ZoneRequest<'_>| !self.remote_pieces(zoned).is_empty();
+        let awaits_imports =
+            |zoned: &ZoneRequest<'_>| !self.pieces_only_in_other_zones(zoned).is_empty();
         let paused = paused.filter(|_| !zoned.as_ref().is_some_and(awaits_imports));
         let retry_after = self
             .retry_after(now)
@@ -496,7 +502,7 @@ impl Swarm {
 
     /// The number of members that pull or hold the task.
     #[must_use]
-    pub fn members(&self) -> usize {
+    pub fn member_count(&self) -> usize {
         self.members.len()
     }
 
@@ -520,12 +526,13 @@ impl Swarm {
 
     /// Whether `node` can get every piece that it lacks from a member that has not failed it.
     #[must_use]
-    pub fn can_supply(&self, node: NodeId, now: Instant) -> bool {
+    pub fn has_all_pieces_for(&self, node: NodeId, now: Instant) -> bool {
         let distrusted = self.distrusted(node, now);
         let mut pieces = (0..self.holder_counts.len() as u32).map(PieceIndex);
         self.geometry.is_some()
-            && pieces
-                .all(|piece| self.usable_holders(piece, &distrusted) > 0 || self.holds(node, piece))
+            && pieces.all(|piece| {
+                self.usable_holder_count(piece, &distrusted) > 0 || self.holds(node, piece)
+            })
     }
 
     /// Whether `node` had registered by `then`.
@@ -560,7 +567,7 @@ impl Swarm {
 
     /// Removes a member with its pieces, its leases and its complaints about others.
     pub(super) fn remove(&mut self, node: NodeId) {
-        self.bridge.forget(node);
+        self.other_homes.forget(node);
         if !self.members.contains_key(&node) {
             return;
         }
@@ -583,7 +590,7 @@ impl Swarm {
             self.geometry = None;
             self.holder_counts.clear();
             self.fetched_at.clear();
-            self.bridge = Bridge::default();
+            self.other_homes = OtherHomes::default();
             self.leases = Leases::new(self.tuning);
         }
     }
@@ -637,7 +644,7 @@ impl Swarm {
             .have
             .get_or_insert_with(|| Bitmap::new(self.holder_counts.len() as u32));
         if have.insert(piece) {
-            let leased = self.leases.covers_excluding(piece, &BTreeSet::new());
+            let leased = self.leases.is_leased_excluding(piece, &BTreeSet::new());
             // A first holder without a lease had the piece in its cache, so the time of an earlier
             // fetch says nothing about it.
             if leased || self.holder_counts[piece.0 as usize] == 0 {
@@ -668,7 +675,11 @@ impl Swarm {
     }
 
     /// Counts the holders of `piece` that are not in `distrusted`.
-    pub(super) fn usable_holders(&self, piece: PieceIndex, distrusted: &BTreeSet<NodeId>) -> usize {
+    pub(super) fn usable_holder_count(
+        &self,
+        piece: PieceIndex,
+        distrusted: &BTreeSet<NodeId>,
+    ) -> usize {
         match self.holder_counts[piece.0 as usize] as usize {
             0 => 0,
             holders => {
@@ -680,7 +691,7 @@ impl Swarm {
 
     /// Picks one holder for each range of pieces that `from` lacks, at random to spread the load.
     /// In a task with several zones, only the holders in the zone of `from` count.
-    fn sources(
+    fn pick_holders(
         &self,
         from: NodeId,
         request: &PullPieceRequest,
@@ -716,10 +727,10 @@ impl Swarm {
             .chain(lacking)
             .flat_map(|run| run.iter().take_while(|piece| piece.0 < pieces))
         {
-            let usable_holders = self.usable_holders(piece, distrusted);
+            let usable_holders = self.usable_holder_count(piece, distrusted);
             if usable_holders == 0
                 || self.holds(from, piece)
-                || zoned.is_some_and(|zoned| !zoned.local.contains(piece))
+                || zoned.is_some_and(|zoned| !zoned.available_in_zone.contains(piece))
                 || (request.urgent != Some(piece) && spreading(piece))
             {
                 continue;
@@ -767,13 +778,13 @@ impl Swarm {
     }
 
     /// The time after which a piece counts as withheld, if a reader waits for it and only its
-    /// fetcher holds it. A sender may serve `PIECES_BEFORE` other pieces first. That number is
-    /// halved, because such a piece spreads sooner than others: the fetcher names it in every turn
-    /// (offer to upload) that it gives a peer.
+    /// fetcher holds it. A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. That
+    /// number is halved, because such a piece spreads sooner than others: the fetcher names it in
+    /// every turn (offer to upload) that it gives a peer.
     pub(super) fn withhold_timeout(&self) -> Duration {
         self.tuning
             .withheld
-            .max(self.spread_time * (PIECES_BEFORE / 2))
+            .max(self.spread_time * (PIECES_SERVED_AHEAD_MAX / 2))
     }
 
     pub(super) fn members_with(&self, piece: PieceIndex) -> impl Iterator<Item = NodeId> + '_ {

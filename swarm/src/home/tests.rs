@@ -423,7 +423,7 @@ fn tasks_are_bounded() {
         rig.now += Duration::from_millis(1);
         rig.home.register(node(1), request, rig.now).unwrap();
     }
-    assert_eq!(rig.home.tasks(), TASKS_MAX);
+    assert_eq!(rig.home.task_count(), TASKS_MAX);
 }
 
 #[test]
@@ -621,7 +621,14 @@ fn fabricated_tasks_are_bounded_and_evict_no_active_one() {
                 rig.now,
             )
             .unwrap();
-        assert!(rig.home.tasks.values().map(Swarm::bytes).sum::<usize>() <= BYTES_MAX);
+        assert!(
+            rig.home
+                .tasks
+                .values()
+                .map(Swarm::memory_bytes)
+                .sum::<usize>()
+                <= BYTES_MAX
+        );
         rig.now += Duration::from_millis(10);
         if n % 10 == 0 {
             rig.pull(1, None, false);
@@ -629,9 +636,9 @@ fn fabricated_tasks_are_bounded_and_evict_no_active_one() {
     }
     assert!(rig.home.knows(&task()), "it is being pulled");
     assert!(
-        (200..250).contains(&rig.home.tasks()),
+        (200..250).contains(&rig.home.task_count()),
         "{}",
-        rig.home.tasks()
+        rig.home.task_count()
     );
 }
 

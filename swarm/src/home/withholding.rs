@@ -42,7 +42,7 @@ impl Swarm {
         // These members are no longer named as holders, because of complaints about them.
         let banned = self.banned(now);
         // With no holder, the piece is leased anyway. With several, the fetcher has passed it on.
-        if self.usable_holders(piece, &banned) != 1 {
+        if self.usable_holder_count(piece, &banned) != 1 {
             return;
         }
         let fetcher = self

@@ -100,7 +100,7 @@ fn fingerprint(identity: &SwimIdentity) -> u32 {
 /// Returns the `known` members in the buckets that differ from `theirs`, in messages of at most
 /// `bytes` each. The list starts at a random bucket, since not all may fit. It is empty if no
 /// `known` member is in such a bucket, and `None` if the summary is malformed.
-pub(super) fn differing(
+pub(super) fn differing_member_lists(
     theirs: &[u32],
     known: &[foca::Member<SwimIdentity>],
     bytes: usize,
@@ -192,7 +192,7 @@ mod tests {
         SwimIdentity::from_member(&Member {
             id,
             gossip,
-            peer: gossip,
+            peer_address: gossip,
             epoch: rng.random(),
             role: Role::Node,
             zone: 0,
@@ -227,7 +227,7 @@ mod tests {
         let Comparison::Summary { sums, .. } = summary(&a.0, false) else {
             return 0;
         };
-        let differing = differing(&sums, &b.0, BYTES, rng).unwrap();
+        let differing = differing_member_lists(&sums, &b.0, BYTES, rng).unwrap();
         if differing.is_empty() {
             return messages;
         }
@@ -236,7 +236,10 @@ mod tests {
         };
         for (to, encoded) in [
             (0, differing),
-            (1, super::differing(&sums, &a.0, BYTES, rng).unwrap()),
+            (
+                1,
+                super::differing_member_lists(&sums, &a.0, BYTES, rng).unwrap(),
+            ),
         ] {
             assert!(encoded.len() <= LISTS_MAX);
             for comparison in encoded {
@@ -305,7 +308,7 @@ mod tests {
             return;
         };
         assert_eq!(
-            differing(&sums, &[foca::Member::alive(after)], BYTES, &mut rng)
+            differing_member_lists(&sums, &[foca::Member::alive(after)], BYTES, &mut rng)
                 .unwrap()
                 .len(),
             1
@@ -322,7 +325,7 @@ mod tests {
         let mut rng = StdRng::seed_from_u64(6);
         for sums in [0, 1, 8, 15, 17, 100, 129, 256] {
             assert_eq!(
-                differing(&vec![1; sums], &[], BYTES, &mut rng),
+                differing_member_lists(&vec![1; sums], &[], BYTES, &mut rng),
                 None,
                 "{sums}"
             );

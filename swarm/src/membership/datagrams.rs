@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::MembershipError;
-use super::fallback::{Fallback, Transport};
+use super::fallback::{GossipTcpFallback, Transport};
 use super::seal::{OpenOutcome, Opener, Sealer};
 use crate::identity::ClusterKeys;
 
@@ -21,7 +21,7 @@ const QUEUED_MAX: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpTransmit {
     /// The remote end of the connection to use, if it is still open.
-    pub via: SocketAddr,
+    pub connection_address: SocketAddr,
     /// The address to dial otherwise.
     pub to: SocketAddr,
     /// The sealed bytes.
@@ -35,7 +35,7 @@ pub(super) struct Datagrams {
     queue: VecDeque<(SocketAddr, Vec<u8>)>,
     tcp_queue: VecDeque<TcpTransmit>,
     /// Chooses between UDP and TCP, so that gossip works where UDP is dropped.
-    pub(super) fallback: Fallback,
+    pub(super) fallback: GossipTcpFallback,
 }
 
 impl Datagrams {
@@ -46,13 +46,18 @@ impl Datagrams {
             opener: Opener::new(keys),
             queue: VecDeque::new(),
             tcp_queue: VecDeque::new(),
-            fallback: Fallback::new(),
+            fallback: GossipTcpFallback::new(),
         })
     }
 
     /// Opens a received datagram. That may need the sealer, for a challenge by which a new sender
     /// shows that its datagrams are no replays, or for the answer to such a challenge.
-    pub(super) fn open(&mut self, datagram: &[u8], now: Instant, rng: &mut StdRng) -> OpenOutcome {
+    pub(super) fn unseal(
+        &mut self,
+        datagram: &[u8],
+        now: Instant,
+        rng: &mut StdRng,
+    ) -> OpenOutcome {
         self.opener.handle(now, datagram, &mut self.sealer, rng)
     }
 
@@ -89,8 +94,12 @@ impl Datagrams {
     pub(super) fn transmit(&mut self, transport: Transport, to: SocketAddr, datagram: Vec<u8>) {
         match transport {
             Transport::Udp if self.queue.len() < QUEUED_MAX => self.queue.push_back((to, datagram)),
-            Transport::Tcp(via) if self.tcp_queue.len() < QUEUED_MAX => {
-                self.tcp_queue.push_back(TcpTransmit { via, to, datagram });
+            Transport::Tcp(connection_address) if self.tcp_queue.len() < QUEUED_MAX => {
+                self.tcp_queue.push_back(TcpTransmit {
+                    connection_address,
+                    to,
+                    datagram,
+                });
             }
             Transport::Udp | Transport::Tcp(_) => {}
         }
@@ -102,7 +111,7 @@ impl Datagrams {
     }
 
     /// Returns the next datagram to send over UDP.
-    pub(super) fn poll(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
+    pub(super) fn poll_udp(&mut self) -> Option<(SocketAddr, Vec<u8>)> {
         self.queue.pop_front()
     }
 }

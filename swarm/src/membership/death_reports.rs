@@ -41,7 +41,7 @@ impl Default for DeathReports {
 
 impl DeathReports {
     /// Records a report of `member`'s death and returns whether it is delayed.
-    pub(super) fn record_death(&mut self, member: NodeId, now: Instant) -> bool {
+    pub(super) fn record_and_delay_if_flapping(&mut self, member: NodeId, now: Instant) -> bool {
         if self.lost.peek(&member) == Some(&true) {
             self.delayed.entry(member).or_insert(now + DEATH_GRACE);
             return true;
@@ -69,7 +69,7 @@ impl DeathReports {
     }
 
     /// Returns a member that has not come back within the delay of its report.
-    pub(super) fn pop(&mut self, now: Instant) -> Option<NodeId> {
+    pub(super) fn pop_confirmed_dead(&mut self, now: Instant) -> Option<NodeId> {
         let member = self
             .delayed
             .iter()

@@ -33,7 +33,7 @@ impl Departure {
     }
 
     /// Returns whether an announcement is due, and schedules the next one if so.
-    pub(super) fn poll(&mut self, now: Instant) -> bool {
+    pub(super) fn take_due_announcement(&mut self, now: Instant) -> bool {
         if self.due.is_none_or(|due| now < due) {
             return false;
         }

@@ -54,7 +54,7 @@ struct PendingRequest {
 }
 
 /// The transport for each member, and the requests that may have to be repeated.
-pub(super) struct Fallback {
+pub(super) struct GossipTcpFallback {
     /// The transport of each member's last message, by its advertised address.
     transports: LruMap<SocketAddr, Transport>,
     /// The source address and transport of the last authentic datagram.
@@ -66,7 +66,7 @@ pub(super) struct Fallback {
     is_udp_suspect: bool,
 }
 
-impl Fallback {
+impl GossipTcpFallback {
     pub(super) fn new() -> Self {
         Self {
             transports: LruMap::new(MEMBERS_MAX),

@@ -19,7 +19,7 @@ pub struct Member {
     /// Its gossip address.
     pub gossip: SocketAddr,
     /// Its address for peer connections, on the same host as `gossip`.
-    pub peer: SocketAddr,
+    pub peer_address: SocketAddr,
     /// A number that grows when the agent starts or rejoins. If two identities claim one gossip
     /// address, the higher epoch wins.
     pub epoch: u64,
@@ -35,7 +35,7 @@ pub struct Roster {
     /// This member.
     pub me: Member,
     /// The other live members.
-    pub members: BTreeMap<NodeId, Member>,
+    pub other_members: BTreeMap<NodeId, Member>,
 }
 
 /// A member's SWIM identity.
@@ -58,7 +58,7 @@ impl SwimIdentity {
         Self {
             ip: member.gossip.ip().to_canonical(),
             gossip_port: member.gossip.port(),
-            peer_port: member.peer.port(),
+            peer_port: member.peer_address.port(),
             epoch: member.epoch,
             role: member.role,
             zone: member.zone,
@@ -68,7 +68,7 @@ impl SwimIdentity {
 
     /// Returns a placeholder for the unknown member at `gossip`, to which this member sends its
     /// request to join.
-    pub(super) fn anonymous(gossip: SocketAddr) -> Self {
+    pub(super) fn address_only(gossip: SocketAddr) -> Self {
         // The id is all zeros. No member has it, since an id is the hash of a public key.
         let ip = gossip.ip().to_canonical();
         let node = NodeId::from_bytes([0; NodeId::BYTES]);
@@ -84,7 +84,7 @@ impl SwimIdentity {
     }
 
     /// Whether this identifies only an address.
-    pub(super) fn is_anonymous(&self) -> bool {
+    pub(super) fn is_address_only(&self) -> bool {
         self.node == NodeId::from_bytes([0; NodeId::BYTES])
     }
 
@@ -92,7 +92,7 @@ impl SwimIdentity {
         Member {
             id: self.node,
             gossip: SocketAddr::new(self.ip, self.gossip_port),
-            peer: SocketAddr::new(self.ip, self.peer_port),
+            peer_address: SocketAddr::new(self.ip, self.peer_port),
             epoch: self.epoch,
             role: self.role,
             zone: self.zone,
@@ -176,7 +176,7 @@ mod tests {
         Member {
             id: NodeId::from_bytes([7; 16]),
             gossip: "10.1.2.3:8002".parse().unwrap(),
-            peer: "10.1.2.3:15001".parse().unwrap(),
+            peer_address: "10.1.2.3:15001".parse().unwrap(),
             epoch: 1_800_000_000,
             role: Role::Seed,
             zone: 300,

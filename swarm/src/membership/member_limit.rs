@@ -20,7 +20,7 @@ impl Membership {
     /// Whether newcomers must wait. This first evicts dead members to make room, unless
     /// `MEMBERS_MAX` changes of membership are still waiting to be gossiped. Eviction does not
     /// shorten that backlog, and each newcomer would add to it.
-    pub(super) fn is_full(&mut self, now: Instant) -> bool {
+    pub(super) fn is_full_after_evicting(&mut self, now: Instant) -> bool {
         while self.foca.iter_membership_state().len() >= MEMBERS_MAX {
             let can_evict = self.foca.updates_backlog() < MEMBERS_MAX;
             let dead =

@@ -17,14 +17,14 @@ use super::seal::DropReason;
 
 /// The address families that this host can use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Families {
+pub struct AddressFamilies {
     /// IPv4.
     pub v4: bool,
     /// IPv6.
     pub v6: bool,
 }
 
-impl Families {
+impl AddressFamilies {
     /// A dual-stack host.
     pub const BOTH: Self = Self { v4: true, v6: true };
 
@@ -37,7 +37,7 @@ impl Families {
 
 /// The addresses at which this host can contact members.
 pub(super) struct Paths {
-    pub(super) families: Families,
+    pub(super) families: AddressFamilies,
     /// Maps an advertised address, of a family that this host lacks, to the source address of that
     /// member's datagrams.
     source_addresses: BTreeMap<SocketAddr, SocketAddr>,
@@ -46,7 +46,7 @@ pub(super) struct Paths {
 impl Paths {
     pub(super) fn new() -> Self {
         Self {
-            families: Families::BOTH,
+            families: AddressFamilies::BOTH,
             source_addresses: BTreeMap::new(),
         }
     }
@@ -76,12 +76,12 @@ impl Paths {
     }
 
     /// Returns `member` with the addresses at which this host reaches it: `gossip` for datagrams,
-    /// and `peer` for connections.
-    pub(super) fn resolve(&self, member: &Member) -> Member {
+    /// and `peer_address` for connections.
+    pub(super) fn with_reachable_addresses(&self, member: &Member) -> Member {
         let gossip = self.destination(member.gossip);
         Member {
             gossip,
-            peer: SocketAddr::new(gossip.ip(), member.peer.port()),
+            peer_address: SocketAddr::new(gossip.ip(), member.peer_address.port()),
             ..*member
         }
     }

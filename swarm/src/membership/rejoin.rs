@@ -53,7 +53,7 @@ impl Rejoin {
 
     /// Records a change and returns an epoch above both `current` and any `conflicting` one for
     /// this address.
-    pub(super) fn next_epoch(
+    pub(super) fn advance_epoch(
         &mut self,
         now: Instant,
         current: u64,
@@ -95,13 +95,13 @@ mod tests {
             rejoin.plan(now);
             now = rejoin.due().unwrap_or(now);
             assert!(rejoin.is_due(now));
-            epoch = rejoin.next_epoch(now, epoch, None);
+            epoch = rejoin.advance_epoch(now, epoch, None);
         }
         let took = now - begin;
         assert!(took > 5 * INTERVAL && took < 20 * INTERVAL, "{took:?}");
         now += STREAK_TIMEOUT;
         assert_eq!(
-            rejoin.next_epoch(now, 5, Some(9)),
+            rejoin.advance_epoch(now, 5, Some(9)),
             10,
             "a new row, above what was heard"
         );

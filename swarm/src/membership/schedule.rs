@@ -122,7 +122,7 @@ impl ContactSchedule {
     /// Returns the addresses to announce to, if an announcement is due. A lone member picks several
     /// bootstrap addresses. A joined member picks at most one, which is not that of a `live`
     /// member.
-    pub(super) fn targets(
+    pub(super) fn poll_announcement_targets(
         &mut self,
         joined: bool,
         live: &BTreeSet<SocketAddr>,
@@ -135,14 +135,14 @@ impl ContactSchedule {
         let (delay, targets) = if joined {
             (
                 JOINED_INTERVAL,
-                pick(self.bootstrap_addresses.difference(live).copied(), 1, rng),
+                pick_random_addresses(self.bootstrap_addresses.difference(live).copied(), 1, rng),
             )
         } else {
             let delay = self.delay;
             self.delay = delay.mul_f64(ALONE_GROWTH).min(ALONE_DELAY_MAX);
             (
                 delay,
-                pick(
+                pick_random_addresses(
                     self.bootstrap_addresses.iter().copied(),
                     BOOTSTRAP_ADDRESSES_PER_ATTEMPT,
                     rng,
@@ -154,7 +154,7 @@ impl ContactSchedule {
     }
 
     /// Returns a live member to compare views with, if a comparison is due.
-    pub(super) fn partner(
+    pub(super) fn poll_comparison_partner(
         &mut self,
         live: &BTreeSet<SocketAddr>,
         now: Instant,
@@ -170,12 +170,12 @@ impl ContactSchedule {
             COMPARE_INTERVAL
         };
         self.compare_at = Some(now + jitter(interval, rng));
-        pick(live.iter().copied(), 1, rng).pop()
+        pick_random_addresses(live.iter().copied(), 1, rng).pop()
     }
 }
 
 /// Picks up to `count` random addresses.
-pub(super) fn pick(
+pub(super) fn pick_random_addresses(
     from: impl IntoIterator<Item = SocketAddr>,
     count: usize,
     rng: &mut impl RngExt,

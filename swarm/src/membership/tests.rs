@@ -117,7 +117,7 @@ fn members_of_an_unreachable_family_are_not_judged() {
     (2..5).for_each(|number| {
         network.start_with_families(
             number,
-            Families {
+            AddressFamilies {
                 v4: true,
                 v6: false,
             },
@@ -128,7 +128,7 @@ fn members_of_an_unreachable_family_are_not_judged() {
         .unwrap();
     network.start_with_families(
         5,
-        Families {
+        AddressFamilies {
             v4: false,
             v6: true,
         },
@@ -146,11 +146,11 @@ fn members_of_an_unreachable_family_are_not_judged() {
         assert_eq!(network.news(number), [], "{number}");
     }
     // The addresses that the others advertise are unreachable from the IPv6 host.
-    let reached = network.member(5).roster().members;
+    let reached = network.member(5).roster().other_members;
     assert!(
         reached
             .values()
-            .all(|member| member.gossip.is_ipv6() && member.peer.is_ipv6()),
+            .all(|member| member.gossip.is_ipv6() && member.peer_address.is_ipv6()),
         "{reached:?}"
     );
 }

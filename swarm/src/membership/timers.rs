@@ -35,14 +35,14 @@ impl Timers {
 
     /// The next timer that is due.
     pub(super) fn pop(&mut self, now: Instant) -> Option<Timer<SwimIdentity>> {
-        if self.next()? > now {
+        if self.next_deadline()? > now {
             return None;
         }
         self.heap.pop().map(|Reverse((_, timer, _))| timer)
     }
 
     /// The earliest deadline.
-    pub(super) fn next(&self) -> Option<Instant> {
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
         self.heap.peek().map(|Reverse((at, ..))| *at)
     }
 }

@@ -33,53 +33,57 @@ impl Node {
                 }
             }
             NodeMessage::Reply(number, reply) => self.handle_reply(number, *reply, now),
-            NodeMessage::Offer(number, theirs) => {
+            NodeMessage::OfferSession(number, theirs) => {
                 let answer = self.handle_session_offer(from, *theirs, view, now);
-                self.send(from, task, NodeMessage::Offered(number, Box::new(answer)));
+                self.send(
+                    from,
+                    task,
+                    NodeMessage::OfferAnswer(number, Box::new(answer)),
+                );
             }
-            NodeMessage::Offered(number, answer) => match *answer {
+            NodeMessage::OfferAnswer(number, answer) => match *answer {
                 SessionAnswer::Open(theirs) => {
-                    // `handle_offered` returns whether this node has opened the session.
-                    if !self.handle_offered(number, theirs, now) {
+                    // `handle_offer_accepted` returns whether this node has opened the session.
+                    if !self.handle_offer_accepted(number, theirs, now) {
                         self.send(from, task, NodeMessage::SessionEnded { serving: false });
                     }
                 }
-                SessionAnswer::Final(theirs) => {
+                SessionAnswer::StoredPiecesOnly(theirs) => {
                     // The peer is not pulling the task, so the session ends with its offer. It
                     // goes on serving any stored pieces that it has offered.
                     let serving = theirs.have.is_some();
-                    if self.handle_offered(number, theirs, now) {
+                    if self.handle_offer_accepted(number, theirs, now) {
                         self.handle_session_ended(from, &task, serving, now);
                     }
                 }
-                SessionAnswer::Declined => self.handle_declined(number, now),
+                SessionAnswer::Declined => self.handle_offer_declined(number, now),
             },
             NodeMessage::SessionEnded { serving } => {
                 self.handle_session_ended(from, &task, serving, now);
             }
-            NodeMessage::Ask(have_count) => {
+            NodeMessage::RequestTurn(have_count) => {
                 if let Err(refusal) = self.handle_turn_request(from, task, have_count, view, now) {
                     self.send(from, task, NodeMessage::NoTurn(refusal));
                 }
             }
-            // The `ticket` identifies the turn. Its recipient replies with `Take`, or declines with
-            // `Pass`.
+            // The `ticket` identifies the turn. Its recipient replies with `TakeTurn`, or declines
+            // with `PassUpTurn`.
             NodeMessage::Turn(ticket, suggested) => {
                 self.handle_turn(from, &task, ticket, suggested, now);
             }
             NodeMessage::NoTurn(refusal) => self.handle_no_turn(from, &task, refusal, view, now),
-            NodeMessage::WithdrawAsk => {
+            NodeMessage::WithdrawTurnRequest => {
                 self.end_turns(|turn| is_requesters_turn(turn, None), view, now);
             }
-            NodeMessage::Pass(ticket) => self.handle_pass(ticket, view, now),
-            NodeMessage::Take(ticket, pieces) => {
+            NodeMessage::PassUpTurn(ticket) => self.handle_turn_passed_up(ticket, view, now),
+            NodeMessage::TakeTurn(ticket, pieces) => {
                 if let Err(refusal) =
                     self.handle_piece_request(from, task, ticket, pieces, view, now)
                 {
                     self.send(from, task, NodeMessage::NoPiece(pieces.first, refusal));
                 }
             }
-            NodeMessage::Cancel(piece) => {
+            NodeMessage::CancelBatch(piece) => {
                 self.end_turns(|turn| is_requesters_turn(turn, Some(piece)), view, now);
             }
             NodeMessage::NoPiece(piece, refusal) => {

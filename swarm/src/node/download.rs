@@ -26,10 +26,10 @@ impl Node {
         now: Instant,
     ) -> SessionAnswer {
         let task = theirs.task;
-        let Some(at) = self.find(&task) else {
+        let Some(at) = self.pull_index(&task) else {
             let stored = view.stored(&task);
             // Without a pull, no further pieces will be announced, so this offer is final.
-            return SessionAnswer::Final(Offer {
+            return SessionAnswer::StoredPiecesOnly(Offer {
                 task,
                 geometry: stored.as_ref().map(|blob| blob.geometry),
                 have: stored.map(|blob| blob.have).filter(|have| !have.is_empty()),
@@ -37,29 +37,34 @@ impl Node {
                 home: None,
             });
         };
-        self.member_responded(from);
+        self.record_member_responded(from);
         let pull = &mut self.pulls[at].pull;
         let answer = if pull.handle_offer(from, theirs, now) {
             SessionAnswer::Open(pull.offer())
         } else {
             SessionAnswer::Declined
         };
-        self.run_actions([at], now);
+        self.execute_pull_actions([at], now);
         answer
     }
 
     /// Handles the response to this node's offer of a session, and returns whether the session is
     /// open.
-    pub fn handle_offered(&mut self, number: RequestNumber, theirs: Offer, now: Instant) -> bool {
+    pub fn handle_offer_accepted(
+        &mut self,
+        number: RequestNumber,
+        theirs: Offer,
+        now: Instant,
+    ) -> bool {
         let Some((peer, task)) = self.close_offer(number) else {
             return false;
         };
-        self.member_responded(peer);
-        let Some(at) = self.find(&task) else {
+        self.record_member_responded(peer);
+        let Some(at) = self.pull_index(&task) else {
             return false;
         };
         let pull = &mut self.pulls[at].pull;
-        let is_open = pull.handle_offered(peer, theirs, now);
+        let is_open = pull.handle_offer_accepted(peer, theirs, now);
         // Pieces that arrived after the offer was sent were announced only to older sessions.
         if is_open && !pull.downloader.have().is_empty() {
             self.outputs.push_back(NodeOutput::Have {
@@ -68,14 +73,14 @@ impl Node {
                 pieces: PieceRange::gather(pull.downloader.have().iter()),
             });
         }
-        self.run_actions([at], now);
+        self.execute_pull_actions([at], now);
         is_open
     }
 
     /// Handles a peer's refusal of this node's offer.
-    pub fn handle_declined(&mut self, number: RequestNumber, now: Instant) {
+    pub fn handle_offer_declined(&mut self, number: RequestNumber, now: Instant) {
         if let Some((peer, task)) = self.close_offer(number) {
-            self.with_pull_of(&task, now, |pull| pull.handle_declined(peer, now));
+            self.with_pull_of(&task, now, |pull| pull.handle_offer_declined(peer, now));
         }
     }
 
@@ -110,13 +115,13 @@ impl Node {
         suggested: Option<PieceIndex>,
         now: Instant,
     ) {
-        self.member_responded(from);
-        let Some(at) = self.find(task) else {
-            return self.send(from, *task, NodeMessage::Pass(ticket));
+        self.record_member_responded(from);
+        let Some(at) = self.pull_index(task) else {
+            return self.send(from, *task, NodeMessage::PassUpTurn(ticket));
         };
         let active = &mut self.pulls[at];
         let piece_bytes = active.piece_bytes();
-        let has_slot = self.download_slots.take(piece_bytes);
+        let has_slot = self.download_slots.try_take(piece_bytes);
         let downloader = &mut active.pull.downloader;
         let response = if let Some(first) = downloader.handle_turn(from, suggested, has_slot, now) {
             // The batch may grow by as many pieces as fit within the limit on bytes in flight.
@@ -128,15 +133,15 @@ impl Node {
             if let Some(replaced) = active.in_flight.insert((from, first), bytes) {
                 self.download_slots.release(replaced);
             }
-            NodeMessage::Take(ticket, pieces)
+            NodeMessage::TakeTurn(ticket, pieces)
         } else {
             if has_slot {
                 self.download_slots.release(piece_bytes);
             }
-            NodeMessage::Pass(ticket)
+            NodeMessage::PassUpTurn(ticket)
         };
         self.send(from, *task, response);
-        self.run_actions([at], now);
+        self.execute_pull_actions([at], now);
     }
 
     /// Handles a request for a turn that the neighbour has refused, or that has failed.
@@ -149,7 +154,7 @@ impl Node {
         now: Instant,
     ) {
         if refusal == Some(ErrorKind::Unreachable) {
-            self.member_failed(from, view, now);
+            self.record_member_unreachable(from, view, now);
         }
         self.with_downloader(task, now, |downloader| {
             downloader.handle_turn_failed(from, refusal, now)
@@ -159,7 +164,7 @@ impl Node {
     /// Whether a batch that starts at `piece` has been requested from `peer` and not cancelled.
     #[must_use]
     pub fn awaits_piece(&self, peer: NodeId, task: &TaskId, piece: PieceIndex) -> bool {
-        self.find(task)
+        self.pull_index(task)
             .is_some_and(|at| self.pulls[at].in_flight.contains_key(&(peer, piece)))
     }
 
@@ -178,14 +183,16 @@ impl Node {
         pieces: PieceRange,
         now: Instant,
     ) {
-        self.member_responded(from);
-        let Some(at) = self.find(task) else { return };
-        let length = batch::length(&self.pulls[at].pull.downloader.geometry(), pieces);
+        self.record_member_responded(from);
+        let Some(at) = self.pull_index(task) else {
+            return;
+        };
+        let length = batch::length_in_bytes(&self.pulls[at].pull.downloader.geometry(), pieces);
         self.download_slots.record_arrival(length, now);
         self.download_rate.from_peers += u64::from(length);
         // At the next periodic tick, this tells the node's other pulls that they may only be
         // queued behind this one.
-        self.deliveries.insert((from, *task));
+        self.senders_since_pulse.insert((from, *task));
         self.with_pull(at, now, |pull| {
             pull.downloader.handle_pieces(from, pieces, now)
         });
@@ -199,10 +206,10 @@ impl Node {
         piece: PieceIndex,
         now: Instant,
     ) {
-        if let Some(at) = self.find(task) {
+        if let Some(at) = self.pull_index(task) {
             self.release_slot(at, from, piece);
             // No pull has changed, but a waiting one may take the free slot.
-            self.run_actions([], now);
+            self.execute_pull_actions([], now);
         }
     }
 
@@ -217,9 +224,11 @@ impl Node {
         now: Instant,
     ) {
         if refusal == Some(ErrorKind::Unreachable) {
-            self.member_failed(from, view, now);
+            self.record_member_unreachable(from, view, now);
         }
-        let Some(at) = self.find(task) else { return };
+        let Some(at) = self.pull_index(task) else {
+            return;
+        };
         self.release_slot(at, from, piece);
         self.with_pull(at, now, |pull| {
             pull.downloader

@@ -56,7 +56,7 @@ impl Node {
             );
         }
         // A PullPiece wants pieces, and so does the Register of a member that lacks some.
-        if let Some((task, geometry)) = self.home.wanted_by(&call) {
+        if let Some((task, geometry)) = self.home.task_wanted_by_caller(&call) {
             self.search(from, task, geometry, view, now);
             // A member that registers with `runs` is already fetching them, so its lease does not
             // wait for the search. The search is still needed, because the member may have started
@@ -64,7 +64,9 @@ impl Node {
             if matches!(&call, Call::Register(request) if !request.runs.is_empty()) {
                 self.home.searches.record_fetch(task, now);
             }
-            if self.home.searches.is_awaited(&task, now) && self.home.delayed.len() < DELAYED_MAX {
+            if self.home.searches.must_leases_wait(&task, now)
+                && self.home.delayed.len() < DELAYED_MAX
+            {
                 self.home.delayed.push(DelayedCall {
                     from,
                     number,
@@ -90,7 +92,7 @@ impl Node {
         if let Some(holder) = holder.filter(|holder| view.is_member(holder.member)) {
             self.home().learn_holder(task, &holder, now);
         }
-        if !self.home.searches.is_awaited(&task, now) {
+        if !self.home.searches.must_leases_wait(&task, now) {
             self.answer_delayed(|call| call.task == task, view, now);
         }
     }
@@ -119,7 +121,7 @@ impl Node {
         let HomeRole { home, searches, .. } = &mut self.home;
         let is_supplied = || {
             home.swarm(&task)
-                .is_some_and(|swarm| swarm.can_supply(from, now))
+                .is_some_and(|swarm| swarm.has_all_pieces_for(from, now))
         };
         if view.members() < 2 || !searches.may_begin(&task, now) || is_supplied() {
             return;
@@ -157,7 +159,7 @@ impl Node {
                 // whether it has kept them.
                 searches.record_partial_holder(&request.task);
             }
-            Call::PullPiece(request) if searches.is_awaited(&request.task, now) => {
+            Call::PullPiece(request) if searches.must_leases_wait(&request.task, now) => {
                 request.can_fetch = false;
                 awaited_search = Some(request.task);
             }
@@ -166,7 +168,7 @@ impl Node {
                 match request.lease {
                     // The member gives back the rest of its lease, which suggests that the upstream
                     // fails. Leases then wait longer for the search.
-                    Some(_) if request.release => searches.record_failure(&request.task),
+                    Some(_) if request.release => searches.record_unfinished_lease(&request.task),
                     Some(_) => searches.record_fetch(request.task, now),
                     None => {}
                 }
@@ -178,19 +180,19 @@ impl Node {
         // waits for an upstream's pause. `Added` only wraps an optional field of a message. The
         // delay grows with the swarm, which bounds the rate of calls.
         if let Some(swarm) = awaited_search.and_then(|task| home.swarm(&task))
-            && let Reply::Pulled(PullPieceResponse::Wait {
+            && let Reply::PullPiece(PullPieceResponse::Wait {
                 retry_after,
                 paused: Added(None),
                 ..
             }) = &mut reply
         {
-            *retry_after = times::PER_MEMBER * swarm.members() as u32;
+            *retry_after = times::POLL_INTERVAL_PER_MEMBER * swarm.member_count() as u32;
         }
         let completed = reported_task.and_then(|task| {
             let swarm = home
                 .swarm(&task)
                 .filter(|swarm| swarm.is_complete_at(from))?;
-            Some(NodeOutput::Completed(task, swarm.geometry()?))
+            Some(NodeOutput::MemberCompleted(task, swarm.geometry()?))
         });
         self.outputs.extend(completed);
         self.send_updates(view, now);
@@ -223,7 +225,7 @@ impl Node {
         self.answer_delayed(|call| now >= call.since + times::PULSE, view, now);
         self.home.searches.expire(now);
         let HomeRole { home, packets, .. } = &mut self.home;
-        let watched = home.watched(now);
+        let watched = home.members_to_watch(now);
         let watches_members = !watched.is_empty();
         home.handle_pulse(
             packets.active_since_last_poll(watched, |node| view.received(node)),
@@ -272,7 +274,7 @@ impl Node {
                 to,
                 update.task,
                 RequestKind::HomeUpdate,
-                Call::Compare(update),
+                Call::ExchangeHomeState(update),
                 now,
             );
         }

@@ -48,7 +48,7 @@ impl HomeRole {
 
     /// Returns the task and its piece layout if the sender of `call` is looking for pieces, and the
     /// layout is known.
-    pub(super) fn wanted_by(&self, call: &Call) -> Option<(TaskId, Geometry)> {
+    pub(super) fn task_wanted_by_caller(&self, call: &Call) -> Option<(TaskId, Geometry)> {
         match call {
             Call::Register(request) if !request.have.as_ref().is_some_and(Bitmap::is_full) => {
                 Some((request.task, request.geometry?))

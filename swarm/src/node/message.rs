@@ -23,9 +23,9 @@ pub enum NodeMessage {
     /// The response to a call.
     Reply(RequestNumber, Box<Reply>),
     /// Opens a session, in which two neighbours tell each other which pieces they have.
-    Offer(RequestNumber, Box<Offer>),
+    OfferSession(RequestNumber, Box<Offer>),
     /// The response to an offer.
-    Offered(RequestNumber, Box<SessionAnswer>),
+    OfferAnswer(RequestNumber, Box<SessionAnswer>),
     /// Ends a session.
     SessionEnded {
         /// Whether the sender still serves the pieces that it offered.
@@ -33,20 +33,20 @@ pub enum NodeMessage {
     },
     /// Requests a turn, which is the permission to take one batch of pieces. Carries the number of
     /// pieces that the requester holds.
-    Ask(u32),
+    RequestTurn(u32),
     /// Offers a turn. May suggest a piece that, as far as the sender knows, no other member has.
     Turn(TurnTicket, Option<PieceIndex>),
     /// Refuses a turn.
     NoTurn(PeerRefusal),
     /// Withdraws a request for a turn.
-    WithdrawAsk,
+    WithdrawTurnRequest,
     /// Passes up a turn.
-    Pass(TurnTicket),
+    PassUpTurn(TurnTicket),
     /// Takes a turn for these pieces.
-    Take(TurnTicket, PieceRange),
-    /// Cancels the `Take` whose batch starts at this piece.
-    Cancel(PieceIndex),
-    /// Refuses the `Take` whose batch starts at this piece.
+    TakeTurn(TurnTicket, PieceRange),
+    /// Cancels the `TakeTurn` whose batch starts at this piece.
+    CancelBatch(PieceIndex),
+    /// Refuses the `TakeTurn` whose batch starts at this piece.
     NoPiece(PieceIndex, PeerRefusal),
 }
 
@@ -72,7 +72,7 @@ pub enum NodeOutput {
         pieces: Vec<PieceRange>,
     },
     /// Gossip how much of a task this node holds, in quarters (0 to 4).
-    Announce(TaskId, Geometry, u8),
+    GossipProgress(TaskId, Geometry, u8),
     /// Ask the members for the holders of a task, and report to `Node::handle_search_progress`.
     Search {
         /// The task.
@@ -82,7 +82,7 @@ pub enum NodeOutput {
     },
     /// A member has told this node, as a home, that it holds all of a task. A seed may then store
     /// the blob too.
-    Completed(TaskId, Geometry),
+    MemberCompleted(TaskId, Geometry),
     /// An action that concerns the upstream. Pass its result, if it has one, to the task's
     /// downloader with `Node::with_downloader`.
     Upstream(TaskId, Action),
@@ -98,7 +98,7 @@ pub enum NodeOutput {
         pieces: PieceRange,
     },
     /// A turn is over. Abort its upload, if it has one.
-    Stop(TurnTicket),
+    StopUpload(TurnTicket),
     /// The result of a call that `Node::expect_reply` tracks.
     Replied(RequestNumber, Box<Reply>),
 }
@@ -109,7 +109,7 @@ pub enum SessionAnswer {
     /// The session is open, and this is its first message.
     Open(Offer),
     /// This node is not pulling the task, so no update follows this offer of its stored pieces.
-    Final(Offer),
+    StoredPiecesOnly(Offer),
     /// The pull has enough sessions, uses no peers, or has another piece layout than the peer.
     Declined,
 }

@@ -32,7 +32,7 @@ pub(super) enum RequestKind {
     /// task. A task has several homes while members disagree about which member is its home.
     HomeUpdate,
     /// A call for whose reply no pull waits. The reply only shows that the home responds.
-    Notice,
+    UnawaitedCall,
     /// A call that the node's caller sends to a home, outside any pull (`Node::expect_reply`).
-    External,
+    CallOutsidePull,
 }

@@ -17,7 +17,7 @@ use crate::home::Home;
 use crate::liveness::PacketCounts;
 use crate::pull::Pull;
 use crate::retry::{GiveUpReason, PullConditions};
-use crate::task::{Action, Downloader, Fallback};
+use crate::task::{Action, Downloader, UpstreamFallbackReason};
 use crate::upload::UnsharedPieces;
 use crate::wire::Call;
 
@@ -38,7 +38,7 @@ pub struct PullStart {
     /// The pieces that clients read, or `None` for all.
     pub wanted_pieces: Option<Bitmap>,
     /// Whether to use only the registry, because the blob has failed its digest check before.
-    pub alone: bool,
+    pub avoids_peers: bool,
     /// Whether the pull is [scattered](crate::scatter).
     pub is_scattered: bool,
     /// The length of the whole file, if the task is one *part* of a large file, which is shared as
@@ -62,7 +62,7 @@ impl PullStart {
             geometry,
             have,
             wanted_pieces: None,
-            alone: false,
+            avoids_peers: false,
             is_scattered: false,
             file_length: None,
             upstream: UpstreamKey::default(),
@@ -103,7 +103,7 @@ pub(super) struct ActivePull {
     pub(super) credentials: UpstreamKey,
     /// The number of this pull's runs that the other pulls were last told about. Pulls of one
     /// upstream share a limit on their runs.
-    pub(super) runs: usize,
+    pub(super) shared_run_count: usize,
     /// Whether the pull has no homes because the node is isolated, which means that it reaches no
     /// peer (`isolation`). Such a pull still accepts sessions.
     isolated: bool,
@@ -122,23 +122,23 @@ impl ActivePull {
 impl Node {
     /// Returns the pull of a task.
     #[must_use]
-    pub fn pull(&self, task: &TaskId) -> Option<&Pull> {
-        Some(&self.pulls[self.find(task)?].pull)
+    pub fn pull_of(&self, task: &TaskId) -> Option<&Pull> {
+        Some(&self.pulls[self.pull_index(task)?].pull)
     }
 
     /// The downloaders of all pulls, in start order.
-    pub fn tasks(&self) -> impl Iterator<Item = &Downloader> {
+    pub fn downloaders(&self) -> impl Iterator<Item = &Downloader> {
         self.pulls.iter().map(|active| &active.pull.downloader)
     }
 
     /// Starts a pull, unless the task has one.
     pub fn start_pull(&mut self, start: PullStart, view: &dyn NodeView, now: Instant) {
-        if self.find(&start.task).is_some() {
+        if self.pull_index(&start.task).is_some() {
             return;
         }
         self.mark_active(now);
-        let isolated = !start.alone && self.reachability.isolation.is_isolated(now);
-        let homes = if start.alone {
+        let isolated = !start.avoids_peers && self.reachability.isolation.is_isolated(now);
+        let homes = if start.avoids_peers {
             Vec::new()
         } else {
             self.reachability.homes(self.id, &start.task, view, now)
@@ -159,7 +159,7 @@ impl Node {
         downloader.set_has_zones(self.home().has_several_zones());
         downloader.set_wanted_pieces(start.wanted_pieces, now);
         self.pulls.push(ActivePull {
-            pull: Pull::new(downloader, start.alone),
+            pull: Pull::new(downloader, start.avoids_peers),
             in_flight: BTreeMap::new(),
             unshared: UnsharedPieces::default(),
             wake_at: now,
@@ -167,7 +167,7 @@ impl Node {
             packets: PacketCounts::default(),
             upstream: start.upstream,
             credentials: start.credentials,
-            runs: 0,
+            shared_run_count: 0,
             isolated,
             private_home: None,
         });
@@ -176,7 +176,7 @@ impl Node {
         }
         let mut changed = self.share_run_counts(now);
         changed.push(self.pulls.len() - 1);
-        self.run_actions(changed, now);
+        self.execute_pull_actions(changed, now);
     }
 
     /// Delivers an event from the upstream or from a reader to the downloader of `task`, and
@@ -197,7 +197,7 @@ impl Node {
         conditions: PullConditions,
         now: Instant,
     ) -> Option<GiveUpReason> {
-        let at = self.find(task)?;
+        let at = self.pull_index(task)?;
         let downloader = &mut self.pulls[at].pull.downloader;
         downloader.poll_give_up(conditions, now)
     }
@@ -210,17 +210,19 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) {
-        let Some(at) = self.find(task) else { return };
+        let Some(at) = self.pull_index(task) else {
+            return;
+        };
         let mut ended = self.pulls.remove(at);
         // Replies that are still to come must not reach a later pull of the same task.
         self.detach_requests(task);
-        self.download_slots.leave(task);
+        self.download_slots.leave_queue(task);
         for ((peer, piece), bytes) in &ended.in_flight {
             self.download_slots.release(*bytes);
-            self.send(*peer, *task, NodeMessage::Cancel(*piece));
+            self.send(*peer, *task, NodeMessage::CancelBatch(*piece));
         }
         // The pull may have been offered a slot that it will not use.
-        self.download_slots.offer_to_next();
+        self.download_slots.pass_slot_to_next();
         match (ending, ended.pull.downloader.home()) {
             // A pull that keeps no pieces (`node::transient`) has already left its home.
             _ if ended.private_home.is_some() => {}
@@ -228,15 +230,15 @@ impl Node {
             (PullEnding::Incomplete, Some(home)) => {
                 // A ServiceDown withdraws this node from the task.
                 let call = Call::ServiceDown(ServiceDownRequest { task: *task });
-                self.call(home, *task, RequestKind::Notice, call, now);
+                self.call(home, *task, RequestKind::UnawaitedCall, call, now);
             }
             (PullEnding::Incomplete, None) => {}
         }
-        for peer in ended.pull.sessions() {
+        for peer in ended.pull.session_peers() {
             self.send(peer, *task, NodeMessage::SessionEnded { serving: true });
         }
         let resumed = self.share_run_counts(now);
-        self.run_actions(resumed, now);
+        self.execute_pull_actions(resumed, now);
     }
 
     /// Tells neighbours, the home and the cluster that this node holds the whole blob.
@@ -248,7 +250,7 @@ impl Node {
             first: PieceIndex(0),
             count: geometry.pieces(),
         }];
-        let mut peers: Vec<NodeId> = pull.sessions().collect();
+        let mut peers: Vec<NodeId> = pull.session_peers().collect();
         peers.dedup();
         self.outputs.push_back(NodeOutput::Have {
             peers,
@@ -274,9 +276,9 @@ impl Node {
                 .responsive_homes(self.id, &task, view, now);
             (homes[0], Call::Register(request))
         };
-        self.call(home, task, RequestKind::Notice, call, now);
+        self.call(home, task, RequestKind::UnawaitedCall, call, now);
         let is_whole = true;
-        self.announce(task, geometry, pull.poll_progress(is_whole));
+        self.announce(task, geometry, pull.poll_quarters_to_gossip(is_whole));
     }
 
     /// Runs at each pulse, the node's periodic tick. Tells each pull which of the members that owe
@@ -284,7 +286,7 @@ impl Node {
     /// pulls, and whether an isolation has begun or ended.
     pub(super) fn pulse_pulls(&mut self, view: &dyn NodeView, now: Instant) {
         let isolated = self.reachability.isolation.is_isolated(now);
-        let deliveries = std::mem::take(&mut self.deliveries);
+        let deliveries = std::mem::take(&mut self.senders_since_pulse);
         for at in 0..self.pulls.len() {
             let active = &mut self.pulls[at];
             if let Some(home) = &mut active.private_home {
@@ -304,7 +306,7 @@ impl Node {
             let others = deliveries.iter().filter(|(_, task)| *task != id);
             let senders = others.map(|(sender, _)| *sender);
             active.pull.downloader.handle_other_deliveries(senders, now);
-            if active.isolated != isolated && !active.pull.is_alone() {
+            if active.isolated != isolated && !active.pull.avoids_peers() {
                 active.isolated = isolated;
                 if isolated {
                     let task = active.pull.downloader.id();
@@ -319,7 +321,7 @@ impl Node {
     /// Has the metrics count that the pull of `task` uses the upstream because the node is
     /// isolated.
     fn count_isolation(&mut self, task: TaskId) {
-        let action = Action::CountFallback(Fallback::Isolated);
+        let action = Action::CountFallback(UpstreamFallbackReason::Isolated);
         self.outputs.push_back(NodeOutput::Upstream(task, action));
     }
 
@@ -346,11 +348,13 @@ impl Node {
         };
         // Whether the pull may stay with the home at which it has registered.
         let may_stay = |home| !isolated && view.is_member(home);
-        self.with_pull(at, now, |pull| pull.handle_members(homes, may_stay, now));
+        self.with_pull(at, now, |pull| {
+            pull.handle_membership_change(homes, may_stay, now)
+        });
     }
 
     /// Returns the index in `pulls` of the pull of `task`.
-    pub(super) fn find(&self, task: &TaskId) -> Option<usize> {
+    pub(super) fn pull_index(&self, task: &TaskId) -> Option<usize> {
         self.pulls
             .iter()
             .position(|active| active.pull.downloader.id() == *task)
@@ -358,7 +362,7 @@ impl Node {
 
     /// Applies `f` to the pull of `task`, if there is one, and executes the resulting actions.
     pub(super) fn with_pull_of(&mut self, task: &TaskId, now: Instant, f: impl FnOnce(&mut Pull)) {
-        if let Some(at) = self.find(task) {
+        if let Some(at) = self.pull_index(task) {
             self.with_pull(at, now, f);
         }
     }
@@ -366,11 +370,15 @@ impl Node {
     /// Applies `f` to the pull at index `at`, and executes the resulting actions.
     pub(super) fn with_pull(&mut self, at: usize, now: Instant, f: impl FnOnce(&mut Pull)) {
         f(&mut self.pulls[at].pull);
-        self.run_actions([at], now);
+        self.execute_pull_actions([at], now);
     }
 
     /// Executes the actions of the `changed` pulls, and of the pulls that may continue as a result.
-    pub(super) fn run_actions(&mut self, changed: impl IntoIterator<Item = usize>, now: Instant) {
+    pub(super) fn execute_pull_actions(
+        &mut self,
+        changed: impl IntoIterator<Item = usize>,
+        now: Instant,
+    ) {
         let mut changed = changed.into_iter();
         let mut resumed = VecDeque::new();
         // Free slots are offered last, when all changed pulls have released theirs and joined the
@@ -388,15 +396,15 @@ impl Node {
             let geometry = active.pull.downloader.geometry();
             active.wake_at = active.pull.downloader.poll_timeout(now);
             if active.pull.downloader.is_waiting_for_slot() {
-                self.download_slots.wait(task, active.piece_bytes());
+                self.download_slots.join_queue(task, active.piece_bytes());
             } else {
-                self.download_slots.leave(&task);
+                self.download_slots.leave_queue(&task);
             }
-            let runs = active.pull.downloader.active_runs();
-            let runs_changed = active.runs != runs;
-            active.runs = runs;
+            let runs = active.pull.downloader.run_count_towards_limit();
+            let runs_changed = active.shared_run_count != runs;
+            active.shared_run_count = runs;
             // Only `report_whole` announces the last quarter, once the digest has matched.
-            let progress = active.pull.poll_progress(false);
+            let progress = active.pull.poll_quarters_to_gossip(false);
             self.announce(task, geometry, progress);
             if self.record_upstream_sample(at, now) || runs_changed {
                 resumed.extend(self.share_run_counts(now));
@@ -407,9 +415,13 @@ impl Node {
     /// Offers a free download slot to the pull that has waited longest, and returns that pull.
     fn offer_free_slot(&mut self, now: Instant) -> Option<usize> {
         let task = self.download_slots.poll_capacity()?;
-        let at = self.find(&task)?;
-        if !self.pulls[at].pull.downloader.handle_capacity(now) {
-            self.download_slots.offer_to_next();
+        let at = self.pull_index(&task)?;
+        if !self.pulls[at]
+            .pull
+            .downloader
+            .handle_free_download_slot(now)
+        {
+            self.download_slots.pass_slot_to_next();
         }
         Some(at)
     }
@@ -419,7 +431,7 @@ impl Node {
     fn announce(&mut self, task: TaskId, geometry: Geometry, progress: Option<u8>) {
         if let Some(progress) = progress {
             self.outputs
-                .push_back(NodeOutput::Announce(task, geometry, progress));
+                .push_back(NodeOutput::GossipProgress(task, geometry, progress));
         }
     }
 
@@ -437,7 +449,7 @@ impl Node {
         let task = active.pull.downloader.id();
         let kind = match call {
             // A *notice* is a call for whose reply no pull waits.
-            Call::ReportError(_) => RequestKind::Notice,
+            Call::ReportError(_) => RequestKind::UnawaitedCall,
             _ => RequestKind::Pull(task, lease),
         };
         self.call(home, task, kind, call, now);
@@ -451,23 +463,23 @@ impl Node {
             Action::Register { home, request } => {
                 self.call_for(at, home, Call::Register(request), now)
             }
-            Action::Pull { home, request } => {
+            Action::CallPullPiece { home, request } => {
                 self.call_for(at, home, Call::PullPiece(request), now)
             }
-            Action::Report { home, request } => {
+            Action::CallReportPiece { home, request } => {
                 self.call_for(at, home, Call::ReportPiece(request), now)
             }
             Action::Blame { home, request } => {
                 self.call_for(at, home, Call::ReportError(request), now)
             }
             // A transient pull keeps no pieces, so it must not offer any in a new session.
-            Action::Connect { peer } if active.private_home.is_some() => {
-                active.pull.handle_declined(peer, now)
+            Action::OpenSession { peer } if active.private_home.is_some() => {
+                active.pull.handle_offer_declined(peer, now)
             }
-            Action::Connect { peer } => {
+            Action::OpenSession { peer } => {
                 let offer = Box::new(active.pull.offer());
                 let number = self.open_request(peer, RequestKind::Session(task), now);
-                self.send(peer, task, NodeMessage::Offer(number, offer));
+                self.send(peer, task, NodeMessage::OfferSession(number, offer));
             }
             Action::RequestTurn { peer } => {
                 // An uploader first serves the peer that holds least. A node that imports a piece
@@ -479,12 +491,14 @@ impl Node {
                 } else {
                     downloader.have().count()
                 };
-                self.send(peer, task, NodeMessage::Ask(holds));
+                self.send(peer, task, NodeMessage::RequestTurn(holds));
             }
-            Action::WithdrawTurnRequest { peer } => self.send(peer, task, NodeMessage::WithdrawAsk),
-            Action::Cancel { peer, piece } => {
+            Action::WithdrawTurnRequest { peer } => {
+                self.send(peer, task, NodeMessage::WithdrawTurnRequest)
+            }
+            Action::CancelBatch { peer, piece } => {
                 self.release_slot(at, peer, piece);
-                self.send(peer, task, NodeMessage::Cancel(piece));
+                self.send(peer, task, NodeMessage::CancelBatch(piece));
             }
             Action::Have { peers, pieces } => self.outputs.push_back(NodeOutput::Have {
                 peers,
@@ -493,7 +507,7 @@ impl Node {
             }),
             Action::Fetch { .. }
             | Action::ReadBatch { .. }
-            | Action::Stop { .. }
+            | Action::StopRun { .. }
             | Action::CountFallback(_) => {
                 self.outputs.push_back(NodeOutput::Upstream(task, action));
             }

@@ -21,7 +21,7 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) -> RequestNumber {
-        let number = self.open_request(home, RequestKind::External, now);
+        let number = self.open_request(home, RequestKind::CallOutsidePull, now);
         self.record_sent(number, view);
         number
     }
@@ -61,7 +61,7 @@ impl Node {
         };
         match request.kind {
             RequestKind::HomeUpdate => {}
-            RequestKind::Session(_) => self.member_failed(request.to, view, now),
+            RequestKind::Session(_) => self.record_member_unreachable(request.to, view, now),
             _ => self.home_failed(request.to, request.packets_at_send, view, now),
         }
         let failure = Reply::Failed(TrackerError::Unreachable { reason });
@@ -100,15 +100,15 @@ impl Node {
                     pull.downloader.handle_unreachable(from, now)
                 });
             }
-            (RequestKind::HomeUpdate, Reply::Compared(Some(update))) => {
+            (RequestKind::HomeUpdate, Reply::HomeState(Some(update))) => {
                 self.home().handle_update(from, update, now);
             }
             (RequestKind::HomeUpdate, _) => {}
-            (RequestKind::Notice, Reply::Failed(error)) => {
+            (RequestKind::UnawaitedCall, Reply::Failed(error)) => {
                 tracing::debug!(home = %from, %error, "a report to a home failed");
             }
-            (RequestKind::Notice, _) => {}
-            (RequestKind::External, reply) => {
+            (RequestKind::UnawaitedCall, _) => {}
+            (RequestKind::CallOutsidePull, reply) => {
                 let output = NodeOutput::Replied(number, Box::new(reply));
                 self.outputs.push_back(output);
             }
@@ -194,7 +194,7 @@ impl Node {
     pub(super) fn detach_requests(&mut self, ended: &TaskId) {
         self.requests.retain(|_, request| {
             if matches!(&request.kind, RequestKind::Pull(task, _) if task == ended) {
-                request.kind = RequestKind::Notice;
+                request.kind = RequestKind::UnawaitedCall;
             }
             !matches!(&request.kind, RequestKind::Session(task) if task == ended)
         });
@@ -203,7 +203,7 @@ impl Node {
 
 impl Node {
     /// Records that `member` has responded, or has contacted this node.
-    pub(super) fn member_responded(&mut self, member: NodeId) {
+    pub(super) fn record_member_responded(&mut self, member: NodeId) {
         if member != self.id {
             self.reachability.isolation.record_response();
         }
@@ -212,12 +212,17 @@ impl Node {
     /// Records that `member` has answered a call.
     fn home_responded(&mut self, member: NodeId) {
         self.reachability.silent.record_response(member);
-        self.member_responded(member);
+        self.record_member_responded(member);
     }
 
     /// Records that `member` was unreachable. A member that has left is not expected to respond.
     /// Nothing is recorded either if this node's own process has just stalled.
-    pub(super) fn member_failed(&mut self, member: NodeId, view: &dyn NodeView, now: Instant) {
+    pub(super) fn record_member_unreachable(
+        &mut self,
+        member: NodeId,
+        view: &dyn NodeView,
+        now: Instant,
+    ) {
         if member != self.id && view.is_member(member) && !self.has_stalled(now) {
             let others = view.members().saturating_sub(1);
             self.reachability
@@ -242,7 +247,7 @@ impl Node {
             self.reachability
                 .silent
                 .record_silence(member, unchanged, now);
-            self.member_failed(member, view, now);
+            self.record_member_unreachable(member, view, now);
         }
     }
 }

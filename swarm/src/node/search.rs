@@ -32,7 +32,7 @@ pub enum SearchProgress {
     /// afterwards.
     Verifying,
     /// All members have answered, except those that failed to answer an earlier search.
-    Settled,
+    ResponsiveMembersAnswered,
     /// The search has ended. Every search must report this.
     Over,
 }
@@ -125,7 +125,7 @@ impl Searches {
     }
 
     /// Whether leases must wait for the search of `task`.
-    pub(super) fn is_awaited(&self, task: &TaskId, now: Instant) -> bool {
+    pub(super) fn must_leases_wait(&self, task: &TaskId, now: Instant) -> bool {
         self.running.get(task).is_some_and(|search| {
             now < search.awaited_until.max(search.verifying_until)
                 || (search.has_registry_failed && now < search.started_at + times::GONE)
@@ -149,7 +149,7 @@ impl Searches {
                 search.verifying_until =
                     search.started_at + verification_timeout(search.geometry.length());
             }
-            SearchProgress::Settled => search.awaited_until = now,
+            SearchProgress::ResponsiveMembersAnswered => search.awaited_until = now,
             SearchProgress::Over => {
                 self.running.remove(&task);
                 let recent = self.recent(task, now)?;
@@ -176,7 +176,7 @@ impl Searches {
 
     /// Records that a member has given back an unfinished lease for `task`, which suggests that the
     /// registry fails.
-    pub(super) fn record_failure(&mut self, task: &TaskId) {
+    pub(super) fn record_unfinished_lease(&mut self, task: &TaskId) {
         if let Some(search) = self.running.get_mut(task) {
             search.has_registry_failed = true;
         }
@@ -184,7 +184,7 @@ impl Searches {
 
     /// Handles a change of the members. All results expire, because a new member may hold anything.
     /// A task that a member is fetching still gets no new search.
-    pub(super) fn handle_members(&mut self, now: Instant) {
+    pub(super) fn handle_membership_change(&mut self, now: Instant) {
         for recent in self.recent.values_mut() {
             recent.valid_until = now;
             recent.repeats = 0;

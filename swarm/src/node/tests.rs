@@ -18,7 +18,7 @@ use super::pulls::RANKINGS_MAX;
 use super::upload::{LINGERING_MAX, UNUSED_TURNS_MAX};
 use super::*;
 use crate::retry::{ErrorClass, PullConditions};
-use crate::task::{Action, Fallback, ReaderId};
+use crate::task::{Action, ReaderId, UpstreamFallbackReason};
 use crate::upload::TURNS_AHEAD;
 use crate::wire::{Call, Offer, Reply};
 
@@ -159,7 +159,7 @@ impl NodeBench {
 
 fn stopped(outputs: &[NodeOutput]) -> BTreeSet<TurnTicket> {
     let stopped = outputs.iter().filter_map(|output| match output {
-        NodeOutput::Stop(ticket) => Some(*ticket),
+        NodeOutput::StopUpload(ticket) => Some(*ticket),
         _ => None,
     });
     stopped.collect()
@@ -225,7 +225,7 @@ fn a_peer_can_neither_hoard_turns_nor_use_those_of_others() {
 fn a_cached_task_is_offered_without_a_pull() {
     let mut bench = NodeBench::new(1);
     let have = |answer| match answer {
-        SessionAnswer::Final(offer) => offer.have,
+        SessionAnswer::StoredPiecesOnly(offer) => offer.have,
         answer => unreachable!("{answer:?}"),
     };
     assert_eq!(have(bench.meet(1, CACHED)), Some(Bitmap::full(PIECES)));
@@ -240,7 +240,7 @@ fn a_node_that_reaches_no_home_isolates_its_pulls_until_a_member_appears() {
     let is_isolation = |output: &&NodeOutput| {
         matches!(
             output,
-            NodeOutput::Upstream(_, Action::CountFallback(Fallback::Isolated))
+            NodeOutput::Upstream(_, Action::CountFallback(UpstreamFallbackReason::Isolated))
         )
     };
     assert_eq!(outputs.iter().filter(is_isolation).count(), 1);
@@ -310,7 +310,7 @@ fn the_download_slots_of_an_ended_pull_go_to_a_waiting_one() {
             matches!(
                 output,
                 NodeOutput::Send {
-                    message: NodeMessage::Take(..),
+                    message: NodeMessage::TakeTurn(..),
                     ..
                 }
             )
@@ -330,7 +330,7 @@ fn the_download_slots_of_an_ended_pull_go_to_a_waiting_one() {
         .end_pull(&task(1), PullEnding::Incomplete, view, now);
     assert!(bench.outputs().iter().any(|output| matches!(
         output,
-        NodeOutput::Send { task: id, message: NodeMessage::Ask(_), .. } if *id == task(2)
+        NodeOutput::Send { task: id, message: NodeMessage::RequestTurn(_), .. } if *id == task(2)
     )));
     assert!(turn(&mut bench, 9, 2));
 }
@@ -340,7 +340,9 @@ fn an_idle_node_wakes_once_a_second() {
     let mut bench = NodeBench::new(2);
     let ticket = bench.ask(1);
     assert_eq!(bench.node.next_deadline(), bench.now + times::PULSE);
-    bench.node.handle_pass(ticket, &bench.view, bench.now);
+    bench
+        .node
+        .handle_turn_passed_up(ticket, &bench.view, bench.now);
     bench.wait(times::PULSE * 2, true);
     assert_eq!(bench.node.next_deadline(), bench.now + times::BACKOFF);
 }
@@ -351,7 +353,7 @@ fn a_membership_change_reaches_many_pulls_in_batches() {
     (0..2 * RANKINGS_MAX as u8 + 1).for_each(|number| bench.begin(number));
     bench.outputs();
     bench.view.others = 1;
-    bench.node.handle_members(&bench.view, bench.now);
+    bench.node.handle_membership_change(&bench.view, bench.now);
     let stale = |node: &Node| {
         let pulls = node.pulls.iter();
         pulls.filter(|it| it.homes_stale_since.is_some()).count()
@@ -379,7 +381,7 @@ fn a_member_of_an_earlier_release_is_asked_for_single_pieces() {
             bench.node.handle_turn(peer, &id, ticket, None, now);
             let taken = bench.outputs().into_iter().find_map(|output| match output {
                 NodeOutput::Send {
-                    message: NodeMessage::Take(_, pieces),
+                    message: NodeMessage::TakeTurn(_, pieces),
                     ..
                 } => Some(pieces),
                 _ => None,
@@ -402,10 +404,10 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
         }
         let now = bench.now;
         bench.node.with_downloader(&task(2), now, |task| {
-            task.handle_reader(ReaderId(1), PieceIndex(0), now);
+            task.handle_reader_waiting(ReaderId(1), PieceIndex(0), now);
         });
         let facts = PullConditions {
-            has_served: false,
+            has_client_received_bytes: false,
             has_neighbours: true,
         };
         let mut is_dropped = false;
@@ -418,7 +420,7 @@ fn a_peer_is_not_blamed_while_it_serves_another_pull() {
                     .node
                     .handle_pieces(member(1), &task(1), pieces, bench.now);
             }
-            let waiting = &bench.node.pull(&task(2)).unwrap().downloader;
+            let waiting = &bench.node.pull_of(&task(2)).unwrap().downloader;
             is_dropped |= !waiting.is_offered(PieceIndex(0));
             has_ended |= bench
                 .node
@@ -438,13 +440,13 @@ fn one_refused_login_holds_back_no_other_but_two_do() {
     } = NodeBench::new(0);
     for (number, login) in [(1, 7), (2, 7), (3, 8), (4, 9)] {
         let start = PullStart {
-            alone: true,
+            avoids_peers: true,
             credentials: UpstreamKey(login),
             ..PullStart::whole(task(number), geometry(), Bitmap::new(PIECES), 1)
         };
         node.start_pull(start, &view, now);
         node.with_downloader(&task(number), now, |it| {
-            it.handle_reader(ReaderId(1), PieceIndex(0), now)
+            it.handle_reader_waiting(ReaderId(1), PieceIndex(0), now)
         });
     }
     let mut outputs = Vec::new();
@@ -461,8 +463,12 @@ fn one_refused_login_holds_back_no_other_but_two_do() {
         let controllers = node
             .pulls
             .iter()
-            .map(|it| upstreams::controller(&node.controllers, it));
-        let limited = controllers.map(|it| node.controllers[&it].advice(now).is_limiting);
+            .map(|it| upstreams::controller_key(&node.concurrency_controllers, it));
+        let limited = controllers.map(|it| {
+            node.concurrency_controllers[&it]
+                .advice(now)
+                .is_limited_to_one_run
+        });
         assert_eq!(
             Vec::from_iter(limited),
             [true, true, are_all_limited, are_all_limited]

@@ -28,14 +28,17 @@ impl Node {
         choose_window: impl FnOnce() -> Option<u32>,
         now: Instant,
     ) -> bool {
-        let Some(at) = self.find(&task) else {
+        let Some(at) = self.pull_index(&task) else {
             return false;
         };
         let pull = &self.pulls[at].pull;
         // A private home cannot send the pull to holders in other zones, and would have those
         // pieces fetched from the upstream.
-        let needs_imports = pull.downloader.has_exporters() && pull.holders() == 0;
-        if pull.is_alone() || needs_imports || pull.pulling_neighbours() > pull.holders() {
+        let needs_imports = pull.downloader.has_exporters() && pull.holder_count() == 0;
+        if pull.avoids_peers()
+            || needs_imports
+            || pull.pulling_neighbour_count() > pull.holder_count()
+        {
             return false;
         }
         let Some(window) = choose_window() else {
@@ -47,7 +50,7 @@ impl Node {
             // A ServiceDown withdraws this node from the task. A *notice* is a call for whose reply
             // no pull waits.
             let call = Call::ServiceDown(ServiceDownRequest { task });
-            self.call(home, task, RequestKind::Notice, call, now);
+            self.call(home, task, RequestKind::UnawaitedCall, call, now);
         }
         let active = &mut self.pulls[at];
         let random_seed = 0;
@@ -63,8 +66,8 @@ impl Node {
         }
         active.private_home = Some(Box::new(home));
         // The pull now addresses its calls to this node, and the private home answers them.
-        active.pull.withdraw(self.id, window, now);
-        self.run_actions([at], now);
+        active.pull.make_transient(self.id, window, now);
+        self.execute_pull_actions([at], now);
         true
     }
 }

@@ -86,14 +86,14 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) -> Result<TurnTicket, PeerRefusal> {
-        let geometry = match self.pull(&task) {
+        let geometry = match self.pull_of(&task) {
             Some(pull) => pull.downloader.geometry(),
             None => match view.stored(&task) {
                 Some(blob) => blob.geometry,
                 None => return Err(Some(ErrorKind::NotFound)),
             },
         };
-        let Some((ticket, steps)) = self.uploads.request(task, from, holds) else {
+        let Some((ticket, steps)) = self.uploads.queue_turn_request(task, from, holds) else {
             // The queue is full or already has the peer, which is no reason to blame this node.
             return Err(None);
         };
@@ -127,7 +127,7 @@ impl Node {
 
     /// Handles a turn that its peer passes up or no longer waits for. A turn that has been used for
     /// a piece continues.
-    pub fn handle_pass(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
+    pub fn handle_turn_passed_up(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
         if self
             .turns
             .get(&ticket)
@@ -152,7 +152,7 @@ impl Node {
         view: &dyn NodeView,
         now: Instant,
     ) -> Result<(), PeerRefusal> {
-        let active = self.find(&task).map(|at| &mut self.pulls[at]);
+        let active = self.pull_index(&task).map(|at| &mut self.pulls[at]);
         let stored = view.stored(&task);
         let is_held = |piece| {
             active
@@ -178,7 +178,10 @@ impl Node {
         // End the batch before a piece that another peer can pass on. The uplink is better spent on
         // pieces that only this node has.
         let pieces = batch::trim(&turn.geometry, pieces, |piece| {
-            is_held(piece) && !self.uploads.is_repeat(ticket, pieces.first, piece)
+            is_held(piece)
+                && !self
+                    .uploads
+                    .can_other_peer_pass_on(ticket, pieces.first, piece)
         });
         // The batch's further pieces count as suggested, so later turns prefer other pieces.
         if let Some(active) = active {
@@ -188,7 +191,7 @@ impl Node {
         turn.phase = TurnPhase::Taken;
         turn.since = now;
         let bytes = turn.geometry.piece_size().bytes();
-        let steps = self.uploads.take(ticket, pieces, bytes, response_time);
+        let steps = self.uploads.take_turn(ticket, pieces, bytes, response_time);
         self.run_steps(steps, view, now);
         Ok(())
     }
@@ -205,15 +208,15 @@ impl Node {
             return;
         };
         if let Some(pieces) = turn.pieces {
-            let length = batch::length(&turn.geometry, pieces);
+            let length = batch::length_in_bytes(&turn.geometry, pieces);
             self.uploads
                 .record_upload(length, duration, self.download_slots.rate(now));
             // Most members both send and receive, so the latency of uploads also sets the number of
             // download slots.
             self.download_slots
-                .adapt_to_latency(self.uploads.response_time(), now);
+                .adapt_to_latency(self.uploads.turn_response_time(), now);
             // Waiting pulls may take the download slots that this has added.
-            self.run_actions([], now);
+            self.execute_pull_actions([], now);
             self.with_downloader(&turn.task, now, |downloader| {
                 downloader.handle_uploaded(pieces, now)
             });
@@ -279,7 +282,7 @@ impl Node {
 
     fn end_turn(&mut self, ticket: TurnTicket, view: &dyn NodeView, now: Instant) {
         if self.turns.remove(&ticket).is_some() {
-            self.outputs.push_back(NodeOutput::Stop(ticket));
+            self.outputs.push_back(NodeOutput::StopUpload(ticket));
             self.free_slot(ticket, view, now);
         }
     }
@@ -336,7 +339,7 @@ impl Node {
         ticket: TurnTicket,
         view: &dyn NodeView,
     ) -> Option<PieceIndex> {
-        let Some(at) = self.find(task) else {
+        let Some(at) = self.pull_index(task) else {
             return self.uploads.suggest(ticket, &view.stored(task)?.have);
         };
         let active = &mut self.pulls[at];

@@ -20,7 +20,7 @@ use crate::times;
 
 /// Returns the key of a pull's controller: its credentials if they have their own, and otherwise
 /// its upstream.
-pub(super) fn controller(
+pub(super) fn controller_key(
     controllers: &BTreeMap<UpstreamKey, Concurrency>,
     pull: &ActivePull,
 ) -> UpstreamKey {
@@ -35,7 +35,7 @@ impl Node {
     /// Passes a pull's measurements to its controller. Returns whether the limits have changed.
     pub(super) fn record_upstream_sample(&mut self, at: usize, now: Instant) -> bool {
         let active = &mut self.pulls[at];
-        let key = controller(&self.controllers, active);
+        let key = controller_key(&self.concurrency_controllers, active);
         let credentials = active.credentials;
         let sample = active.pull.downloader.take_upstream_sample();
         if sample == UpstreamSample::default() {
@@ -45,22 +45,22 @@ impl Node {
         let pulls = self
             .pulls
             .iter()
-            .filter(|active| controller(&self.controllers, active) == key);
+            .filter(|active| controller_key(&self.concurrency_controllers, active) == key);
         let rates = Vec::from_iter(pulls.flat_map(|active| active.pull.downloader.run_rates()));
         let concurrency = self
-            .controllers
+            .concurrency_controllers
             .entry(key)
             .or_insert_with(|| Concurrency::new(now));
-        let before = concurrency.runs(now);
+        let before = concurrency.allowed_runs(now);
         concurrency.record(sample, &rates, now);
-        let has_changed = concurrency.runs(now) != before;
+        let has_changed = concurrency.allowed_runs(now) != before;
         // The upstream has asked for a pause, so the credentials may get their own controller,
         // unless they have one.
         if sample.pause.is_some()
             && key != credentials
             && let Some(limited) = concurrency.split_off_limited(now)
         {
-            self.controllers.insert(credentials, limited);
+            self.concurrency_controllers.insert(credentials, limited);
         }
         has_changed || sample.pause.is_some()
     }
@@ -72,14 +72,14 @@ impl Node {
         let mut totals: BTreeMap<UpstreamKey, usize> = BTreeMap::new();
         for active in &self.pulls {
             *totals
-                .entry(controller(&self.controllers, active))
-                .or_default() += active.runs;
+                .entry(controller_key(&self.concurrency_controllers, active))
+                .or_default() += active.shared_run_count;
         }
         let mut resumed = Vec::new();
         for (at, active) in self.pulls.iter_mut().enumerate() {
-            let key = controller(&self.controllers, active);
-            let concurrency = self.controllers.get(&key);
-            let runs_max = concurrency.map_or(1, |controller| controller.runs(now));
+            let key = controller_key(&self.concurrency_controllers, active);
+            let concurrency = self.concurrency_controllers.get(&key);
+            let runs_max = concurrency.map_or(1, |controller| controller.allowed_runs(now));
             // The advice is the run length that suits the upstream, and whether its rate limit
             // allows only one run.
             let advice = concurrency
@@ -88,11 +88,11 @@ impl Node {
             active.pull.downloader.set_upstream_advice(advice);
             let total = totals.entry(key).or_default();
             let downloader = &mut active.pull.downloader;
-            let others = *total - active.runs;
+            let others = *total - active.shared_run_count;
             if downloader.handle_runs_of_other_pulls(others, runs_max, now) {
                 // Count the resumed pull's run now, or every later pull would take the same free
                 // run.
-                *total = (*total).max(others + downloader.active_runs());
+                *total = (*total).max(others + downloader.run_count_towards_limit());
                 resumed.push(at);
             }
         }
@@ -102,7 +102,7 @@ impl Node {
     /// Drops the controllers whose measurements are too old, and updates the upstream trials. Call
     /// this every `times::PULSE`.
     pub(super) fn pulse_upstreams(&mut self, now: Instant) {
-        self.controllers
+        self.concurrency_controllers
             .retain(|_, concurrency| !concurrency.is_stale(now));
         let on_trial = self.collect_trial_results(now);
         self.start_trials(on_trial, now);
@@ -116,7 +116,7 @@ impl Node {
         let mut on_trial = BTreeSet::new();
         for active in &mut self.pulls {
             let has_won = matches!(self.trial_results.get(&active.upstream), Some((true, _)));
-            match active.pull.downloader.poll_trial(now) {
+            match active.pull.downloader.poll_upstream_won_trial(now) {
                 Some(true) => {
                     self.trial_results
                         .insert(active.upstream, (true, now + times::STALE));
@@ -143,8 +143,8 @@ impl Node {
             .pulls
             .iter()
             .any(|active| active.pull.downloader.waits_for_peers(now));
-        let in_flight = is_waiting.then_some(self.download_slots.bytes());
-        let Some(peers_rate) = self.download_rate.poll(in_flight, now) else {
+        let in_flight = is_waiting.then_some(self.download_slots.bytes_in_flight());
+        let Some(peers_rate) = self.download_rate.poll_slow_peers_rate(in_flight, now) else {
             // The peers are not slow.
             return;
         };

@@ -53,7 +53,7 @@ pub(super) struct ListedLayer {
     /// When a client with [`RequestOrder::Manifest`] first requested a later layer.
     pub(super) skipped_at: Option<Instant>,
     /// The layer's prefetch, until the client requests the layer or the prefetch is cancelled.
-    pub(super) started: Option<StartedLayer>,
+    pub(super) prefetch: Option<StartedPrefetch>,
     /// Whether `next_to_stop` has returned the prefetch, which has not ended yet.
     pub(super) stopping: bool,
     /// Whether a prefetch has been started. This prevents a restart until the client requests a new
@@ -70,21 +70,21 @@ pub(super) struct PrefetchTotals {
     /// Bytes remaining of the layers being read or prefetched.
     pub(super) remaining_bytes: u64,
     /// Prefetched layers, running or complete, that the client is expected to request.
-    pub(super) layers: usize,
+    pub(super) prefetched_layer_count: usize,
     /// The total size of those layers.
-    pub(super) bytes: u64,
+    pub(super) prefetched_layer_bytes: u64,
 }
 
 impl PrefetchTotals {
     /// Whether the limits allow another prefetch.
     pub(super) fn within_limits(&self) -> bool {
-        self.layers < LAYERS_MAX && self.bytes < AHEAD_BYTES_MAX
+        self.prefetched_layer_count < LAYERS_MAX && self.prefetched_layer_bytes < AHEAD_BYTES_MAX
     }
 }
 
 /// A prefetch that has started.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct StartedLayer {
+pub(super) struct StartedPrefetch {
     pub(super) id: PrefetchId,
     pub(super) running: bool,
     /// The bytes that it has fetched. They are known once it has ended.
@@ -146,7 +146,7 @@ impl<C, T> ListedManifest<C, T> {
             self.slot_free_since = None;
         }
         Some(LayerRequest {
-            image: self.id,
+            manifest_id: self.id,
             layer: at,
         })
     }
@@ -165,12 +165,12 @@ impl<C, T> ListedManifest<C, T> {
             if !(layer.requested || skipped || free) {
                 continue;
             }
-            let started = layer.started.as_mut()?;
+            let started = layer.prefetch.as_mut()?;
             let id = started.id;
             if started.running {
                 layer.stopping = true;
             } else if layer.requested {
-                layer.started = None;
+                layer.prefetch = None;
             } else {
                 layer.cancel(now);
             }
@@ -222,7 +222,7 @@ impl<C, T> ListedManifest<C, T> {
         // After one layer fails, the next would probably fail too: the registry refuses or the disk
         // is full.
         range
-            .filter(|at| !self.layers[*at].requested && self.layers[*at].started.is_none())
+            .filter(|at| !self.layers[*at].requested && self.layers[*at].prefetch.is_none())
             .take_while(|at| !self.layers[*at].tried)
     }
 
@@ -265,11 +265,11 @@ impl<C, T> ListedManifest<C, T> {
         let requested = total_bytes(self.layers.iter().filter(|layer| layer.requested));
         let room = AHEAD_BYTES_MAX
             .saturating_add(requested)
-            .saturating_sub(totals.bytes);
+            .saturating_sub(totals.prefetched_layer_bytes);
         let guesses = || {
             self.layers[..from]
                 .iter()
-                .filter(|layer| layer.started.is_some())
+                .filter(|layer| layer.prefetch.is_some())
         };
         let guess_room = AHEAD_BYTES_MAX.saturating_sub(total_bytes(guesses()));
         let fitting = |range, room| {
@@ -279,7 +279,7 @@ impl<C, T> ListedManifest<C, T> {
         // Only for a client that requests layers in any order does this node follow the pulls of
         // other members.
         let follows_peers = self.order == RequestOrder::Any;
-        let may_start_expected = follows_peers && totals.layers < LAYERS_MAX;
+        let may_start_expected = follows_peers && totals.prefetched_layer_count < LAYERS_MAX;
         let may_guess = follows_peers && guesses().count() < GUESSES_MAX;
         let expected = may_start_expected.then(|| fitting(from..self.layers.len(), room));
         let guessed = may_guess.then(|| fitting(0..from, guess_room));
@@ -293,7 +293,7 @@ impl<C, T> ListedManifest<C, T> {
         // remain.
         let starting_bytes = |layer: &ListedLayer| {
             layer
-                .started
+                .prefetch
                 .filter(|started| started.running)
                 .map_or(0, |_| layer.length)
         };
@@ -308,14 +308,14 @@ impl<C, T> ListedManifest<C, T> {
         let prefetched_layers = || {
             self.layers[guesses_end.unwrap_or(0)..]
                 .iter()
-                .filter(|layer| !layer.requested && layer.started.is_some())
+                .filter(|layer| !layer.requested && layer.prefetch.is_some())
         };
         PrefetchTotals {
             remaining_bytes: fetched
                 .map(|layer| remaining(&layer.task).unwrap_or_else(|| starting_bytes(layer)))
                 .fold(0, u64::saturating_add),
-            layers: prefetched_layers().count(),
-            bytes: total_bytes(prefetched_layers()),
+            prefetched_layer_count: prefetched_layers().count(),
+            prefetched_layer_bytes: total_bytes(prefetched_layers()),
         }
     }
 }
@@ -333,7 +333,7 @@ impl ListedLayer {
             open_requests: 0,
             streaming: false,
             skipped_at: None,
-            started: None,
+            prefetch: None,
             stopping: false,
             tried: false,
             wasted: None,
@@ -342,13 +342,13 @@ impl ListedLayer {
 
     /// Whether the layer has a prefetch, running or complete, that is not being stopped.
     pub(super) fn is_prefetched(&self) -> bool {
-        self.started.is_some() && !self.stopping
+        self.prefetch.is_some() && !self.stopping
     }
 
     /// Ends the layer's prefetch, and counts its bytes as wasted.
     pub(super) fn cancel(&mut self, now: Instant) {
         self.stopping = false;
-        if let Some(started) = self.started.take() {
+        if let Some(started) = self.prefetch.take() {
             let before = self.wasted.map_or(0, |(bytes, _)| bytes);
             let bytes = before + started.bytes;
             self.wasted = (bytes > 0).then_some((bytes, now));

@@ -302,11 +302,11 @@ fn a_stalled_client_triggers_little_prefetching() {
 
 #[test]
 fn wasted_bytes_are_bounded() {
-    let within_limits = |layers, bytes| {
+    let within_limits = |prefetched_layer_count, prefetched_layer_bytes| {
         PrefetchTotals {
             remaining_bytes: 0,
-            layers,
-            bytes,
+            prefetched_layer_count,
+            prefetched_layer_bytes,
         }
         .within_limits()
     };

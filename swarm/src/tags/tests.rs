@@ -151,7 +151,7 @@ fn a_grant_depends_on_key_tag_accept_and_credential() {
         variant(0, 0, 0, 1),
     ]);
     assert_eq!(variants.len(), 6);
-    let ids = BTreeSet::from([tag(0), tag(0).grants(), tag(1).grants()]);
+    let ids = BTreeSet::from([tag(0), tag(0).id_for_grants(), tag(1).id_for_grants()]);
     assert_eq!(ids.len(), 3);
 }
 
@@ -243,7 +243,7 @@ fn invalid_results_are_not_cached() {
     let mut home = TagRig::new();
     home.tell(1, means(1, TTL_MAX));
     home.tell(1, means(1, Duration::MAX));
-    for length in [0, LENGTH_MAX + 1, u64::MAX] {
+    for length in [0, MANIFEST_LENGTH_MAX + 1, u64::MAX] {
         let meaning = ResolvedTag {
             length,
             ..meaning(1)

@@ -23,15 +23,16 @@ pub enum Action {
         /// The request.
         request: RegisterRequest,
     },
-    /// Call PullPiece, then `handle_pulled` or `handle_home_failed`.
-    Pull {
+    /// Call PullPiece, then `handle_pull_piece_response` or `handle_home_failed`.
+    CallPullPiece {
         /// The home to call.
         home: NodeId,
         /// The request.
         request: PullPieceRequest,
     },
-    /// Call ReportPiece, then `handle_reported` with the request's lease, or `handle_home_failed`.
-    Report {
+    /// Call ReportPiece, then `handle_report_piece_response` with the request's lease, or
+    /// `handle_home_failed`.
+    CallReportPiece {
         /// The home to call.
         home: NodeId,
         /// The request.
@@ -47,7 +48,7 @@ pub enum Action {
     /// Open a session, in which both sides tell each other their pieces. Then call
     /// `handle_neighbour_up`, or for a failure `handle_unreachable`, `handle_unknown_task` or
     /// `handle_neighbour_gone`.
-    Connect {
+    OpenSession {
         /// The peer.
         peer: NodeId,
     },
@@ -63,7 +64,7 @@ pub enum Action {
         peer: NodeId,
     },
     /// Cancel the request to a peer for the consecutive pieces that start at `piece`.
-    Cancel {
+    CancelBatch {
         /// The peer.
         peer: NodeId,
         /// The piece.
@@ -93,17 +94,17 @@ pub enum Action {
         count: u32,
     },
     /// Drop a response.
-    Stop {
+    StopRun {
         /// The response.
         run: RunId,
     },
     /// Count a fallback to the registry in the metrics.
-    CountFallback(Fallback),
+    CountFallback(UpstreamFallbackReason),
 }
 
 /// The reason for falling back to the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fallback {
+pub enum UpstreamFallbackReason {
     /// No home responds, and no neighbour offers the piece that a reader waits for.
     HomeSilent,
     /// No home responds, and the neighbours that offer a piece do not deliver it within the time

@@ -28,7 +28,7 @@ impl Alarm {
     }
 
     /// Records a full pass over the task's state.
-    pub(super) fn record_pass(&mut self, now: Instant) {
+    pub(super) fn record_advance(&mut self, now: Instant) {
         self.monitor.wake(now);
         self.last_pass = now;
         self.deadline = None;
@@ -54,13 +54,13 @@ impl Alarm {
         // Measure from the last pass, not from now. Otherwise repeated polls would postpone an
         // expired deadline forever.
         let wake = deadline.max(self.last_pass + SLEEP_MIN);
-        self.monitor.sleep(wake);
+        self.monitor.expect_wake_by(wake);
         wake
     }
 
     /// The end of the grace period after a late wake-up, during which a silent peer does not count
     /// as failed.
-    pub(super) fn grace(&self, now: Instant) -> Option<Instant> {
-        self.monitor.grace(now)
+    pub(super) fn stall_grace_end(&self, now: Instant) -> Option<Instant> {
+        self.monitor.stall_grace_end(now)
     }
 }

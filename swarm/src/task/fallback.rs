@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use darter_tracker::{ErrorKind, NodeId, PieceIndex, PieceRange};
 
-use super::action::{Action, Fallback};
+use super::action::{Action, UpstreamFallbackReason};
 use super::neighbour::Neighbour;
 use super::{Downloader, WaitingReader};
 use crate::times;
@@ -48,7 +48,7 @@ impl Downloader {
         if senders
             .any(|sender| lacks_slot || self.neighbours.get(&sender).is_some_and(is_waited_for))
         {
-            self.stalled.queued_at = Some(now);
+            self.stalled.waited_for_other_pulls_at = Some(now);
             for since in self.stalled.since.values_mut() {
                 *since = now;
             }
@@ -57,8 +57,8 @@ impl Downloader {
 
     /// Records that a batch from `peer` has arrived and waits for this node's own disk, so that the
     /// delay is not blamed on the peer. Call this every [`times::PULSE`] of that wait.
-    pub fn handle_storing(&mut self, peer: NodeId, now: Instant) {
-        self.stalled.storing_at = Some(now);
+    pub fn handle_batch_awaiting_disk(&mut self, peer: NodeId, now: Instant) {
+        self.stalled.waited_for_disk_at = Some(now);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
             neighbour.extend_deadlines(now + times::TIMEOUT);
         }
@@ -74,7 +74,7 @@ impl Downloader {
         let piece = waiting.piece;
         let may_wait_longer = now.saturating_duration_since(waiting.since) < times::SILENCE;
         if may_wait_longer
-            || self.pieces.held().contains(piece)
+            || self.pieces.stored().contains(piece)
             || self.is_in_flight(piece)
             || !self.may_judge_silence(now)
         {
@@ -82,7 +82,7 @@ impl Downloader {
         }
         // A pull that is only queued behind this node's other pulls has working peers, so it has no
         // reason to fetch without a lease.
-        if self.link.is_silent(&self.timeouts, now) && !self.stalled.is_queued(now) {
+        if self.link.is_silent(&self.timeouts, now) && !self.stalled.is_behind_other_pulls(now) {
             ReaderNeed::Unleased
         } else {
             ReaderNeed::Urgent
@@ -116,9 +116,9 @@ impl Downloader {
     }
 
     /// Returns whether a reader waits for a missing piece.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn has_waiting_reader(&self) -> bool {
         let mut waiting = self.readers.waiting.values();
-        waiting.any(|waiting| !self.pieces.held().contains(waiting.piece))
+        waiting.any(|waiting| !self.pieces.stored().contains(waiting.piece))
     }
 
     /// Returns each missing piece that readers are waiting for once, with its longest wait.
@@ -128,7 +128,7 @@ impl Downloader {
             .readers
             .waiting
             .values()
-            .filter(|waiting| !self.pieces.held().contains(waiting.piece))
+            .filter(|waiting| !self.pieces.stored().contains(waiting.piece))
         {
             let since = earliest_starts
                 .entry(waiting.piece)
@@ -188,15 +188,15 @@ impl Downloader {
             };
             // `Unreachable` also stands for a peer that responds but has timed out.
             if neighbour.fail_turn(Some(ErrorKind::Unreachable), now, &mut self.rng) {
-                self.turn_requests.unanswered += 1;
+                self.turn_requests.failed_since_advance += 1;
                 self.actions.push_back(Action::WithdrawTurnRequest { peer });
             }
-            let asked: Vec<PieceIndex> = neighbour.requested().collect();
+            let asked: Vec<PieceIndex> = neighbour.requested_batch_starts().collect();
             let mut failed = Vec::new();
             for piece in asked {
                 let kind = Some(ErrorKind::Unreachable);
-                failed.extend(neighbour.fail(piece, kind, now, &mut self.rng));
-                self.actions.push_back(Action::Cancel { peer, piece });
+                failed.extend(neighbour.record_batch_failure(piece, kind, now, &mut self.rng));
+                self.actions.push_back(Action::CancelBatch { peer, piece });
             }
             self.requeue(failed);
             let offered = self.forget_offers(peer);
@@ -206,7 +206,7 @@ impl Downloader {
                 // them and leases them.
                 let missing = offered
                     .into_iter()
-                    .filter(|piece| !self.pieces.held().contains(*piece));
+                    .filter(|piece| !self.pieces.stored().contains(*piece));
                 let pieces = PieceRange::gather(missing);
                 self.blame(peer, pieces, ErrorKind::NotFound);
             } else {
@@ -226,7 +226,7 @@ impl Downloader {
     /// leased a reader's `piece` in spite of those offers. Otherwise the reader would wait for the
     /// whole stall timeout again at each further piece.
     pub(super) fn forget_withheld_offers(&mut self, piece: PieceIndex, now: Instant) {
-        if self.link.pull_calls.urgent != Some(piece) || self.stalled.is_queued(now) {
+        if self.link.pull_calls.urgent != Some(piece) || self.stalled.is_behind_other_pulls(now) {
             return;
         }
         let is_long_ago = |since: Instant| now >= since + self.tuning.withheld;
@@ -286,9 +286,9 @@ impl Downloader {
             return;
         }
         let reason = if self.is_offered(piece) {
-            Fallback::PeersSlow
+            UpstreamFallbackReason::PeersSlow
         } else {
-            Fallback::HomeSilent
+            UpstreamFallbackReason::HomeSilent
         };
         self.actions.push_back(Action::CountFallback(reason));
         let actions = self.upstream.start(
@@ -314,7 +314,7 @@ impl Downloader {
         let awaited = self.awaited_pieces().first().map(|waiting| waiting.piece);
         let first_wanted = || {
             self.pieces
-                .held()
+                .stored()
                 .missing()
                 .find(|piece| self.wants(*piece))
         };
@@ -322,7 +322,7 @@ impl Downloader {
             return;
         };
         let is_missing = |piece: &u32| {
-            !self.pieces.held().contains(PieceIndex(*piece)) && self.wants(PieceIndex(*piece))
+            !self.pieces.stored().contains(PieceIndex(*piece)) && self.wants(PieceIndex(*piece))
         };
         let gap = (first.0..self.geometry.pieces()).take_while(is_missing);
         let pieces = PieceRange {

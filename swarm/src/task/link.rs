@@ -114,7 +114,7 @@ impl HomeLink {
 
     /// Replaces the possible homes. Fails over to the first one if the current home is not among
     /// them.
-    pub(super) fn set_order(&mut self, order: Vec<NodeId>, now: Instant) {
+    pub(super) fn set_ranked_homes(&mut self, order: Vec<NodeId>, now: Instant) {
         let current = self.home();
         self.order = order;
         self.register_states
@@ -167,12 +167,12 @@ impl HomeLink {
     }
 
     /// Records a response to a PullPiece, and returns whether it came from the current home.
-    pub(super) fn record_pulled(&mut self, home: NodeId, now: Instant) -> bool {
+    pub(super) fn record_pull_piece_response(&mut self, home: NodeId, now: Instant) -> bool {
         self.record_answered(home, now, |link| link.pull_calls.sent_at = None)
     }
 
     /// Records a response to a ReportPiece, and returns whether it came from the current home.
-    pub(super) fn record_reported(&mut self, home: NodeId, now: Instant) -> bool {
+    pub(super) fn record_report_piece_response(&mut self, home: NodeId, now: Instant) -> bool {
         self.record_answered(home, now, |link| link.reports.sent_at = None)
     }
 
@@ -300,7 +300,7 @@ impl HomeLink {
 
     /// Whether the home, if there is one, has had its chance to name the holders. A routine call to
     /// it may be pending.
-    pub(super) fn has_named_holders(&self) -> bool {
+    pub(super) fn had_chance_to_name_holders(&self) -> bool {
         self.is_homeless() || (self.registered && self.failing_over_since.is_none())
     }
 
@@ -394,7 +394,7 @@ impl Downloader {
     /// ones are tried, and the first to respond takes over. With an empty list, everything is
     /// fetched from the registry.
     pub(crate) fn handle_homes(&mut self, homes: Vec<NodeId>, now: Instant) {
-        self.link.set_order(homes, now);
+        self.link.set_ranked_homes(homes, now);
         self.advance(now);
     }
 
@@ -402,7 +402,7 @@ impl Downloader {
     /// a member, since that home knows the leases and holders. The exception is a home that comes
     /// last in `homes`, since that may be this node itself, which is its own home only if no other
     /// responds.
-    pub(crate) fn handle_members(
+    pub(crate) fn handle_membership_change(
         &mut self,
         mut homes: Vec<NodeId>,
         current_is_member: bool,
@@ -464,7 +464,7 @@ impl Downloader {
         if self.link.reports.sent_at.is_some() {
             return;
         }
-        let next_report = self.upstream.next_report(home, now);
+        let next_report = self.upstream.take_due_report(home, now);
         let is_final_report = self.is_complete() && !self.link.reports.pieces.is_empty();
         if next_report.is_none() && !self.link.reports.due && !is_final_report {
             return;
@@ -485,7 +485,8 @@ impl Downloader {
             release,
             pause: Added(pause),
         };
-        self.actions.push_back(Action::Report { home, request });
+        self.actions
+            .push_back(Action::CallReportPiece { home, request });
     }
 
     /// The number of this task's open runs, plus one while its request for a lease is pending. The
@@ -493,7 +494,7 @@ impl Downloader {
     /// slow to begin does not count, or a repository that hangs would use up the limit and hold up
     /// the other tasks.
     #[must_use]
-    pub fn active_runs(&self) -> usize {
+    pub fn run_count_towards_limit(&self) -> usize {
         self.upstream.open_count() - self.upstream.preparing_count()
             + usize::from(self.link.pull_calls.sent_at.is_some() && self.link.pull_calls.may_lease)
     }
@@ -523,8 +524,9 @@ impl Downloader {
         now: Instant,
     ) -> bool {
         let could_start = self.upstream.can_start(now);
-        let batch_bytes = batch::run_count_max(&self.geometry) * self.geometry.piece_size().bytes();
-        self.upstream.fetching_elsewhere = runs;
+        let batch_bytes =
+            batch::count_max_within_run(&self.geometry) * self.geometry.piece_size().bytes();
+        self.upstream.other_pulls_run_count = runs;
         self.upstream.upstream_runs_max = runs_max.min((RUNS_BYTES_MAX / batch_bytes) as usize);
         let was_waiting =
             self.link.pull_calls.is_at_run_limit || (!could_start && self.upstream.can_start(now));
@@ -540,7 +542,7 @@ impl Downloader {
     /// this node. A prefetch must leave the few requests that are allowed to the blobs that clients
     /// read.
     pub(super) fn is_prefetch_suspended(&self) -> bool {
-        self.readers.is_prefetch && self.upstream.advice.is_limiting
+        self.readers.is_prefetch && self.upstream.advice.is_limited_to_one_run
     }
 
     /// Whether the node's limit on runs at this upstream leaves room for another. It leaves none
@@ -552,7 +554,7 @@ impl Downloader {
             .concurrency()
             .max(self.upstream.upstream_runs_max);
         !self.is_prefetch_suspended()
-            && self.active_runs() + self.upstream.fetching_elsewhere
+            && self.run_count_towards_limit() + self.upstream.other_pulls_run_count
                 < self.tuning.runs_per_node.max(runs_max)
     }
 
@@ -587,7 +589,7 @@ impl Downloader {
         if now < due {
             return;
         }
-        let wanted = self.wanted();
+        let wanted = self.pieces_to_request();
         let mut unoffered = wanted.clone().into_owned();
         for neighbour in self
             .neighbours
@@ -623,7 +625,10 @@ impl Downloader {
         // further leases to others. Otherwise pieces would pile up behind its uplink.
         let can_fetch = self.upstream.can_start(now)
             && !self.link.pull_calls.is_at_run_limit
-            && (overrides_run_limit || self.upstream.keeps_up(self.tuning.taken_within, now));
+            && (overrides_run_limit
+                || self
+                    .upstream
+                    .are_pieces_taken_within(self.tuning.taken_within, now));
         // Skip the call if the neighbours supply this node and it wants no lease. Each call costs
         // the home time, and it may have thousands of members. With zones, the home needs the call
         // to learn which pieces each zone has, and to assign *imports*, in which one member brings
@@ -651,7 +656,7 @@ impl Downloader {
         // waited behind this node's other pulls, since the neighbour is then not at fault.
         if let Some(piece) = urgent.filter(|piece| self.pieces.offer_count(*piece) <= 1)
             && !unoffered.contains(piece)
-            && !self.stalled.is_queued(now)
+            && !self.stalled.is_behind_other_pulls(now)
         {
             lacking.insert(
                 0,
@@ -662,24 +667,25 @@ impl Downloader {
             );
         }
         // Requests that the call has no field for are *marks*: empty ranges in `lacking`.
-        // `scatter::mark` asks for one lease for all of the ranges, as a *scattered* pull needs,
-        // whose readers want many short ones. `run_length::request` asks for a lease of the given
-        // number of pieces. `Mark::Only` says that the listed pieces are all that this node wants.
+        // `scatter::append_flag` asks for one lease for all of the ranges, as a *scattered* pull
+        // needs, whose readers want many short ones. `run_length::append_request` asks for a lease
+        // of the given number of pieces. `Mark::Only` says that the listed pieces are all that this
+        // node wants.
         if self.is_scattered {
             lacking.truncate(scatter::RUNS_MAX);
-            self.link.pull_calls.scattered.clone_from(&lacking);
-            scatter::mark(&mut lacking);
+            self.link.pull_calls.scattered_runs.clone_from(&lacking);
+            scatter::append_flag(&mut lacking);
         } else {
             lacking.truncate(PullPieceRequest::LACKING_MAX);
             // An upstream that limits requests gets one run at a time. No other run fills the wait
             // for each response, so the runs are longer.
             let UpstreamAdvice {
                 run_bytes,
-                is_limiting,
+                is_limited_to_one_run,
             } = self.upstream.advice;
-            let bytes = run_bytes * if is_limiting { 4 } else { 1 };
+            let bytes = run_bytes * if is_limited_to_one_run { 4 } else { 1 };
             let pieces = bytes / u64::from(self.geometry.piece_size().bytes());
-            run_length::request(&mut lacking, pieces as u32);
+            run_length::append_request(&mut lacking, pieces as u32);
         }
         if is_partial {
             Mark::Only.put(&mut lacking);
@@ -695,7 +701,7 @@ impl Downloader {
 
     /// Returns the held pieces for a request to the home, or `None` if there are none.
     fn held_for_request(&self) -> Option<Bitmap> {
-        let held = self.pieces.held();
+        let held = self.pieces.stored();
         (!held.is_empty()).then(|| held.clone())
     }
 
@@ -720,6 +726,7 @@ impl Downloader {
             // `exchange::pull::task::registry` fills this in before the call is sent.
             registry: Added::default(),
         };
-        self.actions.push_back(Action::Pull { home, request });
+        self.actions
+            .push_back(Action::CallPullPiece { home, request });
     }
 }

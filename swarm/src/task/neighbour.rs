@@ -26,7 +26,7 @@ pub const EXPORTERS_MAX: usize = 32;
 
 /// Batches requested from one peer at a time: one in transit and one waiting for the sender's link.
 /// For a prefetch, this is the limit across all peers.
-pub const PIPELINE: usize = 2;
+pub const BATCHES_PER_PEER_MAX: usize = 2;
 
 /// A piece's timeout is [`times::TIMEOUT`] plus its transfer time at this rate, in bytes per
 /// second.
@@ -106,12 +106,12 @@ impl Neighbour {
         self.is_open
     }
 
-    pub(super) fn mark_open(&mut self) {
+    pub(super) fn mark_session_open(&mut self) {
         self.is_open_or_opening = true;
         self.is_open = true;
     }
 
-    pub(super) fn mark_closed(&mut self, now: Instant) {
+    pub(super) fn mark_session_closed(&mut self, now: Instant) {
         self.is_open_or_opening = false;
         self.is_open = false;
         // Homes keep listing the peer, and a peer without updates ends each session immediately.
@@ -121,8 +121,8 @@ impl Neighbour {
     }
 
     /// Records that a session could not be opened, and backs off for at least `times::GONE`.
-    pub(super) fn mark_failed(&mut self, now: Instant) {
-        self.mark_closed(now);
+    pub(super) fn mark_connect_failed(&mut self, now: Instant) {
+        self.mark_session_closed(now);
         self.failures += 1;
         self.extend_backoff(now + self.failure_backoff().max(times::GONE));
     }
@@ -162,7 +162,7 @@ impl Neighbour {
     }
 
     /// Records an offer of `piece` and returns whether it is new.
-    pub(super) fn offer(&mut self, piece: PieceIndex) -> bool {
+    pub(super) fn record_offer(&mut self, piece: PieceIndex) -> bool {
         self.offered.insert(piece)
     }
 
@@ -196,9 +196,9 @@ impl Neighbour {
 
     /// Whether a turn may be requested at `now`.
     #[must_use]
-    pub fn is_ready(&self, now: Instant) -> bool {
+    pub fn may_request_turn(&self, now: Instant) -> bool {
         self.turn_requested_at.is_none()
-            && self.requests.len() < PIPELINE
+            && self.requests.len() < BATCHES_PER_PEER_MAX
             && !self.is_backed_off(now)
     }
 
@@ -208,7 +208,7 @@ impl Neighbour {
     }
 
     /// Records a turn request and returns its silence deadline.
-    pub(super) fn request_turn(&mut self, now: Instant) -> Instant {
+    pub(super) fn record_turn_request(&mut self, now: Instant) -> Instant {
         self.turn_requested_at = Some(now);
         now + self.silence_timeout
     }
@@ -252,7 +252,7 @@ impl Neighbour {
     }
 
     /// The first piece of each pending request.
-    pub fn requested(&self) -> impl Iterator<Item = PieceIndex> + '_ {
+    pub fn requested_batch_starts(&self) -> impl Iterator<Item = PieceIndex> + '_ {
         self.requests.keys().copied()
     }
 
@@ -293,7 +293,12 @@ impl Neighbour {
     }
 
     /// Records a request and returns its silence deadline.
-    pub(super) fn request(&mut self, pieces: PieceRange, bytes: u32, now: Instant) -> Instant {
+    pub(super) fn record_batch_request(
+        &mut self,
+        pieces: PieceRange,
+        bytes: u32,
+        now: Instant,
+    ) -> Instant {
         let transfer = Duration::from_millis(u64::from(bytes) * 1000 / RATE_MIN);
         self.requests.insert(
             pieces.first,
@@ -318,7 +323,8 @@ impl Neighbour {
         self.refusals = 0;
         let request = self.requests.remove(&pieces.first)?;
         let duration = now.saturating_duration_since(request.since);
-        self.batch_size = batch::next_size(self.batch_size, pieces.count, duration, batch_time);
+        self.batch_size =
+            batch::next_piece_count(self.batch_size, pieces.count, duration, batch_time);
         Some((request.pieces, duration))
     }
 
@@ -331,7 +337,7 @@ impl Neighbour {
 
     /// Records that the request starting at `first` has failed. Returns its pieces if it was still
     /// pending.
-    pub(super) fn fail(
+    pub(super) fn record_batch_failure(
         &mut self,
         first: PieceIndex,
         kind: Option<ErrorKind>,
@@ -385,7 +391,7 @@ impl Neighbour {
     }
 
     /// Returns the expired piece requests, each with whether silence was the cause.
-    pub(super) fn overdue(&self, now: Instant) -> Vec<(PieceIndex, bool)> {
+    pub(super) fn overdue_batches(&self, now: Instant) -> Vec<(PieceIndex, bool)> {
         let mut overdue = Vec::new();
         for (piece, request) in &self.requests {
             let is_silent = now >= self.silence_start(request.since) + self.silence_timeout;

@@ -14,7 +14,7 @@ use super::Downloader;
 
 impl Downloader {
     /// Requests a lease for the whole blob, unless this node is already reading it.
-    pub(super) fn request_whole(&mut self) {
+    pub(super) fn request_whole_blob_lease(&mut self) {
         if self.upstream.reads_whole() {
             return;
         }
@@ -47,7 +47,7 @@ impl Downloader {
         let mut runs = if self.upstream.wants_whole_lease {
             vec![all]
         } else {
-            self.upstream.outstanding()
+            self.upstream.outstanding_ranges()
         };
         if self.upstream.wants_whole_lease || self.upstream.reads_whole() {
             Mark::Whole.put(&mut runs);

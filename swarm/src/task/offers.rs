@@ -29,7 +29,7 @@ impl Downloader {
         if self.add_neighbour(peer, NEIGHBOURS_MAX, now) {
             self.record_offers(peer, has.iter());
             if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-                neighbour.mark_open();
+                neighbour.mark_session_open();
             }
         }
         self.advance(now);
@@ -64,7 +64,7 @@ impl Downloader {
             self.forget_offers(peer);
         }
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.mark_closed(now);
+            neighbour.mark_session_closed(now);
         }
         self.advance(now);
     }
@@ -73,7 +73,7 @@ impl Downloader {
     pub fn handle_unreachable(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.mark_failed(now);
+            neighbour.mark_connect_failed(now);
         }
         self.blame(peer, Vec::new(), ErrorKind::Unreachable);
         self.advance(now);
@@ -84,7 +84,7 @@ impl Downloader {
     pub(crate) fn handle_unknown_task(&mut self, peer: NodeId, now: Instant) {
         self.forget_offers(peer);
         if let Some(neighbour) = self.neighbours.get_mut(&peer) {
-            neighbour.mark_failed(now);
+            neighbour.mark_connect_failed(now);
         }
         self.blame(peer, Vec::new(), ErrorKind::NotFound);
         self.advance(now);
@@ -97,7 +97,7 @@ impl Downloader {
                 && let Some(neighbour) = self.neighbours.get_mut(node)
                 && neighbour.begin_connect(now)
             {
-                self.actions.push_back(Action::Connect { peer: *node });
+                self.actions.push_back(Action::OpenSession { peer: *node });
             }
         }
     }
@@ -141,7 +141,7 @@ impl Downloader {
                 let evictable = self
                     .neighbours
                     .iter()
-                    .find(|(_, neighbour)| neighbour.is_evictable(self.pieces.held(), now));
+                    .find(|(_, neighbour)| neighbour.is_evictable(self.pieces.stored(), now));
                 let Some(evictable) = evictable.map(|(peer, _)| *peer) else {
                     return false;
                 };
@@ -161,7 +161,7 @@ impl Downloader {
             return;
         };
         for piece in pieces {
-            if neighbour.offer(piece) {
+            if neighbour.record_offer(piece) {
                 self.pieces.add_offer(piece);
                 // This node's uploads favour the pieces that no neighbour has, and this is no
                 // longer one of them.

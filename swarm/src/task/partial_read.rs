@@ -24,8 +24,8 @@ impl Downloader {
     /// Makes `home` the pull's only home, and fetches only about `window` pieces ahead of the
     /// readers from now on. The caller passes this node's own id, because a pull that keeps no
     /// pieces has nothing to share, and gets a private home on its own node.
-    pub(crate) fn handle_window(&mut self, home: NodeId, window: u32, now: Instant) {
-        self.link.set_order(vec![home], now);
+    pub(crate) fn set_private_home_and_window(&mut self, home: NodeId, window: u32, now: Instant) {
+        self.link.set_ranked_homes(vec![home], now);
         self.link.register_again();
         self.readers.window = Some(window);
         self.move_window(now);
@@ -35,7 +35,7 @@ impl Downloader {
     /// Sets whether the upstream may refuse any request after the next one, for example because a
     /// token expires. Call this regularly.
     pub fn set_next_request_may_be_last(&mut self, may_be_last: bool, now: Instant) {
-        self.readers.may_be_last = may_be_last;
+        self.readers.next_request_may_be_last = may_be_last;
         self.move_window(now);
     }
 
@@ -57,7 +57,8 @@ impl Downloader {
             .geometry
             .pieces()
             .min((furthest / step + WINDOW_STEPS) * step);
-        let needs_one_response = (self.upstream.whole_only() || self.readers.may_be_last)
+        let needs_one_response = (self.upstream.whole_only()
+            || self.readers.next_request_may_be_last)
             && !self.is_offered(self.geometry.last());
         let end = (!needs_one_response).then_some(end);
         if self.readers.window_end == end {
@@ -100,7 +101,7 @@ impl Downloader {
     #[must_use]
     pub fn has_all_wanted_pieces(&self) -> bool {
         self.pieces.unwanted.clone().is_some_and(|mut not_needed| {
-            not_needed.add_all(self.pieces.held());
+            not_needed.add_all(self.pieces.stored());
             not_needed.is_full()
         })
     }

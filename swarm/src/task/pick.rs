@@ -24,7 +24,7 @@ use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
 use super::action::Action;
-use super::neighbour::{Neighbour, PIPELINE};
+use super::neighbour::{BATCHES_PER_PEER_MAX, Neighbour};
 use super::{Downloader, WaitingReader};
 use crate::batch;
 
@@ -39,7 +39,7 @@ pub(super) struct TurnRequests {
     /// The number of turn requests that have failed since the last `Downloader::advance`. A task
     /// that waits for a slot asks the same number of other peers instead. Otherwise the slots that
     /// it was offered would stay unused.
-    pub(super) unanswered: usize,
+    pub(super) failed_since_advance: usize,
 }
 
 impl Downloader {
@@ -47,9 +47,9 @@ impl Downloader {
     /// with [`Self::handle_pieces`] or [`Self::handle_piece_failed`].
     ///
     /// `has_slot` is whether [`crate::download_slots`] has a free slot. If it has none, the task
-    /// requests no further turns until [`Self::handle_capacity`], except in place of requests that
-    /// fail. `suggested` is the peer's suggestion of a piece that only it has. Execute all pending
-    /// actions first, since one of them may cancel the same piece.
+    /// requests no further turns until [`Self::handle_free_download_slot`], except in place of
+    /// requests that fail. `suggested` is the peer's suggestion of a piece that only it has.
+    /// Execute all pending actions first, since one of them may cancel the same piece.
     #[must_use]
     pub fn handle_turn(
         &mut self,
@@ -86,7 +86,7 @@ impl Downloader {
         if count == 1 || self.is_striped(first) {
             return batch::single(first);
         }
-        let wanted = self.wanted();
+        let wanted = self.pieces_to_request();
         let holders = self.pieces.offer_count(first);
         let pieces = batch::trim(&self.geometry, PieceRange { first, count }, |piece| {
             wanted.contains(piece)
@@ -111,10 +111,10 @@ impl Downloader {
             let remaining = self.pieces.unrequested().count();
             count = (count / 2).min(remaining / self.tuning.downloads as u32);
         }
-        batch::size(&self.geometry, count.max(count_min))
+        batch::allowed_piece_count(&self.geometry, count.max(count_min))
     }
 
-    /// Whether the task is waiting for [`Self::handle_capacity`].
+    /// Whether the task is waiting for [`Self::handle_free_download_slot`].
     #[must_use]
     pub fn is_waiting_for_slot(&self) -> bool {
         self.turn_requests.is_waiting_for_slot
@@ -122,7 +122,7 @@ impl Downloader {
 
     /// Handles a free download slot and returns whether the task requested a turn for it. If it did
     /// not, the caller offers the slot to the next waiting pull.
-    pub fn handle_capacity(&mut self, now: Instant) -> bool {
+    pub fn handle_free_download_slot(&mut self, now: Instant) -> bool {
         self.is_waiting_for_slot() && self.ask_for_turns(ASKS_PER_SLOT, now)
     }
 
@@ -136,7 +136,7 @@ impl Downloader {
         if !neighbour.fail_turn(kind, now, &mut self.rng) {
             return;
         }
-        self.turn_requests.unanswered += 1;
+        self.turn_requests.failed_since_advance += 1;
         if let Some(kind) = kind {
             // An unreachable peer keeps its offers, and is asked again after its backoff.
             if kind != ErrorKind::Unreachable {
@@ -161,7 +161,7 @@ impl Downloader {
         {
             overdue.extend(
                 neighbour
-                    .overdue(now)
+                    .overdue_batches(now)
                     .into_iter()
                     .map(|(piece, silent)| (*peer, Some(piece), silent)),
             );
@@ -189,13 +189,13 @@ impl Downloader {
             };
             match piece {
                 Some(piece) => {
-                    let pieces = neighbour.fail(piece, kind, now, &mut self.rng);
-                    self.actions.push_back(Action::Cancel { peer, piece });
+                    let pieces = neighbour.record_batch_failure(piece, kind, now, &mut self.rng);
+                    self.actions.push_back(Action::CancelBatch { peer, piece });
                     self.requeue(pieces);
                 }
                 None => {
                     neighbour.fail_turn(kind, now, &mut self.rng);
-                    self.turn_requests.unanswered += 1;
+                    self.turn_requests.failed_since_advance += 1;
                     self.actions.push_back(Action::WithdrawTurnRequest { peer });
                 }
             }
@@ -216,7 +216,7 @@ impl Downloader {
     /// Requests a turn from every peer with a wanted piece, unless the task is waiting for a
     /// download slot.
     pub(super) fn drive_requests(&mut self, now: Instant) {
-        let unanswered = std::mem::take(&mut self.turn_requests.unanswered);
+        let unanswered = std::mem::take(&mut self.turn_requests.failed_since_advance);
         if self.is_complete() {
             return;
         }
@@ -226,10 +226,10 @@ impl Downloader {
                 .take(unanswered)
                 .collect()
         } else {
-            self.eligible_peers(&self.wanted(), now)
+            self.eligible_peers(&self.pieces_to_request(), now)
         };
         for peer in ask {
-            self.ask(peer, now);
+            self.request_turn_from(peer, now);
         }
     }
 
@@ -240,7 +240,7 @@ impl Downloader {
         self.turn_requests.is_waiting_for_slot = eligible_peers.len() > max;
         eligible_peers.truncate(max);
         for peer in &eligible_peers {
-            self.ask(*peer, now);
+            self.request_turn_from(*peer, now);
         }
         !eligible_peers.is_empty()
     }
@@ -248,7 +248,7 @@ impl Downloader {
     /// Returns the eligible peers in random order, starting with those in other zones that this
     /// node imports from (`imports`), and then those that have a piece a reader is waiting for.
     fn peers_by_priority(&mut self, now: Instant) -> Vec<NodeId> {
-        let wanted = self.wanted();
+        let wanted = self.pieces_to_request();
         let due = |waiting: &&WaitingReader| {
             now.saturating_duration_since(waiting.since) >= self.tuning.reader_priority_delay
         };
@@ -277,14 +277,14 @@ impl Downloader {
 
     /// Returns the peers that offer a wanted piece and can be asked for a turn.
     fn eligible_peers(&self, wanted: &Bitmap, now: Instant) -> Vec<NodeId> {
-        // A prefetch leaves the download slots to blobs that clients are reading.
-        // Across all peers, it may have only the `PIPELINE` requests that other pulls may have at
-        // each peer.
-        if self.readers.is_prefetch && self.in_flight() >= PIPELINE {
+        // A prefetch leaves the download slots to blobs that clients are reading. Across all peers,
+        // it may have only the `BATCHES_PER_PEER_MAX` requests that other pulls may have at each
+        // peer.
+        if self.readers.is_prefetch && self.in_flight() >= BATCHES_PER_PEER_MAX {
             return Vec::new();
         }
         let useful =
-            |neighbour: &Neighbour| neighbour.is_ready(now) && neighbour.offers_any(wanted);
+            |neighbour: &Neighbour| neighbour.may_request_turn(now) && neighbour.offers_any(wanted);
         self.neighbours
             .iter()
             .filter(|(_, neighbour)| useful(neighbour))
@@ -294,25 +294,26 @@ impl Downloader {
 
     /// Requests a turn from one neighbour if it offers a wanted piece.
     pub(super) fn drive_request(&mut self, peer: NodeId, now: Instant) {
-        if self.readers.is_prefetch && self.in_flight() >= PIPELINE {
+        if self.readers.is_prefetch && self.in_flight() >= BATCHES_PER_PEER_MAX {
             return;
         }
-        let useful =
-            |neighbour: &Neighbour| neighbour.is_ready(now) && neighbour.offers_any(&self.wanted());
+        let useful = |neighbour: &Neighbour| {
+            neighbour.may_request_turn(now) && neighbour.offers_any(&self.pieces_to_request())
+        };
         if !self.is_complete()
             && !self.is_waiting_for_slot()
             && self.neighbours.get(&peer).is_some_and(useful)
         {
-            self.ask(peer, now);
+            self.request_turn_from(peer, now);
         }
     }
 
     /// Requests a turn from a neighbour.
-    pub(super) fn ask(&mut self, peer: NodeId, now: Instant) {
+    pub(super) fn request_turn_from(&mut self, peer: NodeId, now: Instant) {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
-        let deadline = neighbour.request_turn(now);
+        let deadline = neighbour.record_turn_request(now);
         self.alarm.wake_by(deadline);
         self.actions.push_back(Action::RequestTurn { peer });
     }
@@ -329,7 +330,7 @@ impl Downloader {
             self.turn_requests.is_waiting_for_slot = true;
             return None;
         }
-        if self.readers.is_prefetch && self.in_flight() >= PIPELINE {
+        if self.readers.is_prefetch && self.in_flight() >= BATCHES_PER_PEER_MAX {
             return None;
         }
         let piece = self.choose(peer, suggested, now)?;
@@ -342,7 +343,11 @@ impl Downloader {
         let Some(neighbour) = self.neighbours.get_mut(&peer) else {
             return;
         };
-        let deadline = neighbour.request(pieces, batch::length(&self.geometry, pieces), now);
+        let deadline = neighbour.record_batch_request(
+            pieces,
+            batch::length_in_bytes(&self.geometry, pieces),
+            now,
+        );
         self.alarm.wake_by(deadline);
         for piece in pieces.iter() {
             self.pieces.mark_requested(piece);
@@ -353,7 +358,7 @@ impl Downloader {
     fn in_flight(&self) -> usize {
         self.neighbours
             .values()
-            .map(|neighbour| neighbour.requested().count())
+            .map(|neighbour| neighbour.requested_batch_starts().count())
             .sum()
     }
 
@@ -364,7 +369,7 @@ impl Downloader {
         suggested: Option<PieceIndex>,
         now: Instant,
     ) -> Option<PieceIndex> {
-        let wanted = self.wanted().into_owned();
+        let wanted = self.pieces_to_request().into_owned();
         if self.is_scattered {
             // The readers want many short ranges, so the pieces are small, and are worth a turn
             // only as a batch. Taking the lowest one lets the batch cover the rest of its range.
@@ -392,7 +397,7 @@ impl Downloader {
     }
 
     /// The pieces that this pull wants, and that are neither stored nor in flight.
-    pub(super) fn wanted(&self) -> Cow<'_, Bitmap> {
+    pub(super) fn pieces_to_request(&self) -> Cow<'_, Bitmap> {
         if self.upstream.is_idle() && self.pieces.unwanted().is_none() {
             return Cow::Borrowed(self.pieces.unrequested());
         }

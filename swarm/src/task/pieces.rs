@@ -31,7 +31,7 @@ impl Pieces {
         }
     }
 
-    pub(super) fn held(&self) -> &Bitmap {
+    pub(super) fn stored(&self) -> &Bitmap {
         &self.held
     }
 
@@ -44,7 +44,7 @@ impl Pieces {
     }
 
     /// Records a received piece and returns whether it is new.
-    pub(super) fn mark_held(&mut self, piece: PieceIndex) -> bool {
+    pub(super) fn mark_stored(&mut self, piece: PieceIndex) -> bool {
         self.unrequested.remove(piece);
         self.held.insert(piece)
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use darter_tracker::PieceIndex;
 
 use crate::times;
-use crate::tuning::{PIECES_BEFORE, Tuning};
+use crate::tuning::{PIECES_SERVED_AHEAD_MAX, Tuning};
 
 /// Pieces that readers are still waiting for although a peer offers them.
 #[derive(Debug, Default)]
@@ -18,17 +18,18 @@ pub(super) struct StalledPieces {
     /// batch counts as one piece.
     piece_time: Option<Duration>,
     /// When the pull last had to wait because of this node's other pulls.
-    pub(super) queued_at: Option<Instant>,
+    pub(super) waited_for_other_pulls_at: Option<Instant>,
     /// When a batch last waited for this node's disk. The peers do not count as slow just after
     /// that (`upstream_trial`).
-    pub(super) storing_at: Option<Instant>,
+    pub(super) waited_for_disk_at: Option<Instant>,
 }
 
 impl StalledPieces {
     /// Whether the pull has recently waited behind this node's other pulls, so that no peer is at
     /// fault.
-    pub(super) fn is_queued(&self, now: Instant) -> bool {
-        self.queued_at.is_some_and(|at| now < at + times::TIMEOUT)
+    pub(super) fn is_behind_other_pulls(&self, now: Instant) -> bool {
+        self.waited_for_other_pulls_at
+            .is_some_and(|at| now < at + times::TIMEOUT)
     }
 
     /// Adds the transfer time of a piece to the moving average.
@@ -42,11 +43,11 @@ impl StalledPieces {
     /// The longest that a reader waits for an offered piece. It grows with the transfer time of a
     /// piece, because members on slow links would blame each other under a fixed timeout.
     pub(super) fn timeout(&self, tuning: &Tuning) -> Duration {
-        // A sender may serve `PIECES_BEFORE` other pieces first. `withheld` is the least time after
-        // which a holder is blamed for keeping a reader waiting.
-        let queue_time = self
-            .piece_time
-            .map_or(tuning.withheld * 2, |average| average * PIECES_BEFORE);
+        // A sender may serve `PIECES_SERVED_AHEAD_MAX` other pieces first. `withheld` is the least
+        // time after which a holder is blamed for keeping a reader waiting.
+        let queue_time = self.piece_time.map_or(tuning.withheld * 2, |average| {
+            average * PIECES_SERVED_AHEAD_MAX
+        });
         queue_time.max(tuning.withheld)
     }
 
@@ -84,7 +85,7 @@ impl StalledPieces {
 /// When a reader that has been waiting since `since` may need a fallback, which is to get its piece
 /// from the upstream instead of from peers (see `fallback`). The reader first waits for as long as
 /// it takes to notice a silent member. Returns `None` if that time has passed.
-pub(super) fn deadline(since: Instant, now: Instant) -> Option<Instant> {
+pub(super) fn fallback_deadline(since: Instant, now: Instant) -> Option<Instant> {
     let deadline = since + times::SILENCE;
     (deadline > now).then_some(deadline)
 }

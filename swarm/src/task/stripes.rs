@@ -5,7 +5,7 @@
 //! suggests a piece. Holders do not know each other, and all suggest the pieces in the same order.
 //! The receivers therefore assign every n-th piece to each of n holders, in the order of their ids.
 //! The pieces of one holder are its *stripe*. A holder continues its suggestions after the piece
-//! that a receiver has chosen ([`crate::upload::Uploads::take`]).
+//! that a receiver has chosen ([`crate::upload::Uploads::take_turn`]).
 
 use std::time::Instant;
 

@@ -25,7 +25,7 @@ pub(super) enum TrialState {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trial {
     /// The number of pieces to fetch.
-    pub(super) pieces: u32,
+    pub(super) piece_count: u32,
     /// The time that the peers take for a piece.
-    pub(super) piece_time: Duration,
+    pub(super) peers_time_per_piece: Duration,
 }

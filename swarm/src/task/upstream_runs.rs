@@ -28,7 +28,7 @@ use darter_tracker::{
     UpstreamKey,
 };
 
-use self::run::{Purpose, ResponseExtent, ResponseState, Run};
+use self::run::{ResponseExtent, ResponseState, Run, RunPurpose};
 use super::action::{Action, RunId};
 use crate::concurrency::{UpstreamAdvice, UpstreamSample};
 use crate::home::lease::{READ_AHEAD_PIECES, RUNS_ALONE_MAX};
@@ -42,7 +42,7 @@ pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Limit on the batches of a run that the caller may read but has not yet passed to
 /// `handle_upstream_pieces`. Each has at least one piece.
-pub const CREDITS_MAX: u32 = READ_AHEAD_PIECES;
+pub const READ_AHEAD_BATCHES_MAX: u32 = READ_AHEAD_PIECES;
 
 /// Limit on concurrent runs for partial reads, in which clients want only ranges of the blob. It is
 /// one less than a `Register` call to the home can list, because one more run may overlap with
@@ -60,7 +60,7 @@ pub(super) struct UpstreamRuns {
     runs: BTreeMap<RunId, Run>,
     last_run_id: u64,
     /// The number of runs that this node's other tasks have at the same upstream.
-    pub(super) fetching_elsewhere: usize,
+    pub(super) other_pulls_run_count: usize,
     /// The limit on the runs of all these tasks together.
     pub(super) upstream_runs_max: usize,
     /// What the node has learnt about this upstream from all of its pulls.
@@ -68,17 +68,17 @@ pub(super) struct UpstreamRuns {
     /// The measurements that the node has not collected yet.
     pub(super) sample: UpstreamSample,
     /// Whether slow runs may be hedged, and slow peers replaced by the upstream.
-    pub(super) may_replace_slow: bool,
+    pub(super) may_replace_slow_sources: bool,
     /// Whether a long run may get tail runs, which are further requests for its last pieces.
     may_fetch_tails: bool,
     /// Whether a tail run has failed in a way that the next one would too.
     refuses_tails: bool,
     /// The rate of the last run that has finished or was hedged, in pieces per [`times::TIMEOUT`].
     /// A rate in that unit is called a *pace*.
-    usual_pace: Option<u32>,
+    usual_pieces_per_timeout: Option<u32>,
     /// The number of waiting readers in a partial read, and 0 in other pulls. Each would have a
     /// request of its own without the agent, so each may have a run.
-    pub(super) partial_readers: usize,
+    pub(super) partial_read_reader_count: usize,
     /// Fetched pieces that no neighbour has taken, with their fetch time. Entries expire after
     /// [`times::GONE`], so idle neighbours cannot stop this node from fetching.
     awaiting_upload: BTreeMap<PieceIndex, Instant>,
@@ -125,17 +125,17 @@ impl UpstreamRuns {
             Run {
                 lease,
                 pieces,
-                scattered: None,
-                purpose: Purpose::Regular,
-                next: pieces.first.0,
-                credit: 0,
+                scattered_pieces_left: None,
+                purpose: RunPurpose::Regular,
+                next_piece: pieces.first.0,
+                credited_piece_count: 0,
                 unreported: false,
                 reported_at: now,
                 started_at: now,
                 first_piece_at: None,
                 last_piece_at: now,
                 measured_since: now,
-                measured_from: pieces.first.0,
+                measured_from_piece: pieces.first.0,
                 last_active: now,
                 response: ResponseState::Awaited,
                 extent: ResponseExtent::Exact,
@@ -145,7 +145,12 @@ impl UpstreamRuns {
     }
 
     /// Starts a run without a lease, for pieces that another run covers as well.
-    fn start_for(&mut self, purpose: Purpose, pieces: PieceRange, now: Instant) -> Vec<Action> {
+    fn start_redundant_run(
+        &mut self,
+        purpose: RunPurpose,
+        pieces: PieceRange,
+        now: Instant,
+    ) -> Vec<Action> {
         let actions = self.start(None, pieces, now);
         if let Some(run) = self.runs.get_mut(&RunId(self.last_run_id)) {
             run.purpose = purpose;
@@ -163,20 +168,20 @@ impl UpstreamRuns {
     ) -> Vec<Action> {
         let actions = self.start(lease, span, now);
         if let Some(run) = self.runs.get_mut(&RunId(self.last_run_id)) {
-            run.scattered = Some(pieces);
-            run.credit = span.count;
+            run.scattered_pieces_left = Some(pieces);
+            run.credited_piece_count = span.count;
         }
         actions
     }
 
     /// Returns the outstanding ranges of `run`, if it is scattered.
-    pub(super) fn scattered(&self, run: RunId) -> Option<Vec<PieceRange>> {
-        let pieces = self.runs.get(&run)?.scattered.as_ref()?;
+    pub(super) fn scattered_ranges(&self, run: RunId) -> Option<Vec<PieceRange>> {
+        let pieces = self.runs.get(&run)?.scattered_pieces_left.as_ref()?;
         Some(PieceRange::gather(pieces.iter().copied()))
     }
 
     /// Starts a single response for the whole blob, which has `pieces` pieces. If there is a home,
-    /// [`Self::rebind`] adds the lease.
+    /// [`Self::move_to_new_leases`] adds the lease.
     pub(super) fn start_whole(&mut self, pieces: u32, now: Instant) -> Vec<Action> {
         let actions = self.start(
             None,
@@ -198,7 +203,7 @@ impl UpstreamRuns {
 
     /// Whether this node is reading a whole-blob response.
     pub(super) fn reads_whole(&self) -> bool {
-        self.runs.values().any(Run::is_whole)
+        self.runs.values().any(Run::reads_whole_blob)
     }
 
     /// Records that the registry has not started to respond to a run. If the registry has served
@@ -215,7 +220,7 @@ impl UpstreamRuns {
 
     /// Whether a registry is still preparing a response, for this node or another. The home's
     /// report about another node counts for `times::TIMEOUT`.
-    pub(super) fn waits_for_registry(&self, now: Instant) -> bool {
+    pub(super) fn is_preparing_for_any_member(&self, now: Instant) -> bool {
         let elsewhere = self
             .preparing_elsewhere_at
             .is_some_and(|at| now.saturating_duration_since(at) < times::TIMEOUT);
@@ -247,8 +252,11 @@ impl UpstreamRuns {
 
     /// Ends runs with no wanted pieces left, once their pieces in flight have arrived.
     fn end_unwanted(&mut self, unwanted: Option<&Bitmap>) -> Vec<Action> {
-        let is_over =
-            |run: &Run| run.credit == 0 && run.next < run.pieces.end() && !run.is_wanted(unwanted);
+        let is_over = |run: &Run| {
+            run.credited_piece_count == 0
+                && run.next_piece < run.pieces.end()
+                && !run.is_wanted(unwanted)
+        };
         let over: Vec<RunId> = self
             .runs
             .iter()
@@ -258,7 +266,9 @@ impl UpstreamRuns {
         for run in &over {
             self.abandon(*run);
         }
-        over.into_iter().map(|run| Action::Stop { run }).collect()
+        over.into_iter()
+            .map(|run| Action::StopRun { run })
+            .collect()
     }
 
     /// Creates the state for a task that already holds `held`.
@@ -266,15 +276,15 @@ impl UpstreamRuns {
         Self {
             runs: BTreeMap::new(),
             last_run_id: 0,
-            fetching_elsewhere: 0,
+            other_pulls_run_count: 0,
             upstream_runs_max: 1,
             advice: UpstreamAdvice::default(),
             sample: UpstreamSample::default(),
-            may_replace_slow: true,
+            may_replace_slow_sources: true,
             may_fetch_tails: false,
             refuses_tails: false,
-            usual_pace: None,
-            partial_readers: 0,
+            usual_pieces_per_timeout: None,
+            partial_read_reader_count: 0,
             awaiting_upload: BTreeMap::new(),
             unshared: held.iter().collect(),
             policy: RetryPolicy::new(held.count(), now),
@@ -294,25 +304,25 @@ impl UpstreamRuns {
         self.awaiting_upload.insert(piece, now);
         self.unshared.insert(piece);
         if let Some(state) = self.runs.get_mut(&run) {
-            if let Some(outstanding) = &mut state.scattered {
+            if let Some(outstanding) = &mut state.scattered_pieces_left {
                 outstanding.remove(&piece);
-                state.next = outstanding
+                state.next_piece = outstanding
                     .first()
                     .map_or(state.pieces.end(), |next| next.0);
-                state.credit = state.pieces.end().saturating_sub(state.next);
+                state.credited_piece_count = state.pieces.end().saturating_sub(state.next_piece);
             } else {
-                state.next = state.next.max(piece.0 + 1);
-                state.credit = state.credit.saturating_sub(1);
+                state.next_piece = state.next_piece.max(piece.0 + 1);
+                state.credited_piece_count = state.credited_piece_count.saturating_sub(1);
             }
             state.unreported = true;
             state.last_piece_at = now;
-            if state.next >= state.pieces.end() {
+            if state.next_piece >= state.pieces.end() {
                 // `REPEAT_DELAY_MIN` serves only as a lower bound, which keeps the pace finite.
                 let elapsed = now
                     .saturating_duration_since(state.started_at)
                     .max(times::REPEAT_DELAY_MIN);
                 let pace = (times::TIMEOUT * state.pieces.count).div_duration_f64(elapsed);
-                self.usual_pace = Some(pace as u32);
+                self.usual_pieces_per_timeout = Some(pace as u32);
             }
         }
     }
@@ -344,7 +354,7 @@ impl UpstreamRuns {
         // Another run is still delivering these pieces, so the failure does not count towards
         // giving up.
         if state.is_redundant() {
-            if state.purpose == Purpose::Tail {
+            if state.purpose == RunPurpose::Tail {
                 self.record_tail_failure(error_class, now);
             }
             self.sample.record_failure(error_class);
@@ -372,9 +382,9 @@ impl UpstreamRuns {
             // Many runs may be told to pause at once, which counts as one failure. This run began
             // before that failure was counted.
             Some(pause) if self.paused_at.is_some_and(|at| state.started_at < at) => {
-                // `on_pause` marks the upstream as failing if the pause would use up the time in
-                // which a client can still be given the upstream's own status.
-                self.policy.on_pause(pause, now);
+                // `mark_failing_if_long_pause` marks the upstream as failing if the pause would use
+                // up the time in which a client can still be given the upstream's own status.
+                self.policy.mark_failing_if_long_pause(pause, now);
                 self.policy.wait_until(now + pause);
             }
             _ => {
@@ -386,12 +396,12 @@ impl UpstreamRuns {
 
     /// Applies a registry backoff reported by the home, capped at [`times::STALE`]. The home is
     /// asked again within that time, and can then repeat a longer one.
-    pub(super) fn pause(&mut self, pause: Option<Pause>, now: Instant) {
+    pub(super) fn apply_pause(&mut self, pause: Option<Pause>, now: Instant) {
         if let Some(pause) = pause {
             self.policy.wait_until(now + pause.left.min(times::STALE));
             // A member whose registry is preparing a response reports a short pause to the home
-            // again and again (see `next_report`). Any pause of up to `GONE` is taken for such a
-            // report. The wait must not count as a stall of this pull.
+            // again and again (see `take_due_report`). Any pause of up to `GONE` is taken for such
+            // a report. The wait must not count as a stall of this pull.
             if pause.left <= times::GONE {
                 self.preparing_elsewhere_at = Some(now);
             }
@@ -399,10 +409,10 @@ impl UpstreamRuns {
     }
 
     /// The pieces that the runs have yet to deliver. Hedges and tail runs are left out.
-    pub(super) fn outstanding(&self) -> Vec<PieceRange> {
+    pub(super) fn outstanding_ranges(&self) -> Vec<PieceRange> {
         let remaining = |run: &Run| PieceRange {
-            first: PieceIndex(run.next),
-            count: run.pieces.end().saturating_sub(run.next),
+            first: PieceIndex(run.next_piece),
+            count: run.pieces.end().saturating_sub(run.next_piece),
         };
         self.runs
             .values()
@@ -415,27 +425,28 @@ impl UpstreamRuns {
     /// Moves the runs to a new home's `leases` and truncates them to match. Runs for which that
     /// home has granted no lease stop. Leases for runs that have already ended are released, or the
     /// home would wait for them to expire.
-    pub(super) fn rebind(&mut self, home: NodeId, leases: &[Lease]) -> Vec<Action> {
+    pub(super) fn move_to_new_leases(&mut self, home: NodeId, leases: &[Lease]) -> Vec<Action> {
         // A former home's leases need not be released.
         self.releases.clear();
         let mut stopped = Vec::new();
         self.runs.retain(|id, run| {
-            // A finished run needs no `Stop`.
-            let finished = run.next >= run.pieces.end();
+            // A finished run needs no `StopRun`.
+            let finished = run.next_piece >= run.pieces.end();
             let is_within_run = |lease: &&Lease| {
                 run.pieces.contains(lease.pieces.first) && lease.pieces.end() <= run.pieces.end()
             };
-            let is_usable =
-                |lease: &&Lease| !run.is_redundant() && (finished || run.next < lease.pieces.end());
+            let is_usable = |lease: &&Lease| {
+                !run.is_redundant() && (finished || run.next_piece < lease.pieces.end())
+            };
             let Some(lease) = leases.iter().find(is_within_run).filter(is_usable) else {
                 if !finished {
                     tracing::debug!(%home, run = ?id, "run not leased by the new home");
-                    stopped.push(Action::Stop { run: *id });
+                    stopped.push(Action::StopRun { run: *id });
                 }
                 return false;
             };
             run.lease = Some((home, lease.id));
-            if !run.is_whole() {
+            if !run.reads_whole_blob() {
                 if lease.pieces.end() < run.pieces.end() {
                     run.extent = ResponseExtent::BeyondRun;
                 }
@@ -478,8 +489,8 @@ impl UpstreamRuns {
     /// one are in flight, which avoids a gap, unless the upstream's rate limits have reduced this
     /// node to one run at a time.
     pub(super) fn can_start(&self, now: Instant) -> bool {
-        let runs = if self.advice.is_limiting {
-            self.outstanding().len()
+        let runs = if self.advice.is_limited_to_one_run {
+            self.outstanding_ranges().len()
         } else {
             self.open_count()
         };
@@ -490,11 +501,11 @@ impl UpstreamRuns {
     /// allows, which it does for a task's only downloader.
     pub(super) fn concurrency(&self) -> usize {
         let runs = self.upstream_runs_max.min(RUNS_ALONE_MAX);
-        runs.max(self.partial_readers.min(READS_MAX))
+        runs.max(self.partial_read_reader_count.min(READS_MAX))
     }
 
     /// Whether no fetched piece has waited for `within` or longer for a neighbour to take it.
-    pub(super) fn keeps_up(&self, within: Duration, now: Instant) -> bool {
+    pub(super) fn are_pieces_taken_within(&self, within: Duration, now: Instant) -> bool {
         self.awaiting_upload
             .values()
             .all(|since| now.saturating_duration_since(*since) < within)
@@ -510,8 +521,12 @@ impl UpstreamRuns {
 
     /// The rates of the runs that have pieces left, in pieces per second.
     pub(super) fn rates(&self) -> impl Iterator<Item = f64> {
-        let is_measured = |run: &&Run| run.scattered.is_none() && run.next < run.pieces.end();
-        self.runs.values().filter(is_measured).map(Run::rate)
+        let is_measured =
+            |run: &&Run| run.scattered_pieces_left.is_none() && run.next_piece < run.pieces.end();
+        self.runs
+            .values()
+            .filter(is_measured)
+            .map(Run::pieces_per_second)
     }
 
     /// The number of open runs whose response the upstream is still preparing.
@@ -526,7 +541,7 @@ impl UpstreamRuns {
     }
 
     /// Whether any current run started after `then`.
-    pub(super) fn began_since(&self, then: Instant) -> bool {
+    pub(super) fn has_run_started_since(&self, then: Instant) -> bool {
         self.runs.values().any(|run| run.started_at > then)
     }
 
@@ -538,14 +553,14 @@ impl UpstreamRuns {
     /// The pieces that the runs will deliver.
     pub(super) fn pending_pieces(&self) -> impl Iterator<Item = PieceIndex> + '_ {
         self.runs.values().flat_map(|run| {
-            let end = if run.scattered.is_some() {
-                run.next
+            let end = if run.scattered_pieces_left.is_some() {
+                run.next_piece
             } else {
                 run.pieces.end()
             };
-            (run.next..end)
+            (run.next_piece..end)
                 .map(PieceIndex)
-                .chain(run.scattered.iter().flatten().copied())
+                .chain(run.scattered_pieces_left.iter().flatten().copied())
         })
     }
 
@@ -572,20 +587,20 @@ impl UpstreamRuns {
         let (&run, state) = runs.find(|(_, run)| run.lease == Some(lease))?;
         // The home may lease the blob to another member, but this response continues. Without
         // ranges, a new response would start at the first byte and could stall at the same place.
-        if state.is_whole() && state.response == ResponseState::Streaming {
+        if state.reads_whole_blob() && state.response == ResponseState::Streaming {
             return None;
         }
-        // A run whose last piece has arrived needs no `Stop`.
+        // A run whose last piece has arrived needs no `StopRun`.
         let unfinished = self
             .runs
             .remove(&run)
-            .is_some_and(|run| run.next < run.pieces.end());
+            .is_some_and(|run| run.next_piece < run.pieces.end());
         if !unfinished {
             return None;
         }
         let (home, _) = lease;
         tracing::debug!(%home, ?run, "stopping a run whose lease has ended");
-        Some(Action::Stop { run })
+        Some(Action::StopRun { run })
     }
 
     /// Ends all runs, because the task is complete.
@@ -594,8 +609,8 @@ impl UpstreamRuns {
             // The release reports the run's latest pieces. Any other lease ends by itself, once the
             // home learns that all its pieces are held.
             self.queue_release(state.lease.filter(|_| state.unreported), None);
-            if state.next < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
-                actions.push_back(Action::Stop { run });
+            if state.next_piece < state.pieces.end() || state.extent == ResponseExtent::BeyondRun {
+                actions.push_back(Action::StopRun { run });
             }
         }
     }
@@ -611,7 +626,7 @@ impl UpstreamRuns {
     }
 
     /// Returns the next report for `home`: new pieces, a renewal or a release.
-    pub(super) fn next_report(&mut self, home: NodeId, now: Instant) -> Option<RunReport> {
+    pub(super) fn take_due_report(&mut self, home: NodeId, now: Instant) -> Option<RunReport> {
         // A former home's leases need not be released.
         self.releases.retain(|owed| owed.home == home);
         if let Some(PendingRelease {
@@ -670,7 +685,7 @@ impl UpstreamRuns {
             let renew = run.lease.map(|_| run.reported_at + times::SIGN_OF_LIFE);
             [
                 renew,
-                (run.credit > 0).then(|| run.last_active + run.timeout()),
+                (run.credited_piece_count > 0).then(|| run.last_active + run.silence_timeout()),
             ]
         });
         let upload_deadline = self
@@ -766,8 +781,11 @@ mod tests {
         let mut upstream = UpstreamRuns::new(&Bitmap::new(8), now);
         upstream.record_piece(RunId(1), PieceIndex(1), now);
         let within = Duration::from_millis(100);
-        assert!(upstream.keeps_up(within, now) && !upstream.keeps_up(within, now + within));
+        assert!(
+            upstream.are_pieces_taken_within(within, now)
+                && !upstream.are_pieces_taken_within(within, now + within)
+        );
         upstream.record_upload(PieceIndex(1));
-        assert!(upstream.keeps_up(within, now + within));
+        assert!(upstream.are_pieces_taken_within(within, now + within));
     }
 }

@@ -45,32 +45,34 @@ impl Downloader {
     /// Plans a trial, because the peers send this node only `rate` bytes a second. `has_won` is
     /// whether the upstream has just won a trial of another pull.
     pub(crate) fn handle_slow_peers(&mut self, rate: u64, has_won: bool) {
-        // `may_replace_slow` is false if the agent's own bandwidth limit may be what slows the
-        // peers. `is_awaited` says that a reader waits for a missing piece. `whole_only` says that
-        // the upstream ignores ranges, so that it cannot serve a short run.
+        // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
+        // the peers. `has_waiting_reader` says that a reader waits for a missing piece.
+        // `whole_only` says that the upstream ignores ranges, so that it cannot serve a short run.
         let may_start = matches!(self.trial, TrialState::Idle)
-            && self.upstream.may_replace_slow
+            && self.upstream.may_replace_slow_sources
             && self.upstream.is_idle()
             && !self.upstream.whole_only()
             && !self.is_partial_read()
-            && self.is_awaited();
+            && self.has_waiting_reader();
         if !may_start {
             return;
         }
         let piece_bytes = f64::from(self.geometry.piece_size().bytes());
-        let piece_time = Duration::from_secs_f64(piece_bytes / rate.max(1) as f64);
+        let peers_time_per_piece = Duration::from_secs_f64(piece_bytes / rate.max(1) as f64);
         // Of a holder in another zone, this node knows only the few pieces that it is to import. So
         // all wanted pieces count as offered then.
         let has_exporters = self.has_exporters();
         let offered = self
-            .wanted()
+            .pieces_to_request()
             .iter()
             .filter(|piece| has_exporters || self.is_offered(*piece))
             .count() as u32;
         let default_pieces = (self.geometry.pieces() / TRIAL_DIVISOR).max(2);
         // The peers send this many pieces in `times::SIGN_OF_LIFE`. A shorter trial would measure
         // the upstream's latency, and not its rate.
-        let measurable_min = times::SIGN_OF_LIFE.div_duration_f64(piece_time).ceil() as u32;
+        let measurable_min = times::SIGN_OF_LIFE
+            .div_duration_f64(peers_time_per_piece)
+            .ceil() as u32;
         // Peers below `RATE_USUAL_MIN` are slow on any network. Faster ones count as slow only
         // because the node has measured a far higher rate before. Their trial is lengthened until
         // it can be measured, up to half of the offered pieces.
@@ -84,7 +86,10 @@ impl Downloader {
         // run need not be long enough to measure.
         if is_measurable || (has_won && offered > 0) {
             let pieces = if has_won { pieces * GROWTH } else { pieces };
-            self.trial = TrialState::Wanted(Trial { pieces, piece_time });
+            self.trial = TrialState::Wanted(Trial {
+                piece_count: pieces,
+                peers_time_per_piece,
+            });
         }
     }
 
@@ -93,7 +98,7 @@ impl Downloader {
     pub(crate) fn waits_for_peers(&self, now: Instant) -> bool {
         let is_storing = self
             .stalled
-            .storing_at
+            .waited_for_disk_at
             .is_some_and(|at| now < at + times::BACKOFF);
         !is_storing
             && self
@@ -109,11 +114,11 @@ impl Downloader {
 
     /// Advances the trial's state. If a trial has ended since the last call, returns whether the
     /// upstream has won it.
-    pub(crate) fn poll_trial(&mut self, now: Instant) -> Option<bool> {
+    pub(crate) fn poll_upstream_won_trial(&mut self, now: Instant) -> Option<bool> {
         // `sent_at` is set while a PullPiece awaits its reply.
         let is_idle = self.upstream.is_idle() && self.link.pull_calls.sent_at.is_none();
         self.trial = match self.trial {
-            TrialState::Wanted(_) if self.wanted().is_empty() => TrialState::Idle,
+            TrialState::Wanted(_) if self.pieces_to_request().is_empty() => TrialState::Idle,
             // The home has refused the trial, or has ended its lease. No other trial is planned for
             // `times::GONE`.
             TrialState::Requested(_) | TrialState::Running(..) if is_idle => {
@@ -122,7 +127,7 @@ impl Downloader {
             TrialState::BackingOff(until) if now >= until => TrialState::Idle,
             trial => trial,
         };
-        self.has_won_trial.take()
+        self.has_upstream_won_trial.take()
     }
 
     /// Returns the lacking runs of a PullPiece that asks for the next trial, if one is due.
@@ -132,9 +137,11 @@ impl Downloader {
         };
         // Choose the first range that is long enough, or else the longest. `max_by_key` returns the
         // last of equal ones, hence the reversal.
-        let ranges = PieceRange::gather(self.wanted().iter()).into_iter().rev();
-        let mut run = ranges.max_by_key(|range| range.count.min(trial.pieces))?;
-        run.count = run.count.min(trial.pieces);
+        let ranges = PieceRange::gather(self.pieces_to_request().iter())
+            .into_iter()
+            .rev();
+        let mut run = ranges.max_by_key(|range| range.count.min(trial.piece_count))?;
+        run.count = run.count.min(trial.piece_count);
         if !self.upstream.can_start(now) {
             return None;
         }
@@ -163,10 +170,10 @@ impl Downloader {
         let TrialState::Running(trial, run, Some(began)) = self.trial else {
             return None;
         };
-        if now <= began + trial.piece_time * run.count {
+        if now <= began + trial.peers_time_per_piece * run.count {
             return None;
         }
-        self.has_won_trial = Some(false);
+        self.has_upstream_won_trial = Some(false);
         self.trial = TrialState::BackingOff(now + times::BACKOFF);
         Some(PieceIndex(run.end() - 1))
     }
@@ -182,7 +189,7 @@ impl Downloader {
         // The clock starts when the first piece has arrived, because the time until then includes
         // setting up the connection.
         let began = began.unwrap_or(now);
-        let peers_time = trial.piece_time * (run.count - 1);
+        let peers_time = trial.peers_time_per_piece * (run.count - 1);
         let pieces_max = (RUN_BYTES_MAX / u64::from(self.geometry.piece_size().bytes())) as u32;
         if piece.0 + 1 < run.end() {
             self.trial = TrialState::Running(trial, run, Some(began));
@@ -191,11 +198,16 @@ impl Downloader {
         let has_won = now.saturating_duration_since(began) * FAR_FASTER <= peers_time;
         // A single piece measures nothing.
         if run.count > 1 {
-            self.has_won_trial = Some(has_won);
+            self.has_upstream_won_trial = Some(has_won);
         }
         self.trial = if has_won {
-            let pieces = (trial.pieces * GROWTH).min(pieces_max).max(trial.pieces);
-            TrialState::Wanted(Trial { pieces, ..trial })
+            let piece_count = (trial.piece_count * GROWTH)
+                .min(pieces_max)
+                .max(trial.piece_count);
+            TrialState::Wanted(Trial {
+                piece_count,
+                ..trial
+            })
         } else {
             TrialState::BackingOff(now + times::BACKOFF)
         };

@@ -16,20 +16,20 @@ fn peer(byte: u8) -> NodeId {
 
 /// The peer immediately chooses a small piece.
 fn take(uploads: &mut Uploads, ticket: TurnTicket) -> Vec<UploadStep> {
-    uploads.take(ticket, single(PieceIndex(1)), 1, Duration::ZERO)
+    uploads.take_turn(ticket, single(PieceIndex(1)), 1, Duration::ZERO)
 }
 
 #[test]
 fn stored_pieces_are_suggested_once_per_round() {
     let mut uploads = Uploads::default();
     let have = Bitmap::full(4);
-    let (waits, _) = uploads.request(task(1), peer(2), 0).unwrap();
+    let (waits, _) = uploads.queue_turn_request(task(1), peer(2), 0).unwrap();
     let mut names = Vec::new();
     for takes in [Some(0), None, Some(1), Some(3), Some(0)] {
-        let (ticket, _) = uploads.request(task(1), peer(1), 0).unwrap();
+        let (ticket, _) = uploads.queue_turn_request(task(1), peer(1), 0).unwrap();
         names.push(uploads.suggest(ticket, &have).unwrap().0);
         if let Some(piece) = takes {
-            uploads.take(ticket, single(PieceIndex(piece)), 1, Duration::ZERO);
+            uploads.take_turn(ticket, single(PieceIndex(piece)), 1, Duration::ZERO);
         }
         uploads.finish(ticket);
     }
@@ -49,11 +49,11 @@ fn stored_pieces_are_suggested_once_per_round() {
 fn suggestions_continue_after_the_piece_that_was_taken() {
     let mut uploads = Uploads::default();
     let have = Bitmap::full(8);
-    uploads.request(task(1), peer(2), 0).unwrap();
+    uploads.queue_turn_request(task(1), peer(2), 0).unwrap();
     let names = [2, 5, u32::MAX, 2].map(|takes| {
-        let (ticket, _) = uploads.request(task(1), peer(1), 0).unwrap();
+        let (ticket, _) = uploads.queue_turn_request(task(1), peer(1), 0).unwrap();
         let name = uploads.suggest(ticket, &have).unwrap();
-        uploads.take(ticket, single(PieceIndex(takes)), 1, Duration::ZERO);
+        uploads.take_turn(ticket, single(PieceIndex(takes)), 1, Duration::ZERO);
         uploads.finish(ticket);
         name.0
     });
@@ -64,8 +64,10 @@ fn suggestions_continue_after_the_piece_that_was_taken() {
 fn a_first_piece_goes_to_two_peers_at_a_time() {
     let mut uploads = Uploads::default();
     let mut choose = |of, number, piece| {
-        let (ticket, _) = uploads.request(task(of), peer(number), 0).unwrap();
-        let steps = uploads.take(ticket, single(PieceIndex(piece)), 1, Duration::ZERO);
+        let (ticket, _) = uploads
+            .queue_turn_request(task(of), peer(number), 0)
+            .unwrap();
+        let steps = uploads.take_turn(ticket, single(PieceIndex(piece)), 1, Duration::ZERO);
         (ticket, steps == [UploadStep::Serve(ticket)])
     };
     let turns = [
@@ -87,7 +89,9 @@ fn a_first_piece_goes_to_two_peers_at_a_time() {
 fn turns_go_to_the_neediest_and_uploads_are_limited() {
     let mut uploads = Uploads::default();
     let ask = |uploads: &mut Uploads, number: u8, holds| {
-        uploads.request(task(1), peer(number), holds).unwrap()
+        uploads
+            .queue_turn_request(task(1), peer(number), holds)
+            .unwrap()
     };
     let first: Vec<TurnTicket> = (0..Tuning::DEFAULT.uploads as u8)
         .map(|number| {
@@ -107,7 +111,7 @@ fn turns_go_to_the_neediest_and_uploads_are_limited() {
     assert_eq!(steps, [], "its turn has not come");
     let (poor, _) = ask(&mut uploads, 102, 1);
     assert_eq!(
-        uploads.request(task(1), peer(102), 0),
+        uploads.queue_turn_request(task(1), peer(102), 0),
         None,
         "it waits already"
     );
@@ -129,15 +133,20 @@ fn turns_go_to_the_neediest_and_uploads_are_limited() {
 fn a_peer_cannot_claim_fewer_pieces_than_it_was_served() {
     let mut uploads = Uploads::default();
     for _ in 0..10 {
-        let (ticket, _) = uploads.request(task(1), peer(1), 0).unwrap();
+        let (ticket, _) = uploads.queue_turn_request(task(1), peer(1), 0).unwrap();
         take(&mut uploads, ticket);
         uploads.finish(ticket);
     }
     let others: Vec<TurnTicket> = (0..=Tuning::DEFAULT.uploads as u8)
-        .map(|number| uploads.request(task(1), peer(100 + number), 0).unwrap().0)
+        .map(|number| {
+            uploads
+                .queue_turn_request(task(1), peer(100 + number), 0)
+                .unwrap()
+                .0
+        })
         .collect();
-    let (greedy, _) = uploads.request(task(1), peer(1), 0).unwrap();
-    let (poor, _) = uploads.request(task(1), peer(2), 9).unwrap();
+    let (greedy, _) = uploads.queue_turn_request(task(1), peer(1), 0).unwrap();
+    let (poor, _) = uploads.queue_turn_request(task(1), peer(2), 9).unwrap();
     assert_eq!(uploads.finish(others[0]), [UploadStep::Offer(poor)]);
     assert_eq!(uploads.finish(others[1]), [UploadStep::Offer(greedy)]);
 }
@@ -145,7 +154,11 @@ fn a_peer_cannot_claim_fewer_pieces_than_it_was_served() {
 #[test]
 fn a_new_task_does_not_starve_a_nearly_finished_one() {
     let mut uploads = Uploads::default();
-    let mut ask = |number: u8, of, holds| uploads.request(task(of), peer(number), holds).unwrap();
+    let mut ask = |number: u8, of, holds| {
+        uploads
+            .queue_turn_request(task(of), peer(number), holds)
+            .unwrap()
+    };
     let (first, _) = ask(0, 1, 60);
     for number in 1..=10 {
         ask(number, 1, 60);
@@ -181,8 +194,18 @@ fn tasks_that_requeue_at_once_do_not_starve_others() {
     let mut steps = Vec::new();
     // One peer for each of the first tasks, and many peers with more pieces for the last.
     for number in 1..=20 {
-        steps.extend(uploads.request(task(number), peer(number), 0).unwrap().1);
-        steps.extend(uploads.request(task(99), peer(number), 60).unwrap().1);
+        steps.extend(
+            uploads
+                .queue_turn_request(task(number), peer(number), 0)
+                .unwrap()
+                .1,
+        );
+        steps.extend(
+            uploads
+                .queue_turn_request(task(99), peer(number), 60)
+                .unwrap()
+                .1,
+        );
     }
     let mut turns = [0; 2];
     while turns[0] + turns[1] < 210 {
@@ -193,7 +216,7 @@ fn tasks_that_requeue_at_once_do_not_starve_others() {
         } = uploads.requests[&ticket];
         turns[usize::from(holds > 0)] += 1;
         steps.extend(uploads.finish(ticket));
-        steps.extend(uploads.request(task, peer, holds).unwrap().1);
+        steps.extend(uploads.queue_turn_request(task, peer, holds).unwrap().1);
     }
     // Four or five of the 21 tasks have a turn at any moment, and the others wait.
     assert!((10..=15).contains(&turns[1]), "one in 16: {turns:?}");
@@ -226,13 +249,18 @@ fn tasks_share_the_link_and_the_queue_is_bounded() {
     let mut offered = 0;
     for number in 0..QUEUE_PER_TASK as u8 {
         for of in 1..=3 {
-            let (_, steps) = uploads.request(task(of), peer(number), 0).unwrap();
+            let (_, steps) = uploads
+                .queue_turn_request(task(of), peer(number), 0)
+                .unwrap();
             offered += steps.len();
         }
     }
     assert_eq!(offered, Tuning::DEFAULT.uploads + TURNS_AHEAD);
-    let more = (0..=QUEUE_PER_TASK as u8)
-        .take_while(|number| uploads.request(task(1), peer(100 + number), 0).is_some());
+    let more = (0..=QUEUE_PER_TASK as u8).take_while(|number| {
+        uploads
+            .queue_turn_request(task(1), peer(100 + number), 0)
+            .is_some()
+    });
     assert_eq!(
         more.count() + QUEUE_PER_TASK - 2,
         QUEUE_PER_TASK,
@@ -255,14 +283,22 @@ fn simulate(
     let mut peak = 0;
     let mut steps = Vec::new();
     for number in 0..30 {
-        steps.extend(uploads.request(task(1), peer(number), 0).unwrap().1);
+        steps.extend(
+            uploads
+                .queue_turn_request(task(1), peer(number), 0)
+                .unwrap()
+                .1,
+        );
     }
     for _ in 0..pieces {
         while let Some(step) = steps.pop() {
             match step {
-                UploadStep::Offer(ticket) => {
-                    steps.extend(uploads.take(ticket, single(PieceIndex(1)), bytes, response_time))
-                }
+                UploadStep::Offer(ticket) => steps.extend(uploads.take_turn(
+                    ticket,
+                    single(PieceIndex(1)),
+                    bytes,
+                    response_time,
+                )),
                 UploadStep::Serve(ticket) => active.push_back(ticket),
             }
         }
@@ -272,7 +308,7 @@ fn simulate(
         let peer = uploads.requests[&ticket].peer;
         uploads.record_upload(bytes, duration, Some(download_rate));
         steps.extend(uploads.finish(ticket));
-        steps.extend(uploads.request(task(1), peer, 0).unwrap().1);
+        steps.extend(uploads.queue_turn_request(task(1), peer, 0).unwrap().1);
     }
     let remaining: Vec<TurnTicket> = uploads.requests.keys().copied().collect();
     remaining
@@ -332,16 +368,18 @@ fn suggestions_leave_room_for_batches() {
     let mut uploads = Uploads::default();
     let have = Bitmap::full(512);
     let offer = |uploads: &mut Uploads, number| {
-        let (ticket, _) = uploads.request(task(1), peer(number), 0).unwrap();
+        let (ticket, _) = uploads
+            .queue_turn_request(task(1), peer(number), 0)
+            .unwrap();
         (ticket, uploads.suggest(ticket, &have).unwrap())
     };
     let [(one, first), (two, second)] = [1, 2].map(|number| offer(&mut uploads, number));
-    uploads.take(one, PieceRange { first, count: 8 }, 1, Duration::ZERO);
-    assert!(uploads.is_repeat(two, second, PieceIndex(2)));
+    uploads.take_turn(one, PieceRange { first, count: 8 }, 1, Duration::ZERO);
+    assert!(uploads.can_other_peer_pass_on(two, second, PieceIndex(2)));
     assert!(
-        !uploads.is_repeat(two, PieceIndex(4), PieceIndex(5)),
+        !uploads.can_other_peer_pass_on(two, PieceIndex(4), PieceIndex(5)),
         "the peer has its own reason"
     );
-    uploads.take(two, single(second), 1, Duration::ZERO);
+    uploads.take_turn(two, single(second), 1, Duration::ZERO);
     assert_eq!([3, 4].map(|it| offer(&mut uploads, it).1.0), [8, 16]);
 }

@@ -18,7 +18,7 @@ use Reaction::{Answers, Fails, Hangs, RateLimits};
 struct World {
     now: Instant,
     health: UpstreamHealth,
-    limit: Option<ClientLimit>,
+    limit: Option<ObservedRateLimit>,
 }
 
 impl World {
@@ -37,7 +37,7 @@ impl World {
     fn request(&mut self, script: &[Reaction], probes: Reaction) -> (Verdict, u128) {
         let began = self.now;
         let mut tries = Attempts::new(PATIENCE, true, self.limit, began);
-        tries.extend_grace();
+        tries.extend_wait_if_hanging();
         let mut sent = 0;
         loop {
             let now = self.now;
@@ -58,8 +58,8 @@ impl World {
             }
             self.probe(probes);
             let verdict = tries.verdict(&[self.health], now);
-            if verdict.is_final() {
-                self.limit = (verdict == Verdict::Limiting).then(|| tries.limit(now));
+            if verdict.allows_stale_response() {
+                self.limit = (verdict == Verdict::Limiting).then(|| tries.observed_rate_limit(now));
                 return (verdict, took);
             }
             self.now += STEP;
@@ -67,11 +67,11 @@ impl World {
     }
 
     fn probe(&mut self, reaction: Reaction) {
-        if self.health.next_probe().is_some_and(|it| it <= self.now) {
+        if self.health.next_probe_at().is_some_and(|it| it <= self.now) {
             self.health.on_probe(self.now);
             match reaction {
                 Answers | RateLimits(_) => self.health.on_response(self.now),
-                Fails(_) => self.health.on_failure(self.now, self.now),
+                Fails(_) => self.health.on_probe_failure(self.now, self.now),
                 Hangs => {}
             }
         }
@@ -114,7 +114,7 @@ fn only_probes_show_an_outage_and_only_the_first_request_waits() {
 fn a_hiccup_after_an_outage_is_ridden_out() {
     for (tries, probes) in [(Fails(0), Fails(0)), (Fails(0), Answers), (Hangs, Answers)] {
         let mut world = World::new();
-        assert!(world.request(&[tries], probes).0.is_final());
+        assert!(world.request(&[tries], probes).0.allows_stale_response());
         world.now += LIMIT_TTL;
         let result = world.request(&[Fails(0), Answers], Answers);
         assert_eq!(result, (Verdict::Healthy, 1000));
@@ -131,7 +131,7 @@ fn probes_grow_rare_while_nobody_asks_and_end_with_the_outage() {
     world.probe(Fails(0));
     assert_eq!(world.health.down_since(PATIENCE, world.now), Some(began));
     world.now += PROBE_INTERVAL_MAX;
-    assert_eq!(world.health.next_probe(), Some(world.now));
+    assert_eq!(world.health.next_probe_at(), Some(world.now));
     world.probe(Answers);
-    assert_eq!(world.health.next_probe(), None);
+    assert_eq!(world.health.next_probe_at(), None);
 }

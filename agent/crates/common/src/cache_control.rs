@@ -9,7 +9,7 @@ use crate::headers::list_elements;
 /// not ask the registry behind that cache itself. It is a directive because caches and earlier
 /// releases ignore an unknown one. A header of its own would not do, because an agent that does not
 /// know a header treats it as a possible credential.
-pub const NO_FALLBACK: &str = "darter-no-fallback";
+pub const NO_FALLBACK_DIRECTIVE: &str = "darter-no-fallback";
 
 /// What a request or a response allows a shared cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,8 +25,8 @@ pub struct CacheControl {
     pub is_private: bool,
     /// The response may be shared although its request had credentials.
     pub is_public: bool,
-    /// The request has [`NO_FALLBACK`].
-    pub has_no_fallback: bool,
+    /// The request has [`NO_FALLBACK_DIRECTIVE`].
+    pub forbids_registry_fallback: bool,
 }
 
 impl CacheControl {
@@ -47,7 +47,7 @@ impl CacheControl {
                 ("no-store", _) => control.no_store = true,
                 ("private", _) => control.is_private = true,
                 ("public" | "s-maxage" | "must-revalidate", _) => control.is_public = true,
-                (NO_FALLBACK, _) => control.has_no_fallback = true,
+                (NO_FALLBACK_DIRECTIVE, _) => control.forbids_registry_fallback = true,
                 _ => {}
             }
         }

@@ -76,7 +76,7 @@ impl<K: Hash + Eq> Expiring<K> {
 
     /// Inserts a key unless it is present, and returns whether it was inserted. For one key, that
     /// happens at most once per lifetime, unless the key is evicted or removed.
-    pub fn insert_new(&self, key: K) -> bool {
+    pub fn insert_if_absent(&self, key: K) -> bool {
         let mut entries = lock(&self.entries);
         let is_new = entries
             .get(&key)
@@ -100,13 +100,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_an_insertion_extends_a_life() {
         let keys = Expiring::new(TWO, LIFETIME);
-        assert!(keys.insert_new('a') && keys.insert_new('b'));
+        assert!(keys.insert_if_absent('a') && keys.insert_if_absent('b'));
         advance(LIFETIME / 2).await;
-        assert!(keys.contains(&'a') && !keys.insert_new('a'));
+        assert!(keys.contains(&'a') && !keys.insert_if_absent('a'));
         keys.insert('b', ());
         advance(LIFETIME / 2).await;
         assert!(!keys.contains(&'a') && keys.contains(&'b'));
-        assert!(keys.insert_new('a'));
+        assert!(keys.insert_if_absent('a'));
         assert_eq!(keys.find_map(|()| Some(1)), Some(1));
         advance(LIFETIME).await;
         assert_eq!(keys.find_map(|()| Some(1)), None);

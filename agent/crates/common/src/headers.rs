@@ -6,19 +6,20 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 /// `darter get` sends it, as does a preheat of a file. The value is a URL-encoded form with
 /// optional fields: the file's `digest`, an `identifier` that distinguishes files with the same
 /// URL, and a `filter` that lists query parameters to ignore. The agent does not forward it.
-pub const FILE_REQUEST: HeaderName = HeaderName::from_static("darter-file");
+pub const FILE_REQUEST_HEADER: HeaderName = HeaderName::from_static("darter-file");
 
-/// The URL at which a client that has sent [`FILE_REQUEST`] can poll the progress of its download.
-pub const FILE_PROGRESS: HeaderName = HeaderName::from_static("darter-progress");
+/// The URL at which a client that has sent [`FILE_REQUEST_HEADER`] can poll the progress of its
+/// download.
+pub const PROGRESS_URL_HEADER: HeaderName = HeaderName::from_static("darter-progress");
 
 /// The URL of the upstream behind an agent's endpoint `/hf`. An agent sends it in response to an
 /// `OPTIONS *` that has this header, with any value.
-pub const HUB_URL: HeaderName = HeaderName::from_static("darter-hub");
+pub const HUB_URL_HEADER: HeaderName = HeaderName::from_static("darter-hub");
 
 /// Marks a stale response. The value says why it was served: the upstream is `down`, or is
 /// `limiting` this client's rate. For content, `; age=` follows, with the seconds since the
 /// upstream last confirmed it.
-pub const STALE_RESPONSE: HeaderName = HeaderName::from_static("darter-stand-in");
+pub const STALE_RESPONSE_HEADER: HeaderName = HeaderName::from_static("darter-stand-in");
 
 /// Returns the elements of a comma-separated header, from all of its lines and in lower case.
 pub fn list_elements<'a>(
@@ -33,7 +34,7 @@ pub fn list_elements<'a>(
 
 /// Replaces the values of received headers with copies, so that they can be cached. A received
 /// value is a slice of its connection's read buffer, and would keep that whole buffer alive.
-pub fn detach(headers: &mut HeaderMap) {
+pub fn detach_from_read_buffer(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
             *value = copy;

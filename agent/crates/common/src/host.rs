@@ -11,12 +11,12 @@ const NAME_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
 
 /// The names of Docker Hub. Image references use the first, and the others serve the API.
-pub const DOCKER_HUB: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
+pub const DOCKER_HUB_HOSTS: [&str; 3] = ["docker.io", "registry-1.docker.io", "index.docker.io"];
 
 /// Returns `host`, followed by the other names of the same registry.
 pub fn host_aliases(host: &str) -> impl Iterator<Item = &str> {
-    let is_docker_hub = DOCKER_HUB.contains(&host);
-    let others = DOCKER_HUB
+    let is_docker_hub = DOCKER_HUB_HOSTS.contains(&host);
+    let others = DOCKER_HUB_HOSTS
         .into_iter()
         .filter(move |name| is_docker_hub && *name != host);
     std::iter::once(host).chain(others)
@@ -25,7 +25,7 @@ pub fn host_aliases(host: &str) -> impl Iterator<Item = &str> {
 /// Returns `host`, followed by the other hosts that serve the same API. `docker.io` is only a name
 /// for images and serves no API, so it is never grouped with another host.
 pub fn api_hosts(host: &str) -> impl Iterator<Item = &str> {
-    let [image_name_host, ..] = DOCKER_HUB;
+    let [image_name_host, ..] = DOCKER_HUB_HOSTS;
     host_aliases(host).filter(move |alias| {
         *alias == host || (host != image_name_host && *alias != image_name_host)
     })
@@ -47,7 +47,7 @@ impl HostPort {
     pub fn image_name_host(&self) -> String {
         match self.port {
             Some(port) if port != 443 => self.to_string(),
-            _ if DOCKER_HUB.contains(&self.host.as_str()) => DOCKER_HUB[0].to_owned(),
+            _ if DOCKER_HUB_HOSTS.contains(&self.host.as_str()) => DOCKER_HUB_HOSTS[0].to_owned(),
             _ if self.host.contains(':') => format!("[{}]", self.host),
             _ => self.host.clone(),
         }
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn only_hosts_that_serve_the_same_api_are_grouped() {
-        let [name, first, second] = DOCKER_HUB;
+        let [name, first, second] = DOCKER_HUB_HOSTS;
         assert!(api_hosts(second).eq([second, first]));
         assert!(api_hosts(name).eq([name]));
         assert!(api_hosts("example.org").eq(["example.org"]));

@@ -13,7 +13,7 @@ pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 /// A Docker image manifest, version 2, schema 2.
 pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 /// A Docker list of images for several platforms.
-pub const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
+pub const DOCKER_MANIFEST_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 /// A Docker schema 1 manifest, which is signed and has no sizes.
 pub const DOCKER_SCHEMA_1: &str = "application/vnd.docker.distribution.manifest.v1+prettyjws";
 /// An image's configuration.
@@ -26,7 +26,7 @@ pub const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 pub fn accept_any_manifest() -> String {
     [
         OCI_INDEX,
-        DOCKER_LIST,
+        DOCKER_MANIFEST_LIST,
         OCI_MANIFEST,
         DOCKER_MANIFEST,
         DOCKER_SCHEMA_1,

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The label that stands for a node's zone.
-pub const ZONE: &str = "zone";
+pub const ZONE_LABEL: &str = "zone";
 
 /// The maximum length of a selector. A longer one is refused.
 const SELECTOR_BYTES_MAX: usize = 512;
@@ -31,7 +31,7 @@ struct Condition {
 impl LabelSelector {
     /// Returns whether it selects every node.
     #[must_use]
-    pub fn is_all(&self) -> bool {
+    pub fn selects_every_node(&self) -> bool {
         self.0.is_empty()
     }
 
@@ -118,7 +118,7 @@ impl fmt::Display for LabelSelector {
             (_, true) => format!("{key} in ({})", values.join(",")),
             (_, false) => format!("{key} notin ({})", values.join(",")),
         };
-        if self.is_all() {
+        if self.selects_every_node() {
             f.write_str("all")
         } else {
             f.write_str(&Vec::from_iter(self.0.iter().map(text)).join(","))
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn all_conditions_must_hold() {
-        let labels = [("example.org/gpu", "a100"), (ZONE, "a")];
+        let labels = [("example.org/gpu", "a100"), (ZONE_LABEL, "a")];
         let labels = Labels::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
         for (text, matches) in [
             ("all", true),

@@ -29,8 +29,8 @@ pub use self::challenges::{Challenge, ChallengeLog};
 pub use self::files::{FileFailure, FileMetrics};
 use self::labels::{CheckLabel, SourceLabel, TransportLabel};
 pub use self::labels::{
-    DatagramDropReason, DropLabel, FallbackLabel, FallbackReason, PieceOrigin, TcpFallback,
-    TcpFallbackLabel, TransportKind,
+    DatagramDropReason, DropLabel, FallbackLabel, FallbackReason, FallbackToQuicReason,
+    PieceOrigin, TcpFallbackLabel, TransportKind,
 };
 pub use self::mirror_challenges::MirrorChallenges;
 pub use self::missed::{
@@ -423,7 +423,7 @@ impl Metrics {
     }
 
     /// Counts one stream that went over QUIC instead of TCP.
-    pub fn record_tcp_fallback(&self, reason: TcpFallback) {
+    pub fn record_fallback_to_quic(&self, reason: FallbackToQuicReason) {
         self.tcp_fallbacks
             .get_or_create(&TcpFallbackLabel { reason })
             .inc();
@@ -448,7 +448,7 @@ impl Metrics {
     /// Records a blind tunnel (a `CONNECT` without TLS interception) to a host such as
     /// `registry.example.org` or `10.0.0.1:5000`.
     #[must_use]
-    pub fn record_tunnel(&self, host: &str) -> TunnelGuard {
+    pub fn record_blind_tunnel(&self, host: &str) -> TunnelGuard {
         self.tunnels.begin(host, &self.forwarded_bytes)
     }
 
@@ -458,7 +458,7 @@ impl Metrics {
     pub fn bypassed_bytes(&self) -> u64 {
         let tunnelled: u64 = self.tunnels.bytes_by_host().values().sum();
         // The runtime's layers may have come through a tunnel, so a sum could count them twice.
-        self.misses.bytes() + tunnelled.max(self.runtime_bypasses.bytes())
+        self.misses.bypassed_bytes() + tunnelled.max(self.runtime_bypasses.bytes())
     }
 
     /// Counts one stored piece.
@@ -483,7 +483,7 @@ impl Metrics {
     }
 
     /// Sets the outcome of a health check.
-    pub fn set_check(&self, check: &'static str, is_failing: bool) {
+    pub fn set_health_check_failing(&self, check: &'static str, is_failing: bool) {
         let gauge = self.checks_failing.get_or_create(&CheckLabel { check });
         gauge.set(i64::from(is_failing));
     }
@@ -498,7 +498,7 @@ impl Metrics {
     /// Replaces the gauges of the entries of `hold`, the configured list of images, models and
     /// files that nodes must always have. Only the entries that select this node have gauges. Each
     /// item is an entry's name, whether it is ready, and its missing bytes.
-    pub fn set_hold<'a>(&self, entries: impl IntoIterator<Item = (&'a str, bool, u64)>) {
+    pub fn set_hold_gauges<'a>(&self, entries: impl IntoIterator<Item = (&'a str, bool, u64)>) {
         self.hold_ready.clear();
         self.hold_missing_bytes.clear();
         for (name, is_ready, missing_bytes) in entries {
@@ -546,10 +546,10 @@ mod tests {
         let metrics = Metrics::default();
         // Families without a series are not exported.
         metrics.record_piece_stored(PieceOrigin::Disk);
-        metrics.set_check("cache", false);
+        metrics.set_health_check_failing("cache", false);
         metrics.set_certificate_expiry("hijack.cert", 0);
-        metrics.set_hold([("model", true, 0)]);
-        metrics.record_tcp_fallback(TcpFallback::Full);
+        metrics.set_hold_gauges([("model", true, 0)]);
+        metrics.record_fallback_to_quic(FallbackToQuicReason::Full);
         metrics.record_datagram_dropped(DatagramDropReason::Full);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, metrics.exposition()).unwrap();
@@ -586,7 +586,7 @@ mod tests {
     /// earlier releases have exported would therefore miss a changed name.
     #[test]
     fn rare_series_keep_their_released_names() {
-        use {DatagramDropReason as D, TcpFallback as T};
+        use {DatagramDropReason as D, FallbackToQuicReason as T};
         let metrics = Metrics::default();
         metrics.record_piece_stored(PieceOrigin::Disk);
         for reason in [
@@ -598,7 +598,7 @@ mod tests {
             T::Remembered,
             T::Slow,
         ] {
-            metrics.record_tcp_fallback(reason);
+            metrics.record_fallback_to_quic(reason);
         }
         for reason in [
             D::Malformed,

@@ -15,7 +15,7 @@ pub use self::patterns::{FilePattern, FilePatterns};
 pub const SCHEME: &str = "hf://";
 
 /// The public hub.
-pub const MODEL_HUB: &str = "https://huggingface.co";
+pub const PUBLIC_HUB_URL: &str = "https://huggingface.co";
 
 /// The characters that are escaped in a path segment.
 const SEGMENT_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC
@@ -113,7 +113,7 @@ impl fmt::Display for Model {
 impl Model {
     /// Returns the kind, the repository and the path as one name, which all revisions share.
     #[must_use]
-    pub fn without_revision(&self) -> String {
+    pub fn name_without_revision(&self) -> String {
         format!("{}/{}/{}", self.kind, self.repository, self.path)
     }
 
@@ -139,7 +139,7 @@ impl Model {
     /// Returns the path, unless it surely names a folder because it is empty or ends in a slash.
     /// Any other path can name a file or a folder.
     #[must_use]
-    pub fn file(&self) -> Option<&str> {
+    pub fn possible_file_path(&self) -> Option<&str> {
         let is_folder = self.path.is_empty() || self.path.ends_with('/');
         (!is_folder).then_some(&self.path)
     }
@@ -147,8 +147,9 @@ impl Model {
     /// Returns whether a file of the repository is the named one, or lies in the named folder.
     #[must_use]
     pub fn includes(&self, file: &str) -> bool {
-        file.strip_prefix(&self.path)
-            .is_some_and(|rest| self.file().is_none() || rest.is_empty() || rest.starts_with('/'))
+        file.strip_prefix(&self.path).is_some_and(|rest| {
+            self.possible_file_path().is_none() || rest.is_empty() || rest.starts_with('/')
+        })
     }
 
     /// Returns whether a URL leads to one of the included files, on any hub and at any revision.
@@ -185,7 +186,7 @@ impl Model {
     /// Returns the URL of a revision's description, which names its commit. `with_sizes` adds the
     /// sizes and digests of the files.
     #[must_use]
-    pub fn description_url(&self, hub: &str, revision: &str, with_sizes: bool) -> Option<Uri> {
+    pub fn revision_info_url(&self, hub: &str, revision: &str, with_sizes: bool) -> Option<Uri> {
         let revision = utf8_percent_encode(revision, SEGMENT_ESCAPES);
         let query = if with_sizes { "?blobs=true" } else { "" };
         self.api_url(hub, &format!("revision/{revision}{query}"))
@@ -266,7 +267,7 @@ mod tests {
             ("o/m@fix%2fa%2Bb/c/d", "o/m/resolve/fix%2Fa%2Bb/c/d"),
         ] {
             let model = model(name);
-            let url = model.file_url("https://h/x/", None, model.file().unwrap());
+            let url = model.file_url("https://h/x/", None, model.possible_file_path().unwrap());
             assert_eq!(url.unwrap().to_string(), format!("https://h/x/{path}"));
         }
         for (name, revision) in [
@@ -276,13 +277,16 @@ mod tests {
             ("o/m@refs/pr/12", "refs%2Fpr%2F12"),
         ] {
             let model = model(name);
-            assert_eq!((model.file(), model.to_string().as_str()), (None, "o/m"));
+            assert_eq!(
+                (model.possible_file_path(), model.to_string().as_str()),
+                (None, "o/m")
+            );
             assert_eq!(
                 model
-                    .description_url(MODEL_HUB, model.revision(), true)
+                    .revision_info_url(PUBLIC_HUB_URL, model.revision(), true)
                     .unwrap()
                     .to_string(),
-                format!("{MODEL_HUB}/api/models/o/m/revision/{revision}?blobs=true")
+                format!("{PUBLIC_HUB_URL}/api/models/o/m/revision/{revision}?blobs=true")
             );
         }
         for wrong in [

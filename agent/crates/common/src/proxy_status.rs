@@ -7,7 +7,7 @@ pub const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");
 
 /// Returns the header's value for an error that the agent generates.
 #[must_use]
-pub fn for_own_error(status: StatusCode) -> HeaderValue {
+pub fn value_for_agent_error(status: StatusCode) -> HeaderValue {
     HeaderValue::from_static(match status {
         StatusCode::FORBIDDEN => "darter; error=http_request_denied",
         StatusCode::SERVICE_UNAVAILABLE => "darter; error=destination_unavailable",
@@ -19,7 +19,7 @@ pub fn for_own_error(status: StatusCode) -> HeaderValue {
 /// Returns whether an agent generated a response. Proxies in front of the upstream use the header
 /// too, under their own names.
 #[must_use]
-pub fn is_own_error(headers: &HeaderMap) -> bool {
+pub fn is_agent_error(headers: &HeaderMap) -> bool {
     let values = headers.get_all(PROXY_STATUS).into_iter();
     let lists = values.filter_map(|value| value.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|element| {
@@ -34,9 +34,9 @@ mod tests {
 
     #[test]
     fn only_an_error_under_the_agents_name_is_its_own() {
-        let is_own = |value| is_own_error(&HeaderMap::from_iter([(PROXY_STATUS, value)]));
+        let is_own = |value| is_agent_error(&HeaderMap::from_iter([(PROXY_STATUS, value)]));
         for status in (400..600).filter_map(|code| StatusCode::from_u16(code).ok()) {
-            assert!(is_own(for_own_error(status)), "{status}");
+            assert!(is_own(value_for_agent_error(status)), "{status}");
         }
         for (value, expected) in [
             ("darter;details=\"x\";error=dns_error, gateway", true),

@@ -17,7 +17,7 @@ use crate::runtime::Runtime;
 pub enum Quirk {
     /// A range request of this client cannot silently produce a file that mixes two versions.
     /// Either the client verifies what it downloads, or it seeks in a file and stores nothing.
-    VerifiesContent,
+    NeverMixesFileVersions,
     /// The client resumes with a closed range (`bytes=A-B`). From other clients, such a range reads
     /// only a part of a file, such as a table of contents.
     ResumesWithClosedRange,
@@ -42,7 +42,7 @@ pub enum Quirk {
     OnlyReads,
     /// The client may delete or retag the digest that a tag resolves to. With an outdated digest,
     /// it would change the wrong image.
-    Retags,
+    MayDeleteOrRetag,
     /// The client sends a registry's credentials to none of that registry's mirrors.
     SendsNoCredentialsToMirrors,
     /// The client uses a mirror only for Docker Hub, so a request without `?ns=` is for Docker Hub.
@@ -50,7 +50,7 @@ pub enum Quirk {
     /// The client treats its mirror as a replacement for Docker Hub. So even a request that names
     /// Docker Hub in `?ns=` goes to an explicitly configured `registry_mirror.remote`, unless
     /// Docker Hub has a `via`.
-    ReplacesDockerHub,
+    TreatsMirrorAsDockerHub,
     /// The client needs a `Location` header for each blob, and sends no credentials to that URL.
     NeedsLocation,
     /// The client must fetch its tokens at the registry's realm, the URL of the token service that
@@ -61,7 +61,7 @@ pub enum Quirk {
     /// it uses the agent as its mirror.
     NeedsRegistryRealmByProxy,
     /// The client does not trust the CAs in `certs.d` when it fetches tokens.
-    IgnoresCertsD,
+    IgnoresCertsDForTokens,
     /// The client speaks S3, whether or not it signs its requests.
     SpeaksS3,
     /// The client closes a connection on which no bytes arrive for a while. It skips interim (1xx)
@@ -83,42 +83,42 @@ pub enum Quirk {
 const PROGRAMS: [(&str, &[Quirk]); 26] = [
     // containerd 1.7 resolves a tag with a HEAD. Builds differ in the `v` before the version.
     // <https://github.com/containerd/containerd/blob/v1.7.27/remotes/docker/resolver.go>
-    ("containerd/1.", &[VerifiesContent, StoresLayers, ResolvesByHead, OnlyReads]),
-    ("containerd/v1.", &[VerifiesContent, StoresLayers, ResolvesByHead, OnlyReads]),
+    ("containerd/1.", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, OnlyReads]),
+    ("containerd/v1.", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, OnlyReads]),
     // containerd 2 fetches its layers concurrently, and the requests arrive in any order.
     // <https://github.com/containerd/containerd/blob/v2.2.1/core/unpack/unpacker.go>
-    ("containerd/", &[VerifiesContent, StoresLayers, ResolvesByHead, OnlyReads, ShufflesLayers]),
+    ("containerd/", &[NeverMixesFileVersions, StoresLayers, ResolvesByHead, OnlyReads, ShufflesLayers]),
     // Docker Engine 28 consults its mirrors only for Docker Hub.
     // <https://github.com/moby/moby/blob/v28.5.2/registry/service_v2.go>
     ("docker/", &[
-        VerifiesContent, StoresLayers, ResolvesByHead, OnlyReads,
-        ImpliesDockerHub, ReplacesDockerHub,
+        NeverMixesFileVersions, StoresLayers, ResolvesByHead, OnlyReads,
+        ImpliesDockerHub, TreatsMirrorAsDockerHub,
     ]),
     // BuildKit 0.20 pulls with containerd's resolver, to which it passes its own mirrors.
     // <https://github.com/moby/buildkit/blob/v0.20.0/util/resolver/resolver.go>
-    ("buildkit/", &[VerifiesContent, ResolvesByHead, OnlyReads, ReplacesDockerHub]),
+    ("buildkit/", &[NeverMixesFileVersions, ResolvesByHead, OnlyReads, TreatsMirrorAsDockerHub]),
     // The next five are the library containers/image and the programs that pull with it: CRI-O,
     // Podman, Buildah and skopeo. Version 5.34 removes the credentials from a request to a mirror.
     // Its `deleteImage`, which skopeo calls, deletes the digest that a tag resolves to.
     // <https://github.com/containers/image/blob/v5.34.0/docker/docker_image_src.go>
-    ("containers/", &[VerifiesContent, OnlyReads, SendsNoCredentialsToMirrors]),
-    ("cri-o/", &[VerifiesContent, StoresLayers, OnlyReads, SendsNoCredentialsToMirrors]),
+    ("containers/", &[NeverMixesFileVersions, OnlyReads, SendsNoCredentialsToMirrors]),
+    ("cri-o/", &[NeverMixesFileVersions, StoresLayers, OnlyReads, SendsNoCredentialsToMirrors]),
     ("libpod/", &[OnlyReads, SendsNoCredentialsToMirrors]),
-    ("Buildah/", &[VerifiesContent, SendsNoCredentialsToMirrors]),
-    ("skopeo/", &[VerifiesContent, Retags, SendsNoCredentialsToMirrors]),
+    ("Buildah/", &[NeverMixesFileVersions, SendsNoCredentialsToMirrors]),
+    ("skopeo/", &[NeverMixesFileVersions, MayDeleteOrRetag, SendsNoCredentialsToMirrors]),
     // crane 0.20 and its library read a tag's manifest, and write it under another tag.
     // <https://github.com/google/go-containerregistry/blob/v0.20.3/pkg/crane/tag.go>
-    ("crane/", &[Retags]),
-    ("go-containerregistry", &[Retags]),
+    ("crane/", &[MayDeleteOrRetag]),
+    ("go-containerregistry", &[MayDeleteOrRetag]),
     // ORAS 1.2 resolves a reference, and deletes the manifest that it has found.
     // <https://github.com/oras-project/oras/blob/v1.2.2/cmd/oras/root/manifest/delete.go>
-    ("oras/", &[Retags]),
+    ("oras/", &[MayDeleteOrRetag]),
     // regclient 0.8 can delete a tag by replacing its manifest and deleting that.
     // <https://github.com/regclient/regclient/blob/v0.8.2/scheme/reg/tag.go>
-    ("regclient/", &[Retags]),
+    ("regclient/", &[MayDeleteOrRetag]),
     // Ollama 0.6 reads a blob's `Location`, and downloads the blob's chunks from there.
     // <https://github.com/ollama/ollama/blob/v0.6.0/server/download.go>
-    ("ollama/", &[VerifiesContent, OnlyReads, NeedsLocation]),
+    ("ollama/", &[NeverMixesFileVersions, OnlyReads, NeedsLocation]),
     // Since 4.8, curl resumes with `--continue-at`, at the length of its output file.
     // <https://github.com/curl/curl/blob/master/docs/cmdline-opts/continue-at.md>
     ("curl/", &[ResumesInLaterProcess]),
@@ -129,9 +129,9 @@ const PROGRAMS: [(&str, &[Quirk]); 26] = [
     ("aria2/", &[ResumesInLaterProcess, ResumesAtRedirectTarget, ResumesWithClosedRange]),
     // FFmpeg's libavformat requests ranges to seek in the file that it plays.
     // <https://github.com/FFmpeg/FFmpeg/blob/00db4189ffd1/libavformat/http.c>
-    ("Lavf/", &[VerifiesContent]),
+    ("Lavf/", &[NeverMixesFileVersions]),
     // APT 2.6 sends `no-cache` if `Acquire::http::No-Cache` is set; see apt-transport-http(1).
-    ("Debian APT-", &[VerifiesContent, AlwaysNoCache]),
+    ("Debian APT-", &[NeverMixesFileVersions, AlwaysNoCache]),
     // Maven's resolver adds `no-cache` to every request, in `HttpTransporter.commonHeaders`.
     // <https://github.com/apache/maven-resolver/tree/03c485e3b90c/maven-resolver-transport-http>
     ("Apache-Maven/", &[AlwaysNoCache]),
@@ -236,7 +236,7 @@ impl Quirks {
         // <https://github.com/moby/moby/pull/52600>
         let has_containerd_store = name.contains("containerd-client/");
         if has_containerd_store && version_after(name, "docker/") < Some((29, 5)) {
-            quirks.insert(IgnoresCertsD);
+            quirks.insert(IgnoresCertsDForTokens);
         }
         if let Some(version) = version_after(name, "hf_hub/") {
             quirks.insert(HuggingFaceHub);
@@ -284,20 +284,20 @@ mod tests {
             ("", ShufflesLayers, false),
             (
                 "docker/25.0.6 containerd-client/1.7.13+unknown storage-driver/x",
-                IgnoresCertsD,
+                IgnoresCertsDForTokens,
                 true,
             ),
             (
                 "docker/29.4.1 go/go1.26 containerd-client/2.2.1",
-                IgnoresCertsD,
+                IgnoresCertsDForTokens,
                 true,
             ),
             (
                 "docker/29.5.0 go/go1.26 containerd-client/2.2.1",
-                IgnoresCertsD,
+                IgnoresCertsDForTokens,
                 false,
             ),
-            ("docker/28.5.2 go/go1.25", IgnoresCertsD, false),
+            ("docker/28.5.2 go/go1.25", IgnoresCertsDForTokens, false),
             (
                 "docker/20.10 UpstreamClient(Go-http-client/1.1)",
                 NeedsRegistryRealm,

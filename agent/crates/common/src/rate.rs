@@ -58,7 +58,7 @@ impl RateLimit {
     }
 
     /// Counts transferred bytes.
-    pub fn count(&self, bytes: u64) {
+    pub fn record_bytes(&self, bytes: u64) {
         if let Some(rate) = self.rate() {
             self.update_debt(rate, bytes);
         }
@@ -115,13 +115,13 @@ pub struct RateLimits {
     download: RateLimit,
     /// Limits uploads to members.
     pub upload: RateLimit,
-    /// The bytes per second that each [`TaskLimit`] allows its task.
+    /// The bytes per second that each [`TaskRateLimit`] allows its task.
     per_task: Arc<AtomicU64>,
 }
 
 /// The download limit of one task. Both its own limit and the node's apply.
 #[derive(Debug)]
-pub struct TaskLimit {
+pub struct TaskRateLimit {
     node: Arc<RateLimits>,
     own: RateLimit,
 }
@@ -146,15 +146,15 @@ impl RateLimits {
     }
 
     /// Creates the limit for a new task.
-    pub fn new_task_limit(self: &Arc<Self>) -> TaskLimit {
-        TaskLimit {
+    pub fn new_task_limit(self: &Arc<Self>) -> TaskRateLimit {
+        TaskRateLimit {
             node: self.clone(),
             own: RateLimit::with_shared_rate(self.per_task.clone()),
         }
     }
 }
 
-impl TaskLimit {
+impl TaskRateLimit {
     /// Returns whether the task or the node has a download limit, whether or not it is reached.
     pub fn is_set(&self) -> bool {
         self.own.is_set() || self.node.download.is_set()
@@ -166,9 +166,9 @@ impl TaskLimit {
     }
 
     /// Counts received bytes.
-    pub fn count(&self, bytes: u64) {
-        self.own.count(bytes);
-        self.node.download.count(bytes);
+    pub fn record_bytes(&self, bytes: u64) {
+        self.own.record_bytes(bytes);
+        self.node.download.record_bytes(bytes);
     }
 
     /// Waits until more bytes may be received.
@@ -188,12 +188,12 @@ mod tests {
     const CHUNK: u64 = 64 << 10;
 
     /// Transfers chunks for ten seconds and returns the number of bytes.
-    async fn transfer(limit: &TaskLimit) -> u64 {
+    async fn transfer(limit: &TaskRateLimit) -> u64 {
         let until = Instant::now() + Duration::from_secs(10);
         let mut bytes = 0;
         while Instant::now() < until {
             limit.wait_for_capacity().await;
-            limit.count(CHUNK);
+            limit.record_bytes(CHUNK);
             bytes += CHUNK;
             tokio::task::yield_now().await;
         }
@@ -221,7 +221,7 @@ mod tests {
             let own = own << 18;
             runtime().block_on(async {
                 let limits = RateLimits::new(node, 0, own);
-                let tasks: Vec<TaskLimit> =
+                let tasks: Vec<TaskRateLimit> =
                     std::iter::repeat_with(|| limits.new_task_limit()).take(tasks).collect();
                 let transferred = join_all(tasks.iter().map(transfer)).await;
                 let all: u64 = transferred.iter().sum();
@@ -250,8 +250,8 @@ mod tests {
             let task = limits.new_task_limit();
             let begin = Instant::now();
             assert!(task.is_set());
-            task.count(100 << 20);
-            limits.upload.count(100 << 20);
+            task.record_bytes(100 << 20);
+            limits.upload.record_bytes(100 << 20);
             let change = async {
                 sleep(Duration::from_secs(10)).await;
                 limits.set(0, 30 << 20, 0);

@@ -61,7 +61,7 @@ pub const INDENT: &str = "    ";
 
 /// Like [`sanitized`], but keeps the lines, and indents all but the first.
 #[must_use]
-pub fn indented(text: &str) -> String {
+pub fn sanitized_and_indented(text: &str) -> String {
     Vec::from_iter(text.lines().map(sanitized)).join(&format!("\n{INDENT}"))
 }
 

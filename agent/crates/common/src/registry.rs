@@ -11,7 +11,7 @@ use http::Uri;
 use crate::url::redact;
 
 /// The root of the API.
-pub const API: &str = "/v2";
+pub const API_ROOT_PATH: &str = "/v2";
 const API_FOLDER: &str = "/v2/";
 const UPLOADS: &str = "uploads";
 
@@ -42,7 +42,7 @@ pub enum Resource {
     /// `/v2/<name>/blobs/<malformed digest>`.
     MalformedDigest,
     /// `/v2/<name>/manifests/<digest>`.
-    Manifest(Digest),
+    ManifestByDigest(Digest),
     /// `/v2/<name>/manifests/<tag>`.
     Tag(String),
     /// `/v2/<name>/referrers/<digest>`.
@@ -83,7 +83,7 @@ impl RegistryPath {
                 | Resource::Other
                 | Resource::MalformedDigest
         );
-        let prefix = if path == API { "" } else { prefix };
+        let prefix = if path == API_ROOT_PATH { "" } else { prefix };
         let is_at_root = prefix.is_empty() && !path.is_empty();
         let is_below_prefix = proves_registry && is_path_prefix(prefix);
         if !is_at_root && !is_below_prefix {
@@ -103,7 +103,7 @@ impl RegistryPath {
 
     /// Returns a name that is unique on the repository's host: `<name>`, or `<prefix>/v2/<name>`.
     #[must_use]
-    pub fn repository(&self) -> String {
+    pub fn prefixed_repository(&self) -> String {
         if self.prefix.is_empty() {
             self.name.clone()
         } else {
@@ -112,8 +112,8 @@ impl RegistryPath {
     }
 
     /// Returns the repository's name with its `host`, for display. A token in the prefix is
-    /// redacted. The form is `<host>/` and then [`Self::repository`], so a prefix, which begins
-    /// with a slash itself, follows two slashes.
+    /// redacted. The form is `<host>/` and then [`Self::prefixed_repository`], so a prefix, which
+    /// begins with a slash itself, follows two slashes.
     #[must_use]
     pub fn display_repository(&self, host: &str) -> String {
         let root = redact(format_args!("{host}{}", self.prefix));
@@ -126,7 +126,10 @@ impl RegistryPath {
     /// Returns whether the path names a manifest, by its digest or by a tag.
     #[must_use]
     pub fn is_manifest(&self) -> bool {
-        matches!(self.resource, Resource::Manifest(_) | Resource::Tag(_))
+        matches!(
+            self.resource,
+            Resource::ManifestByDigest(_) | Resource::Tag(_)
+        )
     }
 
     /// Returns whether the path names a blob or a manifest.
@@ -144,7 +147,7 @@ impl RegistryPath {
         match &self.resource {
             Resource::Root => Some(root),
             Resource::Blob(digest) => Some(format!("{root}{name}/blobs/{digest}")),
-            Resource::Manifest(digest) => Some(format!("{root}{name}/manifests/{digest}")),
+            Resource::ManifestByDigest(digest) => Some(format!("{root}{name}/manifests/{digest}")),
             Resource::Tag(tag) => Some(format!("{root}{name}/manifests/{tag}")),
             Resource::Referrers(digest) => Some(format!("{root}{name}/referrers/{digest}")),
             Resource::MalformedDigest | Resource::Listing | Resource::Other => None,
@@ -208,7 +211,7 @@ fn parse_blob(text: &str) -> Resource {
 /// Classifies the text after `/manifests/`.
 fn parse_manifest(reference: &str) -> Resource {
     match reference.parse() {
-        Ok(digest) if is_content_digest(&digest) => Resource::Manifest(digest),
+        Ok(digest) if is_content_digest(&digest) => Resource::ManifestByDigest(digest),
         _ if is_tag(reference) => Resource::Tag(reference.to_owned()),
         _ => Resource::Other,
     }
@@ -281,7 +284,7 @@ mod tests {
     /// Returns the repository of a blob.
     fn repository(path: &str) -> Option<String> {
         let path = RegistryPath::parse(path)?;
-        matches!(path.resource, Resource::Blob(_)).then(|| path.repository())
+        matches!(path.resource, Resource::Blob(_)).then(|| path.prefixed_repository())
     }
 
     #[test]
@@ -378,7 +381,7 @@ mod tests {
         let good = format!("sha256:{}", "ab".repeat(32));
         for reference in ["latest", "v1.2-rc_3", &good] {
             let tag = Resource::Tag(reference.to_owned());
-            let expected = reference.parse().map_or(tag, Resource::Manifest);
+            let expected = reference.parse().map_or(tag, Resource::ManifestByDigest);
             let path = format!("/v2/a/b/manifests/{reference}");
             assert_eq!(resource(&path), expected);
             assert_eq!(

@@ -70,7 +70,7 @@ pub fn outward_address(v4: bool, v6: bool) -> Option<IpAddr> {
 
 /// Returns whether this host has a route to other networks, for IPv4 and for IPv6.
 #[must_use]
-pub fn has_route_out() -> [bool; 2] {
+pub fn has_route_out_v4_v6() -> [bool; 2] {
     REMOTE_TARGETS.map(|target| source_address(target).is_some_and(is_routable))
 }
 

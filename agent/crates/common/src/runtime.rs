@@ -40,7 +40,7 @@ impl fmt::Display for Runtime {
 
 /// Returns whether a request's path names [`TEST_DIGEST`] in the test image's repository.
 #[must_use]
-pub fn is_test_path(path: &str) -> bool {
+pub fn is_connection_test_path(path: &str) -> bool {
     path.strip_prefix("/v2/")
         .and_then(|rest| rest.strip_prefix(TEST_REPOSITORY))
         .is_some_and(|rest| rest.ends_with(TEST_DIGEST) && rest.starts_with('/'))

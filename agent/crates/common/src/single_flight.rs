@@ -82,17 +82,17 @@ impl<K: Clone + Eq + Hash, T: Clone> SingleFlight<K, T> {
         lock(&self.requests).retain(|key, _| !outdated(key));
     }
 
-    /// Like [`Self::join`], for a result that every waiter may have.
-    pub async fn share(&self, key: K, send: impl Future<Output = T>) -> T {
+    /// Like [`Self::run_or_join`], for a result that every waiter may have.
+    pub async fn run_or_join_shared(&self, key: K, send: impl Future<Output = T>) -> T {
         let send = async { JoinOutcome::Shared(send.await) };
-        match self.join(key, send).await {
+        match self.run_or_join(key, send).await {
             JoinOutcome::Shared(result) | JoinOutcome::Private(result) => result,
         }
     }
 
     /// Runs `send`, or waits for the result of an identical pending request. If that request is
     /// cancelled, the next waiter takes over.
-    pub async fn join<R>(
+    pub async fn run_or_join<R>(
         &self,
         key: K,
         send: impl Future<Output = JoinOutcome<T, R>>,
@@ -195,7 +195,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             outcome
         };
-        match joins.join(name, send).await {
+        match joins.run_or_join(name, send).await {
             JoinOutcome::Shared(response) | JoinOutcome::Private(response) => response,
         }
     }
@@ -244,7 +244,7 @@ mod tests {
         let never = async { std::future::pending::<JoinOutcome<usize, usize>>().await };
         tokio::select! {
             biased;
-            _ = joins.join("/a", never) => panic!("it never ends"),
+            _ = joins.run_or_join("/a", never) => panic!("it never ends"),
             response = async {
                 tokio::select! {
                     response = joined(&joins, "/a", JoinOutcome::Shared(7), &sent) => response,
@@ -259,13 +259,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_that_hangs_takes_no_new_waiter() {
         let joins = SingleFlight::new(WAIT_MAX);
-        let mut hung = Box::pin(joins.share("/a", std::future::pending()));
+        let mut hung = Box::pin(joins.run_or_join_shared("/a", std::future::pending()));
         assert!(
             timeout(WAIT_MAX / JOIN_WINDOW_DIVISOR, &mut hung)
                 .await
                 .is_err()
         );
-        let own = timeout(Duration::ZERO, joins.share("/a", async { 2 }));
+        let own = timeout(Duration::ZERO, joins.run_or_join_shared("/a", async { 2 }));
         assert_eq!(own.await, Ok(2));
     }
 
@@ -278,7 +278,7 @@ mod tests {
             stop.notified().await;
             JoinOutcome::<usize, usize>::Shared(1)
         };
-        let (first, second) = tokio::join!(joins.join("/a", stalled), async {
+        let (first, second) = tokio::join!(joins.run_or_join("/a", stalled), async {
             let response = joined(&joins, "/a", JoinOutcome::Shared(2), &sent).await;
             stop.notify_one();
             response

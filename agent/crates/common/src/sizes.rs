@@ -7,14 +7,14 @@
 use std::num::NonZeroUsize;
 
 /// The log target of the debug lines that report that a threshold or a limit was reached.
-pub const LOG_TARGET: &str = "darter_sizes";
+pub const THRESHOLD_LOG_TARGET: &str = "darter_sizes";
 
 /// The thresholds and limits of one agent. All members of a cluster must have the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
     /// Files up to this length are one task. Longer ones are shared in *parts*, each of which is a
     /// task of its own.
-    pub whole_bytes_max: u64,
+    pub unsplit_file_bytes_max: u64,
     /// The length of every part but the last. All releases must split a file alike, so a new
     /// default needs new IDs for the parts. Change the constant context string that is hashed into
     /// those IDs.
@@ -27,7 +27,7 @@ pub struct Sizes {
     /// download. A shorter one may be a read of an archive's table of contents, which is also at
     /// the end. Up to this length, a range may also be read from an excerpt that a member already
     /// has, even if the blob's own pieces would be cheap to fetch.
-    pub tail_bytes_max: u64,
+    pub short_tail_bytes_max: u64,
     /// The longest range that is read from an excerpt: a second task with a blob's bytes in small
     /// pieces, which fetches several ranges with one request.
     pub excerpt_bytes_max: u64,
@@ -60,10 +60,10 @@ pub struct Sizes {
 impl Sizes {
     /// The sizes of every shipped agent.
     pub const DEFAULT: Self = Self {
-        whole_bytes_max: 1 << 30,
+        unsplit_file_bytes_max: 1 << 30,
         part_bytes: 128 << 20,
         segment_bytes: 256 << 10,
-        tail_bytes_max: 8 << 20,
+        short_tail_bytes_max: 8 << 20,
         excerpt_bytes_max: 64 << 20,
         withheld_bytes: 128 << 10,
         buffered_bytes_min: 1 << 20,
@@ -81,14 +81,14 @@ impl Sizes {
 
     /// Returns whether a file of this length is normally shared in parts.
     #[must_use]
-    pub fn is_large(&self, length: u64) -> bool {
-        length > self.whole_bytes_max
+    pub fn exceeds_split_threshold(&self, length: u64) -> bool {
+        length > self.unsplit_file_bytes_max
     }
 
     /// Returns whether a blob is longer than two parts, so that streaming it in parts needs less
     /// space than storing it whole.
     #[must_use]
-    pub fn is_splittable(&self, length: u64) -> bool {
+    pub fn is_longer_than_two_parts(&self, length: u64) -> bool {
         length > 2 * self.part_bytes
     }
 }

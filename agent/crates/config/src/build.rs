@@ -3,7 +3,8 @@
 //!
 //! Each invalid key records a problem in the [`TreeReader`]. A configuration is only built if there
 //! are none. The reader's methods return `None` for an invalid value, and `nullable` and `field`
-//! also for a null or unset one. `given` only tests whether a key is present and not null.
+//! also for a null or unset one. `non_null_at_path` only tests whether a key is present and not
+//! null.
 //!
 //! With `reader.offline`, the configuration is checked for another machine, so the files and
 //! addresses that it names are skipped.
@@ -54,23 +55,23 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let mut warnings = Vec::new();
     // This reports unknown and duplicate keys.
     reader.check_sections();
-    let mirrors = reader.each(
+    let mirrors = reader.read_list_items(
         reader.node("registry_mirror.listeners"),
         "registry_mirror.listeners",
         read_mirror_listener,
     );
     let listeners = ListenAddresses {
-        proxy: reader.value("proxy.listen", scalar::listen),
+        proxy: reader.value_or_default("proxy.listen", scalar::listen),
         peer: check::member_listen_address(reader, "peer.listen"),
         gossip: check::member_listen_address(reader, "gossip.listen"),
-        admin: reader.value("admin.listen", scalar::listen),
+        admin: reader.value_or_default("admin.listen", scalar::listen),
         mirrors: mirrors.iter().map(|mirror| mirror.listen).collect(),
         endpoints: reader.nullable("endpoints.listen", scalar::listen),
     };
-    check::listeners(reader, &listeners);
+    check::validate_listeners(reader, &listeners);
     let token_file = reader.nullable("admin.token_file", scalar::file);
     let token = read_admin_token(reader, token_file.as_deref());
-    let public_metrics = reader.value("admin.public_metrics", scalar::boolean);
+    let public_metrics = reader.value_or_default("admin.public_metrics", scalar::boolean);
     let secret_file = reader.nullable("secret_file", scalar::file);
     let secrets = match &secret_file {
         Some(file) => read_secrets(reader, file),
@@ -78,7 +79,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     };
     // This tests for the key and not its value, so that an invalid value causes no further problems
     // in the checks that depend on `has_peers`.
-    let has_peers = reader.given("secret_file");
+    let has_peers = reader.is_set("secret_file");
     if !has_peers {
         warnings.push(
             "secret_file is not set: this agent is a proxy only, without gossip and peers"
@@ -87,12 +88,12 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     }
     let node = read_node(reader, &listeners, has_peers);
     let tls = reader.node("proxy.tls").and_then(|node| {
-        let map = reader.map(node, "proxy.tls", &["cert", "key"])?;
+        let map = reader.mapping_with_known_keys(node, "proxy.tls", &["cert", "key"])?;
         read_identity(reader, map, "proxy.tls")
     });
-    let transport = reader.value("peer.transport", scalar::transport);
-    let discovery = sources::discovery(reader, listeners.gossip);
-    if has_peers && sources::are_empty(&discovery) {
+    let transport = reader.value_or_default("peer.transport", scalar::transport);
+    let discovery = sources::read_discovery_sources(reader, listeners.gossip);
+    if has_peers && sources::can_never_find_member(&discovery) {
         warnings.push(
             "discovery names nobody: this agent stays alone until another agent contacts \
              it"
@@ -103,9 +104,9 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
     let unpack = read_unpack(reader);
     let limits = read_limits(reader);
     let remote = reader.nullable("registry_mirror.remote", scalar::registry_url);
-    let direct = reader.value("registry_mirror.direct", scalar::boolean);
+    let direct = reader.value_or_default("registry_mirror.direct", scalar::boolean);
     let hf = reader.nullable("endpoints.hf", scalar::hub);
-    let pypi = reader.nullable("endpoints.pypi", scalar::index);
+    let pypi = reader.nullable("endpoints.pypi", scalar::package_index_url);
     let endpoints = EndpointsConfig {
         listen: listeners.endpoints,
         hf,
@@ -117,7 +118,7 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
             parsed::<HostPattern>,
         ),
     };
-    let rules = reader.each(reader.node("rules"), "rules", read_rule);
+    let rules = reader.read_list_items(reader.node("rules"), "rules", read_rule);
     if !rules.is_empty() && rules.iter().all(|rule| rule.direct) {
         warnings.push(ALL_DIRECT_WARNING.to_owned());
     }
@@ -142,21 +143,22 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
             registries.insert(host.clone(), inherited.unwrap_or_default());
         }
     }
-    let when_registry_down = reader.value("when_registry_down", scalar::when_registry_down);
+    let when_registry_down =
+        reader.value_or_default("when_registry_down", scalar::when_registry_down);
     let hold = hold::read(reader, &mut warnings);
     let credential_provider = read_credential_provider(reader);
     let credentials_ttl = reader.nullable("login_ttl", scalar::login_ttl);
-    let tag_ttl = reader.value("tag_ttl", scalar::tag_ttl);
-    let manifest_ttl = reader.value("manifest_ttl", scalar::manifest_ttl);
-    let piece_size = reader.value("piece_size", scalar::piece_size);
-    let verify = reader.value("verify", scalar::verify);
-    let drain = reader.value("drain", |text| match quantity::duration(text)? {
+    let tag_ttl = reader.value_or_default("tag_ttl", scalar::tag_ttl);
+    let manifest_ttl = reader.value_or_default("manifest_ttl", scalar::manifest_ttl);
+    let piece_size = reader.value_or_default("piece_size", scalar::piece_size);
+    let verify = reader.value_or_default("verify", scalar::verify);
+    let drain = reader.value_or_default("drain", |text| match quantity::duration(text)? {
         drain if (DRAIN_MIN..=DRAIN_MAX).contains(&drain) => Ok(drain),
         _ => Err("must be 4s to 1h".to_owned()),
     });
     let log = reader.nullable("log", scalar::log);
     let log_file = reader.nullable("log_file", scalar::absolute);
-    let traces = reader.nullable("traces", scalar::collector);
+    let trace_collector_url = reader.nullable("traces", scalar::collector);
     // No key above returns early, so that all problems are reported together.
     if !reader.problems.is_empty() {
         return None;
@@ -208,10 +210,10 @@ pub(super) fn build_config(reader: &mut TreeReader<'_>) -> Option<Config> {
         // These thresholds, such as the length of a part, have no configuration key.
         sizes: Sizes::DEFAULT,
         verify: verify?,
-        drain: drain?,
-        log,
+        drain_timeout: drain?,
+        log_filter: log,
         log_file,
-        traces,
+        trace_collector_url,
         warnings,
         // The caller fills in the file's name and its parsed tree.
         document: super::ConfigDocument::default(),
@@ -227,7 +229,7 @@ fn read_secrets(reader: &mut TreeReader<'_>, file: &Path) -> Vec<Redacted<Vec<u8
         Ok(secrets) => secrets,
         Err(problems) => {
             for problem in problems {
-                reader.problem("secret_file", problem);
+                reader.report_problem("secret_file", problem);
             }
             Vec::new()
         }
@@ -245,7 +247,7 @@ fn read_admin_token(
     match files::token(file) {
         Ok(token) => Some(Arc::new(token)),
         Err(problem) => {
-            reader.problem("admin.token_file", problem);
+            reader.report_problem("admin.token_file", problem);
             None
         }
     }
@@ -260,15 +262,15 @@ fn read_node(
     const HOST_NAMES: &str = "node.host_names";
     let name = reader.nullable("node.name", scalar::name);
     let host_names = reader.scalars(reader.node(HOST_NAMES), HOST_NAMES, parsed::<HostPattern>);
-    let cluster = reader.value("node.cluster", scalar::name);
+    let cluster = reader.value_or_default("node.cluster", scalar::name);
     let zone = reader.nullable("node.zone", scalar::name);
     let labels = read_labels(reader);
     let kubernetes_node = reader.nullable("node.kubernetes_node", sources::dns_name);
     let startup_taint = reader.nullable("node.startup_taint", scalar::name);
     let image = reader.nullable("node.image", scalar::image);
     let cluster_resolv_conf = reader.nullable("node.cluster_resolv_conf", scalar::file);
-    let role = reader.value("node.role", scalar::role);
-    let advertise = check::advertise(reader, listeners, has_peers);
+    let role = reader.value_or_default("node.role", scalar::role);
+    let advertise = check::address_to_advertise(reader, listeners, has_peers);
     let is_advertise_detected = check::is_advertise_detected(reader, listeners);
     let name = name.unwrap_or_else(host::name);
     let cluster = cluster?;
@@ -284,7 +286,7 @@ fn read_node(
         labels,
         kubernetes_node,
         startup_taint,
-        image,
+        agent_image: image,
         cluster_resolv_conf,
         role,
     })
@@ -310,7 +312,10 @@ fn read_identity(
     const MISSING: &str = "a certificate and its key belong together";
     // If only `cert` or only `key` is set, the missing one is reported at the position of the
     // other.
-    let location = &map.given("cert").or(map.given("key"))?.location;
+    let location = &map
+        .non_null_at_path("cert")
+        .or(map.non_null_at_path("key"))?
+        .location;
     let cert = reader.required(map, location, path, "cert", MISSING, scalar::file);
     let key = reader.required(map, location, path, "key", MISSING, scalar::file);
     let cert = cert?;
@@ -320,11 +325,11 @@ fn read_identity(
     if reader.skip_if_offline(cert.display()) && reader.skip_if_offline(key.display()) {
         return None;
     }
-    match files::read_identity(&cert, &key) {
+    match files::read_tls_identity(&cert, &key) {
         Ok(identity) => Some(Arc::new(identity)),
         Err(problems) => {
             for (key, message) in problems {
-                reader.problem_in(map, path, key, message);
+                reader.report_field_problem(map, path, key, message);
             }
             None
         }
@@ -332,14 +337,14 @@ fn read_identity(
 }
 
 fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
-    let dir = reader.value("cache.dir", scalar::absolute);
+    let dir = reader.value_or_default("cache.dir", scalar::absolute);
     if let Some(dir) = dir.as_ref()
         && !reader.offline
         && let Some(objection) = store::directory_problem(dir)
     {
-        reader.problem("cache.dir", format!("{} {objection}", dir.display()));
+        reader.report_problem("cache.dir", format!("{} {objection}", dir.display()));
     }
-    let max_size = reader.value("cache.max_size", |text| match scalar::space(text)? {
+    let max_size = reader.value_or_default("cache.max_size", |text| match scalar::space(text)? {
         DiskSpace::Bytes(bytes) if bytes < CACHE_BYTES_MIN => Err(format!(
             "less than {} MiB, the largest piece",
             CACHE_BYTES_MIN >> 20
@@ -347,27 +352,27 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
         DiskSpace::Percent(0) => Err("a cache of 0% cannot hold any piece".to_owned()),
         size => Ok(size),
     });
-    let min_free = reader.value("cache.min_free", |text| match scalar::space(text)? {
+    let min_free = reader.value_or_default("cache.min_free", |text| match scalar::space(text)? {
         DiskSpace::Percent(100) => Err("with 100% kept free nothing can be cached".to_owned()),
         free => Ok(free),
     });
-    let idle = reader.nullable("cache.idle", |text| match quantity::duration(text)? {
+    let idle_timeout = reader.nullable("cache.idle", |text| match quantity::duration(text)? {
         Duration::ZERO => {
             Err("must be greater than zero, or every blob would be evicted at once".to_owned())
         }
-        idle => Ok(idle),
+        idle_timeout => Ok(idle_timeout),
     });
-    let scrub = reader.nullable("cache.scrub", |text| match quantity::duration(text)? {
+    let scrub_interval = reader.nullable("cache.scrub", |text| match quantity::duration(text)? {
         Duration::ZERO => Err("must be greater than zero; null is never".to_owned()),
-        scrub => Ok(scrub),
+        scrub_interval => Ok(scrub_interval),
     });
-    let folders = reader.nullable("cache.folders", scalar::absolute);
+    let held_folders_dir = reader.nullable("cache.folders", scalar::absolute);
     let mount_table = reader.nullable("cache.mount_table", scalar::absolute);
-    let write_buffer = reader.value("cache.write_buffer", scalar::size);
-    let write_delay = reader.value("cache.write_delay", quantity::duration);
-    let runtime_blobs = reader.nullable("cache.runtime_blobs", scalar::absolute);
+    let write_buffer = reader.value_or_default("cache.write_buffer", scalar::size);
+    let write_delay = reader.value_or_default("cache.write_delay", quantity::duration);
+    let runtime_blobs_dir = reader.nullable("cache.runtime_blobs", scalar::absolute);
     // A common mistake is to name containerd's content store instead of its directory `blobs`.
-    if let Some(dir) = &runtime_blobs
+    if let Some(dir) = &runtime_blobs_dir
         && !reader.offline
         && dir.join("blobs").is_dir()
     {
@@ -375,41 +380,41 @@ fn read_cache(reader: &mut TreeReader<'_>) -> Option<CacheConfig> {
             "{} keeps the blobs in a subdirectory: append /blobs",
             dir.display()
         );
-        reader.problem("cache.runtime_blobs", message);
+        reader.report_problem("cache.runtime_blobs", message);
     }
     let runtime_socket = reader.nullable("cache.runtime_socket", scalar::absolute);
-    if runtime_socket.is_some() && !reader.given("cache.runtime_blobs") {
-        reader.problem(
+    if runtime_socket.is_some() && !reader.is_set("cache.runtime_blobs") {
+        reader.report_problem(
             "cache.runtime_socket",
             "requires cache.runtime_blobs, which holds the blobs of the listed images",
         );
     }
     Some(CacheConfig {
         dir: dir?,
-        folders,
+        held_folders_dir,
         mount_table,
         max_size: max_size?,
         min_free: min_free?,
-        idle,
-        scrub,
-        write_buffer: write_buffer?,
+        idle_timeout,
+        scrub_interval,
+        write_buffer_bytes: write_buffer?,
         write_delay: write_delay?,
-        runtime_blobs,
+        runtime_blobs_dir,
         runtime_socket,
     })
 }
 
 fn read_unpack(reader: &mut TreeReader<'_>) -> Option<UnpackConfig> {
-    let enabled = reader.value("unpack.enabled", scalar::boolean);
-    if enabled == Some(true) && !reader.given("cache.runtime_socket") {
+    let enabled = reader.value_or_default("unpack.enabled", scalar::boolean);
+    if enabled == Some(true) && !reader.is_set("cache.runtime_socket") {
         let message = "requires cache.runtime_socket, through which the snapshots are written";
-        reader.problem("unpack.enabled", message);
+        reader.report_problem("unpack.enabled", message);
     }
-    let ttl = reader.value("unpack.ttl", |text| match quantity::duration(text)? {
+    let ttl = reader.value_or_default("unpack.ttl", |text| match quantity::duration(text)? {
         ttl if (Duration::from_secs(1)..=UNPACK_TTL_MAX).contains(&ttl) => Ok(ttl),
         _ => Err("must be 1s to 168h".to_owned()),
     });
-    let min_free = reader.value("unpack.min_free", scalar::space);
+    let min_free = reader.value_or_default("unpack.min_free", scalar::space);
     Some(UnpackConfig {
         enabled: enabled?,
         ttl: ttl?,
@@ -423,8 +428,8 @@ fn read_credential_provider(reader: &mut TreeReader<'_>) -> Option<CredentialPro
     const CONFIG: &str = "credential_provider.config";
     const BIN_DIR: &str = "credential_provider.bin_dir";
     for (key, other) in [(CONFIG, BIN_DIR), (BIN_DIR, CONFIG)] {
-        if reader.given(key) && !reader.given(other) {
-            reader.problem(key, format!("requires {other}"));
+        if reader.is_set(key) && !reader.is_set(other) {
+            reader.report_problem(key, format!("requires {other}"));
         }
     }
     let config = reader.nullable(CONFIG, scalar::absolute);
@@ -437,7 +442,7 @@ fn read_credential_provider(reader: &mut TreeReader<'_>) -> Option<CredentialPro
 
 fn read_limits(reader: &mut TreeReader<'_>) -> Option<LimitsConfig> {
     let mut read_limit = |path| {
-        reader.value(path, |text| match scalar::rate(text)? {
+        reader.value_or_default(path, |text| match scalar::rate(text)? {
             1..RATE_MIN => {
                 Err("less than 256K, which would make pulls time out; 0 means no limit".to_owned())
             }
@@ -460,7 +465,7 @@ fn read_mirror_listener(
     path: &str,
 ) -> Option<MirrorListener> {
     const MISSING: &str = "each mirror needs its own port and one registry";
-    let map = reader.map(node, path, &["listen", "remote"])?;
+    let map = reader.mapping_with_known_keys(node, path, &["listen", "remote"])?;
     let listen = reader.required(map, &node.location, path, "listen", MISSING, scalar::listen);
     let remote = reader.required(
         map,
@@ -478,7 +483,7 @@ fn read_mirror_listener(
 
 fn read_rule(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option<RuleConfig> {
     const MISSING: &str = "the regular expression to match URLs against";
-    let map = reader.map(
+    let map = reader.mapping_with_known_keys(
         node,
         path,
         &["regex", "direct", "use_https", "redirect", "filter"],
@@ -490,14 +495,14 @@ fn read_rule(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option
     let use_https = reader
         .field(map, path, "use_https", scalar::boolean)
         .unwrap_or(false);
-    let redirect = reader.field(map, path, "redirect", parsed::<HostPort>);
-    let filter = reader.field(map, path, "filter", |text| Ok(text.to_owned()));
+    let replacement_host = reader.field(map, path, "redirect", parsed::<HostPort>);
+    let ignored_query_params = reader.field(map, path, "filter", |text| Ok(text.to_owned()));
     Some(RuleConfig {
         regex: regex?,
         direct,
         use_https,
-        redirect,
-        filter,
+        replacement_host,
+        ignored_query_params,
     })
 }
 
@@ -505,8 +510,8 @@ fn read_rule(reader: &mut TreeReader<'_>, node: &YamlNode, path: &str) -> Option
 fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> HijackConfig {
     const HOSTS: &str = "hijack.hosts";
     let hosts = reader.scalars(reader.node(HOSTS), HOSTS, parsed::<HostPattern>);
-    if !hosts.is_empty() && !reader.given("hijack.cert") && !reader.given("hijack.key") {
-        reader.problem(
+    if !hosts.is_empty() && !reader.is_set("hijack.cert") && !reader.is_set("hijack.key") {
+        reader.report_problem(
             HOSTS,
             "hosts are named, but neither hijack.cert nor hijack.key (darter gen-ca creates both)",
         );
@@ -516,14 +521,15 @@ fn read_hijack(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> Hijac
         .and_then(|map| read_identity(reader, map, "hijack"));
     let checked = identity
         .as_ref()
-        .map(|identity| interception::check(identity, &hosts));
-    // `uncovered` has the hosts that the CA's name constraints exclude. They are not intercepted.
-    let (certificate_warnings, uncovered) = checked.unwrap_or_default();
+        .map(|identity| interception::warnings_and_excluded_hosts(identity, &hosts));
+    // `unsignable_hosts` has the hosts that the CA's name constraints exclude. They are not
+    // intercepted.
+    let (certificate_warnings, unsignable_hosts) = checked.unwrap_or_default();
     warnings.extend(certificate_warnings);
     HijackConfig {
         identity,
         hosts,
-        uncovered,
+        unsignable_hosts,
     }
 }
 
@@ -535,7 +541,7 @@ fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryCo
         let path = join(PATH, &entry.key);
         let host = entry.key.parse::<HostPort>();
         if let Err(error) = &host {
-            reader.problem_at(&entry.location, path.as_str(), *error);
+            reader.report_problem_at(&entry.location, path.as_str(), *error);
         }
         // Read the entry even if its name is invalid, to find all problems.
         let registry = read_registry(reader, &entry.node, &path);
@@ -546,7 +552,7 @@ fn read_registries(reader: &mut TreeReader<'_>) -> BTreeMap<HostPort, RegistryCo
         // `named_entries` has reported the keys that are repeated letter for letter.
         let first_spelling = spellings.entry(host).or_insert(&entry.key);
         if **first_spelling != entry.key {
-            reader.problem_at(
+            reader.report_problem_at(
                 &entry.location,
                 path,
                 "the same host is given twice in two spellings",
@@ -561,7 +567,7 @@ fn read_registry(
     node: &YamlNode,
     path: &str,
 ) -> Option<RegistryConfig> {
-    let map = reader.map(
+    let map = reader.mapping_with_known_keys(
         node,
         path,
         &[
@@ -582,28 +588,31 @@ fn read_registry(
     let when_registry_down =
         reader.field(map, path, "when_registry_down", scalar::when_registry_down);
     let via = reader.field(map, path, "via", scalar::via);
-    let client = map.given("client").and_then(|node| {
+    let client_tls_identity = map.non_null_at_path("client").and_then(|node| {
         let path = join(path, "client");
-        let map = reader.map(node, &path, &["cert", "key"])?;
+        let map = reader.mapping_with_known_keys(node, &path, &["cert", "key"])?;
         read_identity(reader, map, &path)
     });
-    for (key, is_set) in [("ca_file", ca_file.is_some()), ("client", client.is_some())] {
+    for (key, is_set) in [
+        ("ca_file", ca_file.is_some()),
+        ("client", client_tls_identity.is_some()),
+    ] {
         if is_set && insecure_http {
             let message = "has no effect with insecure_http: true, which disables TLS";
-            reader.problem_in(map, path, key, message);
+            reader.report_field_problem(map, path, key, message);
         }
     }
-    let mut authorities = Vec::new();
+    let mut ca_certificates = Vec::new();
     if let Some(file) = &ca_file
         && !reader.skip_if_offline(file.display())
     {
-        match files::read_authorities(file) {
-            Ok(found) => authorities = found,
-            Err(message) => reader.problem_in(map, path, "ca_file", message),
+        match files::read_ca_certificates(file) {
+            Ok(found) => ca_certificates = found,
+            Err(message) => reader.report_field_problem(map, path, "ca_file", message),
         }
     }
-    let credentials_file = reader.field(map, path, "credentials_file", scalar::file);
-    let checked = match (&credentials_file, &via) {
+    let via_credentials_file = reader.field(map, path, "credentials_file", scalar::file);
+    let checked = match (&via_credentials_file, &via) {
         (Some(_), None) => Err("needs `via`, the registry that the credentials are for".to_owned()),
         (Some(file), Some(via)) if !reader.skip_if_offline(file.display()) => {
             files::check_credentials(file, via)
@@ -611,16 +620,16 @@ fn read_registry(
         _ => Ok(()),
     };
     if let Err(message) = checked {
-        reader.problem_in(map, path, "credentials_file", message);
+        reader.report_field_problem(map, path, "credentials_file", message);
     }
     Some(RegistryConfig {
         insecure_http,
         ca_file,
-        authorities,
-        client,
+        ca_certificates,
+        client_tls_identity,
         tag_ttl,
         via,
-        credentials_file,
+        via_credentials_file,
         when_registry_down,
     })
 }

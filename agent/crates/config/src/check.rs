@@ -73,14 +73,14 @@ pub(super) fn member_listen_address(
     reader: &mut TreeReader<'_>,
     key: &'static str,
 ) -> Option<SocketAddr> {
-    let listen = reader.value(key, scalar::listen)?;
+    let listen = reader.value_or_default(key, scalar::listen)?;
     let needs_ipv6 = match reader.node(ADVERTISE).map(|node| &node.value) {
         Some(YamlValue::Scalar(advertised)) => {
             scalar::ip(advertised.trim()).is_ok_and(|ip| ip.is_ipv6())
         }
         _ => !reader.offline && is_ipv6_only(),
     };
-    Some(if needs_ipv6 && !reader.given(key) {
+    Some(if needs_ipv6 && !reader.is_set(key) {
         SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), listen.port())
     } else {
         listen
@@ -91,11 +91,11 @@ pub(super) fn member_listen_address(
 /// containers.
 fn is_ipv6_only() -> bool {
     // The result is for IPv4, then for IPv6.
-    route::has_route_out() == [false, true]
+    route::has_route_out_v4_v6() == [false, true]
 }
 
 /// Checks that the listeners use this host's addresses and do not conflict.
-pub(super) fn listeners(reader: &mut TreeReader<'_>, listeners: &ListenAddresses) {
+pub(super) fn validate_listeners(reader: &mut TreeReader<'_>, listeners: &ListenAddresses) {
     let sockets = listeners.sockets();
     for (index, (key, protocol, listen)) in sockets.iter().enumerate() {
         let ip = listen.ip();
@@ -105,13 +105,13 @@ pub(super) fn listeners(reader: &mut TreeReader<'_>, listeners: &ListenAddresses
             .iter()
             .any(|(other_key, _, other)| other_key == key && other == listen);
         if !is_repeated && !ip.is_unspecified() && !is_local_address(reader, ip) {
-            reader.problem(key, format!("{ip} is not an address of this host"));
+            reader.report_problem(key, format!("{ip} is not an address of this host"));
         }
         let conflict = earlier.iter().find(|(_, other_protocol, other)| {
             other_protocol == protocol && overlap(*other, *listen)
         });
         if let Some((before, ..)) = conflict {
-            reader.problem(
+            reader.report_problem(
                 key,
                 format!("port {} is taken by {before} already", listen.port()),
             );
@@ -137,15 +137,15 @@ fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
 
 /// Returns the address to advertise, configured or detected. `has_peers` is false for an agent
 /// without `secret_file`, which is only a proxy. `None` means that a problem has been reported.
-pub(super) fn advertise(
+pub(super) fn address_to_advertise(
     reader: &mut TreeReader<'_>,
     listeners: &ListenAddresses,
     has_peers: bool,
 ) -> Option<IpAddr> {
-    if !reader.given(ADVERTISE) {
+    if !reader.is_set(ADVERTISE) {
         return default_advertise(reader, listeners, has_peers);
     }
-    let ip = reader.value(ADVERTISE, |text| match scalar::ip(text)? {
+    let ip = reader.value_or_default(ADVERTISE, |text| match scalar::ip(text)? {
         // A common mistake: a member that dials 0.0.0.0 connects to itself.
         ip if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
             Err(format!("{ip} is not a reachable address"))
@@ -153,9 +153,9 @@ pub(super) fn advertise(
         ip => Ok(ip),
     })?;
     if !is_local_address(reader, ip) {
-        reader.problem(ADVERTISE, format!("{ip} is not an address of this host"));
+        reader.report_problem(ADVERTISE, format!("{ip} is not an address of this host"));
     } else if ip.is_loopback() && !listeners.all_loopback()? {
-        reader.problem(
+        reader.report_problem(
             ADVERTISE,
             format!("{ip} is loopback, which is allowed only if every listener is on loopback"),
         );
@@ -174,7 +174,7 @@ pub(super) fn advertise(
                 let message = format!(
                     "{ip} does not reach {key}, which is {listen}; {key} may be \"{suggestion}\""
                 );
-                reader.problem(ADVERTISE, message);
+                reader.report_problem(ADVERTISE, message);
             }
         }
     }
@@ -189,7 +189,7 @@ pub(super) fn is_advertise_detected(reader: &TreeReader<'_>, listeners: &ListenA
             .map(|listen| listen.ip())
             .filter(IpAddr::is_unspecified)
     };
-    !reader.given(ADVERTISE)
+    !reader.is_set(ADVERTISE)
         && wildcard_ip(listeners.peer).is_some_and(|ip| wildcard_ip(listeners.gossip) == Some(ip))
 }
 
@@ -229,7 +229,7 @@ fn default_advertise(
             .filter(|(_, listen)| listen.is_ipv4())
         {
             let port = listen.port();
-            reader.problem(
+            reader.report_problem(
                 key,
                 format!(
                     "{listen} is IPv4, but this host only has IPv6; \"[::]:{port}\" accepts both"
@@ -239,7 +239,7 @@ fn default_advertise(
         return None;
     }
     let Some(ip) = ip else {
-        reader.problem(
+        reader.report_problem(
             ADVERTISE,
             "this host has no address that peers could reach; set one explicitly",
         );
@@ -249,7 +249,7 @@ fn default_advertise(
         let loopback_key = member_listeners
             .into_iter()
             .find_map(|(key, listen)| (listen.ip() == ip).then_some(key));
-        reader.problem(
+        reader.report_problem(
             loopback_key.unwrap_or("peer.listen"),
             "is loopback, so no peer can reach it, but other listeners are not",
         );
@@ -257,7 +257,7 @@ fn default_advertise(
         .into_iter()
         .find(|(_, listen)| !reaches(ip, *listen))
     {
-        reader.problem(
+        reader.report_problem(
             key,
             format!(
                 "{listen} is not reachable at {ip}, the address that would be advertised to peers"

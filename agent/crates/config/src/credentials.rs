@@ -8,7 +8,7 @@ use darter_discovery::SeedSource;
 
 use super::Config;
 use super::types::TlsIdentity;
-use super::validity::Validity;
+use super::validity::CertificateValidity;
 
 impl Config {
     /// Returns the files of secrets, tokens, certificates, keys and CAs that an agent reads only at
@@ -19,7 +19,7 @@ impl Config {
         let mut files = system_authorities();
         files.extend(self.secret_file.clone());
         files.extend(self.admin.token_file.clone());
-        files.extend_from_slice(&self.imported_cas.files);
+        files.extend_from_slice(&self.imported_cas.watched_files);
         for (_, identity) in self.identities() {
             files.extend([identity.cert_file.clone(), identity.key_file.clone()]);
         }
@@ -49,10 +49,10 @@ impl Config {
 
     /// Returns the validity periods of the certificates and private CAs, one for each setting.
     #[must_use]
-    pub fn certificate_validities(&self) -> Vec<Validity> {
+    pub fn certificate_validities(&self) -> Vec<CertificateValidity> {
         let mut periods = Vec::new();
         for (setting, identity) in self.identities() {
-            periods.extend(Validity::of_chain(
+            periods.extend(CertificateValidity::of_chain(
                 &setting,
                 &identity.cert_file,
                 &identity.chain,
@@ -61,7 +61,11 @@ impl Config {
         for (host, registry) in &self.registries {
             if let Some(file) = &registry.ca_file {
                 let setting = format!("registries.{host}.ca_file");
-                periods.extend(Validity::of_bundle(&setting, file, &registry.authorities));
+                periods.extend(CertificateValidity::of_bundle(
+                    &setting,
+                    file,
+                    &registry.ca_certificates,
+                ));
             }
         }
         for ca in &self.imported_cas.cas {
@@ -72,7 +76,11 @@ impl Config {
             let mut configured = self.registries.keys().chain(intercepted);
             if configured.any(|host| host.host == ca.server.host) {
                 let setting = format!("adopted for {}", ca.server);
-                periods.extend(Validity::of_bundle(&setting, &ca.file, &ca.certificates));
+                periods.extend(CertificateValidity::of_bundle(
+                    &setting,
+                    &ca.file,
+                    &ca.certificates,
+                ));
             }
         }
         // A server may have several CA files that were imported from the runtime. Only the period
@@ -90,8 +98,12 @@ impl Config {
             ("hijack.cert".to_owned(), &self.hijack.identity),
         ];
         let registries = self.registries.iter();
-        let clients = registries
-            .map(|(host, registry)| (format!("registries.{host}.client.cert"), &registry.client));
+        let clients = registries.map(|(host, registry)| {
+            (
+                format!("registries.{host}.client.cert"),
+                &registry.client_tls_identity,
+            )
+        });
         let all = servers.into_iter().chain(clients);
         all.filter_map(|(setting, identity)| Some((setting, identity.as_deref()?)))
     }

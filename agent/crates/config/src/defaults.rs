@@ -593,7 +593,7 @@ pub(super) fn default_value(path: &str) -> &'static str {
 }
 
 /// Returns the environment variable that overrides a key.
-pub(super) fn variable(path: &str) -> String {
+pub(super) fn env_variable_name(path: &str) -> String {
     format!("DARTER_{}", path.to_ascii_uppercase().replace('.', "_"))
 }
 

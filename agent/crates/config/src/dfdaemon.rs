@@ -83,15 +83,18 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
     }
     let yaml = to_yaml(&out).map_err(|error| {
         let message = format!("cannot be written as YAML: {error}");
-        Problems::new(file, vec![Problem::new(ConfigLocation::Whole, "", message)])
+        Problems::new(
+            file,
+            vec![Problem::new(ConfigLocation::NoPosition, "", message)],
+        )
     })?;
     // The result is read like any configuration, but without environment variables.
     match super::read("", &yaml, std::iter::empty(), offline) {
         Ok((config, unchecked)) => {
-            notes.push(Problem::new(ConfigLocation::Whole, "", NO_PEERS_NOTE));
+            notes.push(Problem::new(ConfigLocation::NoPosition, "", NO_PEERS_NOTE));
             if !unchecked.is_empty() {
                 notes.push(Problem::new(
-                    ConfigLocation::Whole,
+                    ConfigLocation::NoPosition,
                     "",
                     format!("not checked: {}", unchecked.join(", ")),
                 ));
@@ -101,7 +104,9 @@ pub fn import(file: &str, text: &str, offline: bool) -> Result<ImportedConfig, P
                 .warnings
                 .into_iter()
                 .filter(|warning| !warning.starts_with("secret_file"));
-            notes.extend(warnings.map(|warning| Problem::new(ConfigLocation::Whole, "", warning)));
+            notes.extend(
+                warnings.map(|warning| Problem::new(ConfigLocation::NoPosition, "", warning)),
+            );
             Ok(ImportedConfig {
                 yaml,
                 notes: Problems::new(file, notes),
@@ -144,7 +149,7 @@ fn locate_in_v1_file(problem: &Problem, origins: &KeyOrigins) -> Problem {
             Problem::new(location.clone(), key.as_str(), problem.message.as_str())
         }
         None => Problem::new(
-            ConfigLocation::Whole,
+            ConfigLocation::NoPosition,
             problem.key.as_str(),
             problem.message.as_str(),
         ),
@@ -166,7 +171,7 @@ struct Importer<'a> {
 
 impl Importer<'_> {
     fn import_file(&mut self, root: &YamlNode) {
-        let Some(map) = self.reader.any_map(root, "") else {
+        let Some(map) = self.reader.mapping_with_any_keys(root, "") else {
             return;
         };
         if let Some(problem) = keys::detect_other_format(map) {
@@ -197,7 +202,7 @@ impl Importer<'_> {
                 _ => self.note(
                     location,
                     key,
-                    keys::unsupported_note(key).unwrap_or(keys::UNKNOWN),
+                    keys::unsupported_note(key).unwrap_or(keys::UNKNOWN_KEY_NOTE),
                 ),
             }
         }
@@ -207,7 +212,7 @@ impl Importer<'_> {
             rules.push(json!({"regex": "", "direct": true}));
             let message = "without proxies, v1 passed every proxied request through; an equivalent rule was \
                  added";
-            self.note(&ConfigLocation::Whole, "proxies", message);
+            self.note(&ConfigLocation::NoPosition, "proxies", message);
         }
         // v1 has one filter for all URLs, while darter has one for each rule.
         if let Some(filter) = &self.filter {
@@ -241,7 +246,7 @@ impl Importer<'_> {
         // If only the certificate or only the key is set, the problem is reported at the one that
         // is set.
         for key in ["keypem", "certpem"] {
-            if let Some(node) = map.at(key).filter(|node| !is_unset(node)) {
+            if let Some(node) = map.at_path(key).filter(|node| !is_unset(node)) {
                 self.record_origin("proxy.tls", key, node);
             }
         }
@@ -262,13 +267,13 @@ impl Importer<'_> {
         for (index, item) in self.reader.list(node, "proxies").iter().enumerate() {
             let path = format!("proxies[{index}]");
             let target = format!("rules[{index}]");
-            let Some(map) = self.reader.any_map(item, &path) else {
+            let Some(map) = self.reader.mapping_with_any_keys(item, &path) else {
                 continue;
             };
             self.note_unknown_keys(map, &path, &["regx", "direct", "use_https", "redirect"]);
             self.record_origin(&target, &path, item);
             if map.get("regx").is_none() {
-                self.reader.problem_at(
+                self.reader.report_problem_at(
                     &item.location,
                     join(&path, "regx"),
                     "missing: the expression of the rule",
@@ -293,7 +298,7 @@ impl Importer<'_> {
     /// Converts v1's `hijack_https` to `hijack`, and its hosts' CAs to `registries`.
     fn import_hijack(&mut self, node: &YamlNode) {
         const PATH: &str = "hijack_https";
-        let Some(map) = self.reader.any_map(node, PATH) else {
+        let Some(map) = self.reader.mapping_with_any_keys(node, PATH) else {
             return;
         };
         self.note_unknown_keys(map, PATH, &["cert", "key", "hosts"]);
@@ -302,15 +307,17 @@ impl Importer<'_> {
         self.copy(map, PATH, "key", "hijack.key");
         let mut patterns = Vec::new();
         let hosts = map
-            .at("hosts")
+            .at_path("hosts")
             .map_or(&[][..], |node| self.reader.list(node, "hijack_https.hosts"));
         for (index, item) in hosts.iter().enumerate() {
             let path = format!("hijack_https.hosts[{index}]");
-            let Some(map) = self.reader.any_map(item, &path) else {
+            let Some(map) = self.reader.mapping_with_any_keys(item, &path) else {
                 continue;
             };
             self.note_unknown_keys(map, &path, &["regx", "insecure", "certs"]);
-            let Some((node, regex)) = map.at("regx").zip(self.field(map, &path, "regx", "", text))
+            let Some((node, regex)) = map
+                .at_path("regx")
+                .zip(self.field(map, &path, "regx", "", text))
             else {
                 continue;
             };
@@ -335,7 +342,7 @@ impl Importer<'_> {
     /// Imports v1's `registry_mirror`, and its CA into `registries`.
     fn import_mirror(&mut self, node: &YamlNode) {
         const PATH: &str = "registry_mirror";
-        let Some(map) = self.reader.any_map(node, PATH) else {
+        let Some(map) = self.reader.mapping_with_any_keys(node, PATH) else {
             return;
         };
         self.note_unknown_keys(map, PATH, &["remote", "insecure", "certs", "direct"]);
@@ -365,9 +372,9 @@ impl Importer<'_> {
     /// Imports a host's `insecure` and `certs`.
     fn import_tls(&mut self, map: &YamlNode, path: &str, pattern: &HostPattern) {
         if self.field(map, path, "insecure", "", scalar::boolean) == Some(true) {
-            self.note_for_key(map, path, "insecure", keys::INSECURE);
+            self.note_for_key(map, path, "insecure", keys::INSECURE_NOTE);
         }
-        let Some(node) = map.at("certs").filter(|node| !is_unset(node)) else {
+        let Some(node) = map.at_path("certs").filter(|node| !is_unset(node)) else {
             return;
         };
         let certs = join(path, "certs");
@@ -406,7 +413,7 @@ impl Importer<'_> {
         target: &str,
         parse: impl Fn(&str) -> scalar::ParseResult<T>,
     ) -> Option<T> {
-        let node = map.at(key).filter(|node| !is_unset(node))?;
+        let node = map.at_path(key).filter(|node| !is_unset(node))?;
         let path = join(path, key);
         if !target.is_empty() {
             self.record_origin(target, &path, node);
@@ -416,7 +423,10 @@ impl Importer<'_> {
 
     /// Copies `key` of the v1 mapping at `path` to the key `target` of the result, unchanged.
     fn copy(&mut self, map: &YamlNode, path: &str, key: &str, target: &str) {
-        if let Some((node, text)) = map.at(key).zip(self.field(map, path, key, target, text)) {
+        if let Some((node, text)) = map
+            .at_path(key)
+            .zip(self.field(map, path, key, target, text))
+        {
             self.set(target, &join(path, key), node, text);
         }
     }
@@ -438,7 +448,11 @@ impl Importer<'_> {
             .iter()
             .filter(|entry| !known.contains(&entry.key.as_str()))
         {
-            self.note(&entry.location, &join(path, &entry.key), keys::UNKNOWN);
+            self.note(
+                &entry.location,
+                &join(path, &entry.key),
+                keys::UNKNOWN_KEY_NOTE,
+            );
         }
     }
 
@@ -452,7 +466,7 @@ impl Importer<'_> {
     fn note_for_key(&mut self, map: &YamlNode, path: &str, key: &str, message: impl Into<String>) {
         let location = map
             .get(key)
-            .map_or(ConfigLocation::Whole, |entry| entry.location.clone());
+            .map_or(ConfigLocation::NoPosition, |entry| entry.location.clone());
         self.note(&location, &join(path, key), message);
     }
 

@@ -34,11 +34,11 @@ const KEYS: [&str; 7] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DfgetConfig {
     /// The rate limit for one file, in bytes per second.
-    pub local_limit: Option<u64>,
+    pub file_rate_limit: Option<u64>,
     /// The minimum acceptable rate from the agent, in bytes per second.
     pub min_rate: Option<u64>,
     /// The rate limit that `dfget` processes with the same `work_home` share, in bytes per second.
-    pub total_limit: Option<u64>,
+    pub total_rate_limit: Option<u64>,
     /// The directory for `dfget`'s state, unless the flag `--home` names one.
     pub work_home: Option<PathBuf>,
 }
@@ -74,10 +74,10 @@ impl DfgetConfig {
             Err(problem) => return (config, vec![Problems::new(file, vec![problem]).to_string()]),
         };
         let mut reader = TreeReader::new(&root);
-        if let Some(map) = reader.map(&root, "", &KEYS) {
-            config.local_limit = rate(&mut reader, map, "localLimit");
+        if let Some(map) = reader.mapping_with_known_keys(&root, "", &KEYS) {
+            config.file_rate_limit = rate(&mut reader, map, "localLimit");
             config.min_rate = rate(&mut reader, map, "minRate");
-            config.total_limit = rate(&mut reader, map, "totalLimit");
+            config.total_rate_limit = rate(&mut reader, map, "totalLimit");
             config.work_home = reader.field(map, "", "workHome", scalar::file);
         }
         let problems = reader.problems;
@@ -107,9 +107,9 @@ mod tests {
         let text = "---\nnodes:\n   - 127.0.0.1=1\n   - 10.10.10.1:8002=2\nlocalLimit: 20M\nminRate: \
              64KB\ntotalLimit: 20971520\nclientQueueSize: 6\nworkHome: /srv/dragonfly\n";
         let expected = DfgetConfig {
-            local_limit: Some(20 << 20),
+            file_rate_limit: Some(20 << 20),
             min_rate: Some(64 << 10),
-            total_limit: Some(20 << 20),
+            total_rate_limit: Some(20 << 20),
             work_home: Some("/srv/dragonfly".into()),
         };
         assert_eq!(
@@ -126,7 +126,7 @@ mod tests {
     fn invalid_keys_are_reported_and_the_rest_applies() {
         let (file, notes) =
             DfgetConfig::parse("dfget.yml", "localLimit: fast\nminRate: 1K\nspeed: 1\n");
-        assert_eq!((file.local_limit, file.min_rate), (None, Some(1024)));
+        assert_eq!((file.file_rate_limit, file.min_rate), (None, Some(1024)));
         assert!(
             notes[0].contains("dfget.yml:1:13") && notes[0].contains("speed"),
             "{notes:?}"
@@ -147,6 +147,6 @@ mod tests {
         assert!(DfgetConfig::read(&yaml, &ini).1[0].contains("supernodes"));
         std::fs::write(&yaml, "localLimit: 1M").unwrap();
         let (file, notes) = DfgetConfig::read(&yaml, &ini);
-        assert_eq!((file.local_limit, notes.len()), (Some(1 << 20), 0));
+        assert_eq!((file.file_rate_limit, notes.len()), (Some(1 << 20), 0));
     }
 }

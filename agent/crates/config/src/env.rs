@@ -35,7 +35,7 @@ pub(super) fn overlay(
         // The chart's variables are only defaults, so the file wins over them.
         if let Some((_, path)) = CHART_VARIABLES.iter().find(|(name, _)| *name == variable)
             && !value.is_empty()
-            && root.at(path).is_none()
+            && root.at_path(path).is_none()
         {
             set(root, path, &variable, value);
             continue;
@@ -48,7 +48,7 @@ pub(super) fn overlay(
         }
         match KEYS
             .iter()
-            .find(|key| defaults::variable(key.path) == variable)
+            .find(|key| defaults::env_variable_name(key.path) == variable)
         {
             Some(DefaultKey {
                 path,
@@ -69,7 +69,7 @@ pub(super) fn overlay(
                 let known = KEYS
                     .iter()
                     .filter(|key| key.scalar)
-                    .map(|key| defaults::variable(key.path));
+                    .map(|key| defaults::env_variable_name(key.path));
                 let hint = match closest_name(&variable, known) {
                     Some(name) => format!(", did you mean {name}?"),
                     None => ": variables are named DARTER_SECTION_KEY, after the keys that darter \
@@ -90,7 +90,10 @@ pub(super) fn overlay(
 /// Returns whether a variable stands for a configuration key or for a command-line option.
 #[must_use]
 pub fn is_known_variable(name: &str) -> bool {
-    CLI_VARIABLES.contains(&name) || KEYS.iter().any(|key| defaults::variable(key.path) == name)
+    CLI_VARIABLES.contains(&name)
+        || KEYS
+            .iter()
+            .any(|key| defaults::env_variable_name(key.path) == name)
 }
 
 /// Returns whether Kubernetes injected this variable for a service named darter or

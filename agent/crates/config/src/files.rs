@@ -128,7 +128,7 @@ fn docker_config_problem(text: &str) -> Option<String> {
 
 /// Reads the certificates of a PEM file. There must be at least one, and each must be a valid trust
 /// anchor.
-pub fn read_authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+pub fn read_ca_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates = certificates(path)?;
     for (at, certificate) in (1..).zip(&certificates) {
         let usable = rustls::RootCertStore::empty().add(certificate.clone());
@@ -144,7 +144,7 @@ pub fn read_authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, Str
 
 /// Reads a certificate chain and its key, or returns each problem with the name of the setting at
 /// fault: `cert` or `key`.
-pub fn read_identity(
+pub fn read_tls_identity(
     cert_file: &Path,
     key_file: &Path,
 ) -> Result<TlsIdentity, Vec<(&'static str, String)>> {
@@ -243,7 +243,7 @@ fn permission_problem(path: &Path, mode: u32, forbidden: u32) -> Option<String> 
 
 /// Reads a file of at most `max` bytes, and its permissions.
 fn read(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
-    let failed = |error: io::Error| unreadable(path, &error);
+    let failed = |error: io::Error| describe_read_error(path, &error);
     // Check before opening, because opening a pipe blocks until there is a writer.
     if !std::fs::metadata(path).map_err(failed)?.is_file() {
         return Err(format!("{} is not a file", path.display()));
@@ -261,7 +261,7 @@ fn read(path: &Path, max: u64) -> Result<(Vec<u8>, u32), String> {
 
 /// Describes a read error. A permission error names the user, because checks often run as a
 /// different user than the agent.
-pub(super) fn unreadable(path: &Path, error: &io::Error) -> String {
+pub(super) fn describe_read_error(path: &Path, error: &io::Error) -> String {
     let who = match error.kind() {
         io::ErrorKind::PermissionDenied => {
             format!(" by user {}", rustix::process::geteuid().as_raw())

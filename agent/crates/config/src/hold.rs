@@ -59,18 +59,18 @@ pub struct HoldEntry {
     /// Selects the files of a model that the nodes must have.
     pub patterns: FilePatterns,
     /// The label selector for the nodes, as written.
-    pub nodes: String,
+    pub node_selector: String,
     /// The file with the credentials for the source.
     pub login_file: Option<PathBuf>,
     /// Whether a model or a file is also provided as a held folder: a directory that pods can
     /// mount.
-    pub folder: bool,
+    pub wants_held_folder: bool,
     /// The Kubernetes namespaces whose volume claims may mount the folder.
     pub namespaces: Vec<String>,
     /// Whether an image's layers are extracted into containerd's snapshots.
     pub unpack: bool,
     /// How often the upstream is asked for a new revision.
-    pub refresh: Duration,
+    pub refresh_interval: Duration,
     /// How long an old revision of the folder stays if no pod is known to have it mounted. With
     /// `None`, that is 2 minutes if the entry has `namespaces`, and `cache.mount_table` shows the
     /// agent the mounts of their claims. Otherwise it is until the node reboots.
@@ -113,7 +113,7 @@ impl HoldEntry {
             HoldSource::Image(text.parse().map_err(syntax_error)?)
         };
         match source {
-            HoldSource::Image(_) if self.folder => {
+            HoldSource::Image(_) if self.wants_held_folder => {
                 Err("an image cannot be a folder, and a model begins with hf://".to_owned())
             }
             HoldSource::Model(_) | HoldSource::File(_) if self.unpack => {
@@ -131,7 +131,7 @@ impl HoldEntry {
     /// # Errors
     /// Returns a message for the operator.
     pub fn selector(&self) -> Result<LabelSelector, String> {
-        self.nodes
+        self.node_selector
             .parse()
             .map_err(|error| format!("nodes: {error}"))
     }
@@ -142,7 +142,7 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
     const PATH: &str = "hold";
     let items = reader.named_entries(PATH);
     if items.len() > ENTRIES_MAX {
-        reader.problem(PATH, format!("has more than {ENTRIES_MAX} entries"));
+        reader.report_problem(PATH, format!("has more than {ENTRIES_MAX} entries"));
     }
     let mut entries = Vec::new();
     for item in items {
@@ -151,9 +151,9 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             let message = format!(
                 "a name has up to {NAME_BYTES_MAX} lowercase letters, digits and inner dashes"
             );
-            reader.problem_at(&item.location, path.as_str(), message);
+            reader.report_problem_at(&item.location, path.as_str(), message);
         }
-        let Some(map) = reader.map(&item.node, &path, &KEYS) else {
+        let Some(map) = reader.mapping_with_known_keys(&item.node, &path, &KEYS) else {
             continue;
         };
         let text = |text: &str| match text.len() {
@@ -167,9 +167,9 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
         let missing = "an image, hf://ORG/MODEL or a file's URL";
         let source = reader.required(map, &item.location, &path, "source", missing, text);
         let [include, exclude] = ["include", "exclude"]
-            .map(|key| reader.scalars(map.given(key), &join(&path, key), str::parse));
+            .map(|key| reader.scalars(map.non_null_at_path(key), &join(&path, key), str::parse));
         let patterns = FilePatterns::new(include, exclude).unwrap_or_else(|message| {
-            reader.problem_at(&item.location, path.as_str(), message);
+            reader.report_problem_at(&item.location, path.as_str(), message);
             FilePatterns::default()
         });
         let entry = HoldEntry {
@@ -177,18 +177,18 @@ pub(super) fn read(reader: &mut TreeReader<'_>, warnings: &mut Vec<String>) -> V
             name: item.key.clone(),
             // Without a source, a problem has been reported, and no configuration is built.
             source: source.unwrap_or_default(),
-            nodes: reader
+            node_selector: reader
                 .field(map, &path, "nodes", text)
                 .unwrap_or_else(|| "all".to_owned()),
             login_file: reader.field(map, &path, "login_file", scalar::absolute),
-            folder: reader.field(map, &path, "folder", scalar::boolean) == Some(true),
+            wants_held_folder: reader.field(map, &path, "folder", scalar::boolean) == Some(true),
             namespaces: reader.scalars(
-                map.given("namespaces"),
+                map.non_null_at_path("namespaces"),
                 &join(&path, "namespaces"),
                 namespace,
             ),
             unpack: reader.field(map, &path, "unpack", scalar::boolean) == Some(true),
-            refresh: reader
+            refresh_interval: reader
                 .field(map, &path, "refresh", refresh)
                 .unwrap_or(REFRESH_DEFAULT),
             keep_old: reader.field(map, &path, "keep_old", quantity::duration),

@@ -46,7 +46,7 @@ pub struct ListedCa {
 pub struct ImportedCas {
     /// The files whose change needs a reload: the lists, and the CA files with
     /// [`ListedCa::is_followed`].
-    pub(super) files: Vec<PathBuf>,
+    pub(super) watched_files: Vec<PathBuf>,
     /// The CAs of all lists.
     pub(super) cas: Vec<ImportedCa>,
 }
@@ -74,7 +74,7 @@ impl ImportedCas {
                 Err(why) => warnings.push(format!("the runtime's CAs are not adopted: {why}")),
             }
             // A missing list is watched too, because it may be written later.
-            imported.files.push(path);
+            imported.watched_files.push(path);
         }
         imported
     }
@@ -87,8 +87,8 @@ impl ImportedCas {
         let mut certificates =
             Vec::from_iter(CertificateDer::pem_slice_iter(listed.pem.as_bytes()).flatten());
         if listed.is_followed {
-            certificates = files::read_authorities(&listed.file).unwrap_or(certificates);
-            self.files.push(listed.file.clone());
+            certificates = files::read_ca_certificates(&listed.file).unwrap_or(certificates);
+            self.watched_files.push(listed.file.clone());
         }
         self.cas.push(ImportedCa {
             server,

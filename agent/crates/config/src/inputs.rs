@@ -1,7 +1,7 @@
 //! The default inputs of the configuration: its file, and the environment of this process.
 
 /// The default path of the agent's configuration.
-pub const CONFIG_FILE: &str = "/etc/darter/config.yaml";
+pub const DEFAULT_CONFIG_FILE: &str = "/etc/darter/config.yaml";
 
 /// Returns the environment. A variable whose name is not UTF-8 is skipped. A value that is not
 /// UTF-8 is converted lossily.

@@ -22,7 +22,7 @@ use super::types::TlsIdentity;
 /// Returns the reasons for which clients would reject `identity` for `hosts`, and the *uncovered*
 /// hosts: those that the CA's name constraints exclude. The agent tunnels uncovered hosts without
 /// interception. A pattern `*.suffix` never counts as uncovered.
-pub(super) fn check(
+pub(super) fn warnings_and_excluded_hosts(
     identity: &TlsIdentity,
     hosts: &[HostPattern],
 ) -> (Vec<String>, Vec<HostPattern>) {

@@ -66,11 +66,11 @@ use darter_tracker::PieceSizeRule;
 
 pub use darter_common::host::{HostPattern, HostPort};
 pub use env::is_known_variable;
-pub use files::{read_authorities, read_identity};
-pub use inputs::{CONFIG_FILE, env_variables};
+pub use files::{read_ca_certificates, read_tls_identity};
+pub use inputs::{DEFAULT_CONFIG_FILE, env_variables};
 pub use names::HostNames;
 pub use problems::{ConfigLocation, Problem, Problems};
-pub use repositories::{KEEP_MAX, Repositories, RepositoryPolicy};
+pub use repositories::{KEPT_COPIES_MAX, Repositories, RepositoryPolicy};
 pub use scalar::looks_like_secret;
 pub use types::{
     AdminConfig, CacheConfig, CredentialProviderPaths, EndpointsConfig, GossipConfig, HijackConfig,
@@ -152,13 +152,13 @@ pub struct Config {
     /// The verification required before bytes are sent to a client.
     pub verify: VerifyMode,
     /// The time that clients get to finish at shutdown.
-    pub drain: Duration,
+    pub drain_timeout: Duration,
     /// The log filter, in the syntax of [`crate::log_filter`].
-    pub log: Option<String>,
+    pub log_filter: Option<String>,
     /// The log file, or `None` for stderr.
     pub log_file: Option<PathBuf>,
     /// The trace collector, if any.
-    pub traces: Option<http::Uri>,
+    pub trace_collector_url: Option<http::Uri>,
     /// Warnings about valid but probably unintended settings, to be logged once.
     pub warnings: Vec<String>,
     /// The file's name and parsed tree, which have the position of every value.
@@ -182,7 +182,7 @@ pub struct OfflineReport {
     /// The files and addresses that were not checked.
     pub unchecked: Vec<String>,
     /// As [`Config::show`], without the values that depend on the machine.
-    pub shown: String,
+    pub effective_yaml: String,
 }
 
 impl Config {
@@ -205,7 +205,8 @@ impl Config {
         self.imported_cas =
             imported_cas::ImportedCas::load(file, &self.cache.dir, &mut self.warnings);
         for period in self.certificate_validities() {
-            self.warnings.extend(period.warning(validity::now()));
+            self.warnings
+                .extend(period.warning(validity::unix_seconds_now()));
         }
         self
     }
@@ -230,8 +231,8 @@ impl Config {
     /// As [`Self::load`].
     pub fn reload_files(&self) -> Result<Self, Problems> {
         let mut reader = read::TreeReader::new(&self.document.root);
-        let config =
-            build::build_config(&mut reader).ok_or_else(|| self.problems(reader.problems))?;
+        let config = build::build_config(&mut reader)
+            .ok_or_else(|| self.problems_with_file_name(reader.problems))?;
         let document = self.document.clone();
         Ok(Self { document, ..config }.with_node_state())
     }
@@ -248,7 +249,7 @@ impl Config {
         let file = path.display().to_string();
         let (config, unchecked) = read(&file, &read_text(path)?, env, is_offline)?;
         Ok(OfflineReport {
-            shown: config.render(is_offline),
+            effective_yaml: config.render(is_offline),
             warnings: config.warnings,
             unchecked,
         })
@@ -289,14 +290,15 @@ impl Config {
     /// Returns whether a key was set explicitly, in the file or the environment.
     #[must_use]
     pub fn is_set_explicitly(&self, key: &str) -> bool {
-        self.document.root.at(key).is_some()
+        self.document.root.at_path(key).is_some()
     }
 
-    /// Returns the position at which a key was set, or `ConfigLocation::Whole` if it was not set.
+    /// Returns the position at which a key was set, or `ConfigLocation::NoPosition` if it was not
+    /// set.
     fn location(&self, key: &str) -> ConfigLocation {
         self.document
             .root
-            .at(key)
+            .at_path(key)
             .map(|node| node.location.clone())
             .unwrap_or_default()
     }
@@ -309,7 +311,7 @@ impl Config {
 
     /// Attributes problems to this configuration's file.
     #[must_use]
-    pub fn problems(&self, problems: Vec<Problem>) -> Problems {
+    pub fn problems_with_file_name(&self, problems: Vec<Problem>) -> Problems {
         Problems::new(self.document.file.as_str(), problems)
     }
 
@@ -336,7 +338,7 @@ impl Config {
     ///
     /// # Errors
     /// Returns a problem for each address that cannot be bound.
-    pub fn try_listeners(&self, inherited: &[SocketAddr]) -> Result<(), Problems> {
+    pub fn check_ports_bindable(&self, inherited: &[SocketAddr]) -> Result<(), Problems> {
         let has_peers = !self.secrets.is_empty();
         let listeners = ListenAddresses {
             proxy: Some(self.proxy.listen),
@@ -372,7 +374,7 @@ impl Config {
         if problems.is_empty() {
             Ok(())
         } else {
-            Err(self.problems(problems))
+            Err(self.problems_with_file_name(problems))
         }
     }
 
@@ -384,7 +386,7 @@ impl Config {
     /// needs the port, because runtimes trust a CA for each port separately.
     #[must_use]
     pub fn intercepted_hosts(&self) -> Vec<HostPattern> {
-        let covered = self.hijack.covered();
+        let covered = self.hijack.signable_hosts();
         let mut hosts = covered.clone();
         for registry in self.registries.keys() {
             let port = registry.port.unwrap_or(443);
@@ -409,7 +411,7 @@ pub fn read_text(path: &Path) -> Result<String, Problems> {
     files::text(path, FILE_BYTES_MAX).map_err(|message| {
         Problems::new(
             path.display().to_string(),
-            vec![Problem::new(ConfigLocation::Whole, "", message)],
+            vec![Problem::new(ConfigLocation::NoPosition, "", message)],
         )
     })
 }

@@ -5,17 +5,17 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use darter_common::host::{DOCKER_HUB, HostPort};
+use darter_common::host::{DOCKER_HUB_HOSTS, HostPort};
 use darter_common::url::redact;
 use http::Uri;
 
 use super::Config;
 
 /// `docker.io`, which is Docker Hub's host in image names.
-const DOCKER_HUB_IMAGE_HOST: &str = DOCKER_HUB[0];
+const DOCKER_HUB_IMAGE_HOST: &str = DOCKER_HUB_HOSTS[0];
 
 /// `registry-1.docker.io`, which serves Docker Hub's API.
-const DOCKER_HUB_API_HOST: &str = DOCKER_HUB[1];
+const DOCKER_HUB_API_HOST: &str = DOCKER_HUB_HOSTS[1];
 
 /// Docker Hub's web pages.
 const DOCKER_HUB_WEBSITE: &str = "hub.docker.com";

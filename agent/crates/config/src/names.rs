@@ -39,7 +39,7 @@ impl HostNames {
     /// Returns whether a request's Host is an IP address or a trusted name. A request without a
     /// Host is accepted, because browsers always send one.
     #[must_use]
-    pub fn accept_host_header(&self, headers: &HeaderMap) -> bool {
+    pub fn is_host_header_allowed(&self, headers: &HeaderMap) -> bool {
         let Some(host) = headers.get(HOST).filter(|host| !host.is_empty()) else {
             return true;
         };
@@ -104,9 +104,13 @@ mod tests {
             ("a b", false),
         ] {
             let headers = HeaderMap::from_iter([(HOST, host.parse().unwrap())]);
-            assert_eq!(names.accept_host_header(&headers), is_accepted, "{host}");
+            assert_eq!(
+                names.is_host_header_allowed(&headers),
+                is_accepted,
+                "{host}"
+            );
         }
-        assert!(names.accept_host_header(&HeaderMap::new()));
+        assert!(names.is_host_header_allowed(&HeaderMap::new()));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::fmt;
 pub enum ConfigLocation {
     /// No position: a default, or the whole file.
     #[default]
-    Whole,
+    NoPosition,
     /// In the file.
     File {
         /// Line, from 1.
@@ -87,7 +87,7 @@ impl fmt::Display for Problems {
                 f.write_str("\n")?;
             }
             match location {
-                ConfigLocation::Whole => write!(f, "{}: ", self.file)?,
+                ConfigLocation::NoPosition => write!(f, "{}: ", self.file)?,
                 ConfigLocation::File { line, column } => {
                     write!(f, "{}:{line}:{column}: ", self.file)?
                 }

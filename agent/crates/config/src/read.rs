@@ -44,7 +44,7 @@ impl<'a> TreeReader<'a> {
     /// Checks the sections and their keys against [`KEYS`].
     pub(super) fn check_sections(&mut self) {
         let keys = defaults::top_level_keys();
-        self.map(self.root, "", &keys);
+        self.mapping_with_known_keys(self.root, "", &keys);
         for section in keys {
             let names = KEYS
                 .iter()
@@ -53,7 +53,7 @@ impl<'a> TreeReader<'a> {
             if let Some(node) = self.node(section)
                 && !names.is_empty()
             {
-                self.map(node, section, &names);
+                self.mapping_with_known_keys(node, section, &names);
             }
         }
     }
@@ -72,30 +72,32 @@ impl<'a> TreeReader<'a> {
     /// Returns the *named entries* of a key from the table, such as `registries`: its value is a
     /// mapping whose keys the operator chooses.
     pub(super) fn named_entries(&mut self, path: &str) -> &'a [YamlEntry] {
-        let map = self.node(path).and_then(|node| self.any_map(node, path));
+        let map = self
+            .node(path)
+            .and_then(|node| self.mapping_with_any_keys(node, path));
         map.map_or(&[], YamlNode::entries)
     }
 
     /// Returns the value of a key from the table, if present.
     pub(super) fn node(&self, path: &str) -> Option<&'a YamlNode> {
-        self.root.at(path)
+        self.root.at_path(path)
     }
 
     /// Returns whether a key from the table is present and not null.
-    pub(super) fn given(&self, path: &str) -> bool {
-        self.root.given(path).is_some()
+    pub(super) fn is_set(&self, path: &str) -> bool {
+        self.root.non_null_at_path(path).is_some()
     }
 
     /// Reports a problem with a key from the table.
-    pub(super) fn problem(&mut self, path: &str, message: impl Into<String>) {
+    pub(super) fn report_problem(&mut self, path: &str, message: impl Into<String>) {
         let location = self
             .node(path)
-            .map_or(ConfigLocation::Whole, |node| node.location.clone());
-        self.problem_at(&location, path, message);
+            .map_or(ConfigLocation::NoPosition, |node| node.location.clone());
+        self.report_problem_at(&location, path, message);
     }
 
     /// Reports a problem at a position.
-    pub(super) fn problem_at(
+    pub(super) fn report_problem_at(
         &mut self,
         location: &ConfigLocation,
         path: impl Into<String>,
@@ -107,7 +109,7 @@ impl<'a> TreeReader<'a> {
 
     /// Parses a key from the table, or its default if the key is absent. Returns `None` if the
     /// value is invalid.
-    pub(super) fn value<T>(
+    pub(super) fn value_or_default<T>(
         &mut self,
         path: &str,
         parse: impl Fn(&str) -> ParseResult<T>,
@@ -119,7 +121,8 @@ impl<'a> TreeReader<'a> {
         }
     }
 
-    /// Like [`Self::value`], but also returns `None`, without a problem, if the value is null.
+    /// Like [`Self::value_or_default`], but also returns `None`, without a problem, if the value is
+    /// null.
     pub(super) fn nullable<T>(
         &mut self,
         path: &str,
@@ -131,7 +134,7 @@ impl<'a> TreeReader<'a> {
                 ..
             }) => None,
             None if defaults::default_value(path) == "null" => None,
-            _ => self.value(path, parse),
+            _ => self.value_or_default(path, parse),
         }
     }
 
@@ -150,7 +153,7 @@ impl<'a> TreeReader<'a> {
         match parsed {
             Ok(value) => Some(value),
             Err(message) => {
-                self.problem_at(&node.location, path, message);
+                self.report_problem_at(&node.location, path, message);
                 None
             }
         }
@@ -165,7 +168,7 @@ impl<'a> TreeReader<'a> {
         key: &str,
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
-        let node = map.given(key)?;
+        let node = map.non_null_at_path(key)?;
         self.scalar(node, &join(path, key), parse)
     }
 
@@ -180,22 +183,22 @@ impl<'a> TreeReader<'a> {
         missing: &str,
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Option<T> {
-        if map.given(key).is_none() {
-            self.problem_at(location, join(path, key), format!("missing: {missing}"));
+        if map.non_null_at_path(key).is_none() {
+            self.report_problem_at(location, join(path, key), format!("missing: {missing}"));
         }
         self.field(map, path, key, parse)
     }
 
     /// Reports a problem with a field of a mapping.
-    pub(super) fn problem_in(
+    pub(super) fn report_field_problem(
         &mut self,
         map: &YamlNode,
         path: &str,
         key: &str,
         message: impl Into<String>,
     ) {
-        self.problem_at(
-            &map.at(key).unwrap_or(map).location,
+        self.report_problem_at(
+            &map.at_path(key).unwrap_or(map).location,
             join(path, key),
             message,
         );
@@ -208,7 +211,7 @@ impl<'a> TreeReader<'a> {
             YamlValue::List(items) => return items,
             other => {
                 let example_hint = example_hint(path);
-                self.problem_at(
+                self.report_problem_at(
                     &node.location,
                     path,
                     format!("a list is expected, not {}{example_hint}", other.kind()),
@@ -219,7 +222,7 @@ impl<'a> TreeReader<'a> {
     }
 
     /// Reads each item of an optional list.
-    pub(super) fn each<T>(
+    pub(super) fn read_list_items<T>(
         &mut self,
         node: Option<&YamlNode>,
         path: &str,
@@ -242,19 +245,19 @@ impl<'a> TreeReader<'a> {
         path: &str,
         parse: impl Fn(&str) -> ParseResult<T>,
     ) -> Vec<T> {
-        self.each(node, path, |reader, item, path| {
+        self.read_list_items(node, path, |reader, item, path| {
             reader.scalar(item, path, &parse)
         })
     }
 
-    /// Like [`Self::any_map`], but also reports each key that is not among `known`.
-    pub(super) fn map<'n>(
+    /// Like [`Self::mapping_with_any_keys`], but also reports each key that is not among `known`.
+    pub(super) fn mapping_with_known_keys<'n>(
         &mut self,
         node: &'n YamlNode,
         path: &str,
         known: &[&str],
     ) -> Option<&'n YamlNode> {
-        let map = self.any_map(node, path)?;
+        let map = self.mapping_with_any_keys(node, path)?;
         let mut seen = BTreeSet::new();
         for entry in map.entries() {
             // Report each unknown key only once.
@@ -263,7 +266,7 @@ impl<'a> TreeReader<'a> {
                     Some(name) => format!(", did you mean {name}?"),
                     None => format!("; there are {}", known.join(", ")),
                 };
-                self.problem_at(
+                self.report_problem_at(
                     &entry.location,
                     join(path, &entry.key),
                     format!("no such key{hint}"),
@@ -275,11 +278,15 @@ impl<'a> TreeReader<'a> {
 
     /// Returns `node` if it is a mapping, whatever its keys. Null counts as empty. Duplicate keys
     /// are reported, but the mapping is still returned.
-    pub(super) fn any_map<'n>(&mut self, node: &'n YamlNode, path: &str) -> Option<&'n YamlNode> {
+    pub(super) fn mapping_with_any_keys<'n>(
+        &mut self,
+        node: &'n YamlNode,
+        path: &str,
+    ) -> Option<&'n YamlNode> {
         if !matches!(node.value, YamlValue::Null | YamlValue::Map(_)) {
             let example_hint = example_hint(path);
             let kind = node.value.kind();
-            self.problem_at(
+            self.report_problem_at(
                 &node.location,
                 path,
                 format!("a mapping is expected, not {kind}{example_hint}"),
@@ -294,7 +301,7 @@ impl<'a> TreeReader<'a> {
                 } else {
                     String::new()
                 };
-                self.problem_at(
+                self.report_problem_at(
                     &entry.location,
                     join(path, &entry.key),
                     format!("given twice{line}"),

@@ -12,7 +12,7 @@ use super::scalar;
 
 /// The most nodes that can keep one image. Each of them polls all others once a minute. To put an
 /// image on more nodes than this, an operator uses `darter preheat --nodes`.
-pub const KEEP_MAX: u8 = 16;
+pub const KEPT_COPIES_MAX: u8 = 16;
 
 /// The settings of all repositories.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ pub struct RepositoryPolicy {
     /// Whether any client may pull an image from the cluster if the registry does not serve it.
     pub shared: bool,
     /// The number of nodes that keep its latest images.
-    pub keep: u8,
+    pub kept_copies: u8,
     /// Whether its new images are unpacked before their pull, in rolling updates and by
     /// `darter preheat`.
     pub unpack: bool,
@@ -67,7 +67,7 @@ impl Repositories {
     pub fn shares_or_keeps(&self) -> bool {
         self.0
             .iter()
-            .any(|(_, policy)| policy.shared || policy.keep > 0)
+            .any(|(_, policy)| policy.shared || policy.kept_copies > 0)
     }
 
     /// Returns whether any repository has `unpack` set.
@@ -90,7 +90,7 @@ impl Repositories {
                 continue;
             };
             let name = reference.full_name();
-            let name = name.repository();
+            let name = name.qualified_repository();
             if name != text {
                 warnings.push(format!(
                     "repositories: {text} matches no pull; write {name}"
@@ -107,10 +107,12 @@ impl Repositories {
             let path = join(PATH, &entry.key);
             let pattern = entry.key.parse::<RepositoryPattern>();
             if let Err(error) = pattern {
-                reader.problem_at(&entry.location, path.as_str(), error);
+                reader.report_problem_at(&entry.location, path.as_str(), error);
             }
             // Read the entry even if its name is invalid, to find all problems.
-            let Some(map) = reader.map(&entry.node, &path, &["shared", "keep", "unpack"]) else {
+            let Some(map) =
+                reader.mapping_with_known_keys(&entry.node, &path, &["shared", "keep", "unpack"])
+            else {
                 continue;
             };
             let shared = reader
@@ -119,14 +121,14 @@ impl Repositories {
             let keep = reader.field(map, &path, "keep", |text| {
                 text.parse()
                     .ok()
-                    .filter(|keep| *keep <= KEEP_MAX)
-                    .ok_or_else(|| format!("must be 0 to {KEEP_MAX} nodes"))
+                    .filter(|keep| *keep <= KEPT_COPIES_MAX)
+                    .ok_or_else(|| format!("must be 0 to {KEPT_COPIES_MAX} nodes"))
             });
             let unpack = reader.field(map, &path, "unpack", scalar::boolean);
             if let Ok(pattern) = pattern {
                 let policy = RepositoryPolicy {
                     shared,
-                    keep: keep.unwrap_or(0),
+                    kept_copies: keep.unwrap_or(0),
                     unpack: unpack.unwrap_or(false),
                 };
                 all.push((pattern, policy));
@@ -197,7 +199,7 @@ mod tests {
                 config.repositories.policy(repository),
                 RepositoryPolicy {
                     shared,
-                    keep,
+                    kept_copies: keep,
                     unpack: shared
                 },
                 "{repository}"

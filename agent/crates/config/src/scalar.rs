@@ -287,7 +287,7 @@ pub(super) fn hub(text: &str) -> ParseResult<http::Uri> {
 }
 
 /// The URL of a Python package index, without the final `/simple`.
-pub(super) fn index(text: &str) -> ParseResult<http::Uri> {
+pub(super) fn package_index_url(text: &str) -> ParseResult<http::Uri> {
     url(
         text,
         UrlPurpose {

@@ -43,7 +43,7 @@ impl Config {
                     format!("{}:{line}:{column}", self.document.file)
                 }
                 ConfigLocation::Environment(variable) => variable,
-                ConfigLocation::Whole => "default".to_owned(),
+                ConfigLocation::NoPosition => "default".to_owned(),
             };
             let _ = writeln!(out, "{line:<COMMENT_COLUMN$} # {set_in}");
         }
@@ -53,7 +53,7 @@ impl Config {
     /// Renders a value as YAML. Where the agent has chosen the value, such as the host name for a
     /// null `node.name`, that choice is shown.
     fn effective_value(&self, path: &str, default: &str, is_offline: bool) -> String {
-        let node = self.document.root.at(path);
+        let node = self.document.root.at_path(path);
         let given = node.is_some();
         let text = match node {
             Some(node) => to_flow_style(&node.value),

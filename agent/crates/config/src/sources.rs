@@ -26,7 +26,7 @@ const LABEL_BYTES_MAX: usize = 63;
 
 /// Parses all sources. `gossip` is this agent's `gossip.listen`, or `None` if that is invalid. Its
 /// port is the default gossip port of other members.
-pub(super) fn discovery(
+pub(super) fn read_discovery_sources(
     reader: &mut TreeReader<'_>,
     gossip: Option<SocketAddr>,
 ) -> Vec<SeedSource> {
@@ -37,11 +37,11 @@ pub(super) fn discovery(
         _ => scalar::listen(defaults::default_value("gossip.listen")).ok(),
     };
     let port = listen.map_or(0, |listen| listen.port());
-    let sources = reader.each(reader.node(PATH), PATH, |reader, item, path| {
+    let sources = reader.read_list_items(reader.node(PATH), PATH, |reader, item, path| {
         read_source(reader, item, path, port)
     });
     if sources.len() > SOURCES_MAX {
-        reader.problem(
+        reader.report_problem(
             PATH,
             format!(
                 "{} sources, at most {SOURCES_MAX} are possible",
@@ -60,9 +60,13 @@ fn read_source(
     path: &str,
     port: u16,
 ) -> Option<SeedSource> {
-    let map = reader.map(node, path, &["static", "file", "http", "dns", "kubernetes"])?;
+    let map = reader.mapping_with_known_keys(
+        node,
+        path,
+        &["static", "file", "http", "dns", "kubernetes"],
+    )?;
     let [entry] = map.entries() else {
-        reader.problem_at(
+        reader.report_problem_at(
             &node.location,
             path,
             "one of static, file, http, dns or kubernetes is expected",
@@ -92,7 +96,7 @@ fn read_source(
 }
 
 /// Returns whether no source can ever find a member.
-pub(super) fn are_empty(sources: &[SeedSource]) -> bool {
+pub(super) fn can_never_find_member(sources: &[SeedSource]) -> bool {
     sources
         .iter()
         .all(|source| matches!(source, SeedSource::Fixed { addresses } if addresses.is_empty()))
@@ -111,7 +115,7 @@ fn single_field<T>(
     if let YamlValue::Scalar(_) = entry.node.value {
         return reader.scalar(&entry.node, path, parse);
     }
-    let map = reader.map(&entry.node, path, &[key])?;
+    let map = reader.mapping_with_known_keys(&entry.node, path, &[key])?;
     reader.required(map, &entry.location, path, key, missing, parse)
 }
 
@@ -124,11 +128,11 @@ fn static_source(reader: &mut TreeReader<'_>, entry: &YamlEntry, path: &str) -> 
             .into_iter()
             .collect(),
         YamlValue::Null | YamlValue::Map(_) => {
-            let map = reader.map(&entry.node, path, &["addresses"])?;
+            let map = reader.mapping_with_known_keys(&entry.node, path, &["addresses"])?;
             let path = join(path, "addresses");
-            let addresses = map.at("addresses");
+            let addresses = map.at_path("addresses");
             if addresses.is_none() {
-                reader.problem_at(
+                reader.report_problem_at(
                     &entry.location,
                     path.as_str(),
                     "missing: a list as in [\"10.77.0.2:8002\"]",
@@ -176,7 +180,7 @@ fn dns_source(
             servers: Vec::new(),
         }));
     }
-    let map = reader.map(&entry.node, path, &["name", "port", "servers"])?;
+    let map = reader.mapping_with_known_keys(&entry.node, path, &["name", "port", "servers"])?;
     let name = reader.required(
         map,
         &entry.location,
@@ -186,9 +190,13 @@ fn dns_source(
         dns_name,
     );
     let port = reader.field(map, path, "port", port).unwrap_or(gossip_port);
-    let servers = reader.scalars(map.at("servers"), &join(path, "servers"), resolver_address);
+    let servers = reader.scalars(
+        map.at_path("servers"),
+        &join(path, "servers"),
+        resolver_address,
+    );
     if servers.len() > SERVERS_MAX {
-        reader.problem_in(
+        reader.report_field_problem(
             map,
             path,
             "servers",
@@ -208,7 +216,7 @@ fn kubernetes_source(
     path: &str,
     port: u16,
 ) -> Option<SeedSource> {
-    let map = reader.map(
+    let map = reader.mapping_with_known_keys(
         &entry.node,
         path,
         &["service", "namespace", "nodes", "kubeconfig"],
@@ -216,23 +224,23 @@ fn kubernetes_source(
     let service = reader.field(map, path, "service", kubernetes_name);
     let namespace = reader.field(map, path, "namespace", kubernetes_name);
     let kubeconfig = reader.field(map, path, "kubeconfig", scalar::absolute);
-    let nodes = if map.given("nodes").is_some() {
+    let nodes = if map.non_null_at_path("nodes").is_some() {
         reader.field(map, path, "nodes", scalar::boolean)?
     } else {
         false
     };
-    match (map.given("service"), nodes) {
-        (None, false) => reader.problem_at(
+    match (map.non_null_at_path("service"), nodes) {
+        (None, false) => reader.report_problem_at(
             &entry.location,
             path,
             "a service, or nodes: true, is expected",
         ),
         (Some(_), true) => {
             let message = "a service and nodes: true are two sources, each with its own entry";
-            reader.problem_at(&entry.location, path, message);
+            reader.report_problem_at(&entry.location, path, message);
         }
         (None, true) if namespace.is_some() => {
-            reader.problem_at(
+            reader.report_problem_at(
                 &entry.location,
                 join(path, "namespace"),
                 "has no effect with nodes: true, because nodes have no namespace",

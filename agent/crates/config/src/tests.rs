@@ -582,7 +582,7 @@ fn an_unusable_cache_directory_is_found() {
 
 #[test]
 fn a_permission_error_names_the_user() {
-    let told = |kind: std::io::ErrorKind| files::unreadable(Path::new("/a"), &kind.into());
+    let told = |kind: std::io::ErrorKind| files::describe_read_error(Path::new("/a"), &kind.into());
     let us = rustix::process::geteuid().as_raw();
     assert!(
         told(std::io::ErrorKind::PermissionDenied)
@@ -678,7 +678,7 @@ fn all_addresses_in_use_are_reported() {
         taken.0, also.0
     );
     let config = parse(&text).unwrap();
-    let told = config.try_listeners(&[]).unwrap_err().to_string();
+    let told = config.check_ports_bindable(&[]).unwrap_err().to_string();
     let lines: Vec<_> = told.lines().collect();
     assert_eq!(lines.len(), 2, "{told}");
     assert!(
@@ -690,9 +690,9 @@ fn all_addresses_in_use_are_reported() {
         "{told}"
     );
     let open = [taken.0, also.0];
-    config.try_listeners(&open).unwrap();
+    config.check_ports_bindable(&open).unwrap();
     drop((taken, also));
-    config.try_listeners(&[]).unwrap();
+    config.check_ports_bindable(&[]).unwrap();
 }
 
 #[test]
@@ -707,7 +707,7 @@ fn the_peer_port_needs_tcp_unless_quic_only() {
              \"127.0.0.1:0\"}}\ngossip: {{listen: \"127.0.0.1:0\"}}\npeer: {{transport: \
              {transport}, listen: \"127.0.0.1:{port}\"}}"
         );
-        let tried = parse(&text).unwrap().try_listeners(&[]);
+        let tried = parse(&text).unwrap().check_ports_bindable(&[]);
         assert_eq!(tried.is_ok(), free, "{transport}: {tried:?}");
     }
 }

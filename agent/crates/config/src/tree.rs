@@ -55,14 +55,14 @@ impl YamlNode {
     }
 
     /// Returns the value at a dotted path such as `proxy.listen`.
-    pub(super) fn at(&self, path: &str) -> Option<&Self> {
+    pub(super) fn at_path(&self, path: &str) -> Option<&Self> {
         path.split('.')
             .try_fold(self, |node, key| Some(&node.get(key)?.node))
     }
 
     /// Returns the value at a dotted path, unless it is null.
-    pub(super) fn given(&self, path: &str) -> Option<&Self> {
-        self.at(path)
+    pub(super) fn non_null_at_path(&self, path: &str) -> Option<&Self> {
+        self.at_path(path)
             .filter(|node| !matches!(node.value, YamlValue::Null))
     }
 }
@@ -103,7 +103,7 @@ pub(super) fn parse(text: &str) -> Result<YamlNode, Problem> {
             let error = error.without_snippet();
             let location = error
                 .location()
-                .map_or(ConfigLocation::Whole, convert_location);
+                .map_or(ConfigLocation::NoPosition, convert_location);
             if let Error::MultipleDocuments { .. } = error {
                 let message = "a second document begins after ---: a configuration is a single document, so \
                      remove the other";

@@ -64,7 +64,7 @@ pub struct NodeConfig {
     /// The key of a taint to remove from the Kubernetes node once the agent is ready.
     pub startup_taint: Option<String>,
     /// The name of the agent's own image, as its pod has it.
-    pub image: Option<String>,
+    pub agent_image: Option<String>,
     /// The resolv.conf that names the Kubernetes cluster's DNS server. The file may be missing.
     pub cluster_resolv_conf: Option<PathBuf>,
     /// Whether the agent is a seed or an ordinary node. A seed is a stable member that is preferred
@@ -139,7 +139,7 @@ pub struct CacheConfig {
     pub dir: PathBuf,
     /// The directory for held folders, or `None` for a directory within `dir`. A held folder has
     /// the files of an entry of the section `hold`, for pods to mount.
-    pub folders: Option<PathBuf>,
+    pub held_folders_dir: Option<PathBuf>,
     /// The file with the host's mounts, which shows which revisions of held folders are still in
     /// use by pods.
     pub mount_table: Option<PathBuf>,
@@ -148,16 +148,16 @@ pub struct CacheConfig {
     /// The space to leave free on the file system.
     pub min_free: DiskSpace,
     /// How long an unused blob is kept, or `None` until its space is needed. Never zero.
-    pub idle: Option<Duration>,
+    pub idle_timeout: Option<Duration>,
     /// How often each blob is verified again, or `None` for never.
-    pub scrub: Option<Duration>,
+    pub scrub_interval: Option<Duration>,
     /// The most bytes of new blobs to hold in memory.
-    pub write_buffer: u64,
+    pub write_buffer_bytes: u64,
     /// How long the agent waits after the latest piece before it writes new blobs to disk. With
     /// zero, every blob is written as it arrives.
     pub write_delay: Duration,
     /// The container runtime's blob directory, whose blobs the agent serves without a copy.
-    pub runtime_blobs: Option<PathBuf>,
+    pub runtime_blobs_dir: Option<PathBuf>,
     /// The socket for listing containerd's images.
     pub runtime_socket: Option<PathBuf>,
 }
@@ -243,9 +243,9 @@ pub struct RuleConfig {
     /// Whether to contact the upstream over HTTPS, whatever the client used.
     pub use_https: bool,
     /// A host to use instead of the requested one.
-    pub redirect: Option<HostPort>,
+    pub replacement_host: Option<HostPort>,
     /// Query parameters to ignore when identifying a file, separated by `&`.
-    pub filter: Option<String>,
+    pub ignored_query_params: Option<String>,
 }
 
 /// Section `hijack`: the hosts whose TLS the proxy intercepts.
@@ -258,22 +258,23 @@ pub struct HijackConfig {
     pub hosts: Vec<HostPattern>,
     /// Those of `hosts` that the CA's name constraints exclude. They get blind tunnels, because
     /// clients would reject the agent's certificate for them.
-    pub uncovered: Vec<HostPattern>,
+    pub unsignable_hosts: Vec<HostPattern>,
 }
 
 impl HijackConfig {
-    /// Returns the entries of `hosts` that take effect, which are those that are not `uncovered`.
+    /// Returns the entries of `hosts` that take effect, which are those that are not
+    /// `unsignable_hosts`.
     #[must_use]
-    pub fn covered(&self) -> Vec<HostPattern> {
+    pub fn signable_hosts(&self) -> Vec<HostPattern> {
         let mut hosts = self.hosts.clone();
-        hosts.retain(|host| !self.uncovered.contains(host));
+        hosts.retain(|host| !self.unsignable_hosts.contains(host));
         hosts
     }
 
-    /// Returns the cause and the remedy, if any host is `uncovered`.
+    /// Returns the cause and the remedy, if any host is `unsignable_hosts`.
     #[must_use]
     pub fn unsignable_hosts_problem(&self) -> Option<String> {
-        let names = Vec::from_iter(self.uncovered.iter().map(ToString::to_string));
+        let names = Vec::from_iter(self.unsignable_hosts.iter().map(ToString::to_string));
         (!names.is_empty()).then(|| {
             format!(
                 "images of {} are not shared, because the CA in hijack.cert may sign only for \
@@ -293,17 +294,17 @@ pub struct RegistryConfig {
     /// A PEM file with CAs to trust for this registry, in addition to the system's.
     pub ca_file: Option<PathBuf>,
     /// The certificates from that file.
-    pub authorities: Vec<CertificateDer<'static>>,
+    pub ca_certificates: Vec<CertificateDer<'static>>,
     /// The TLS client certificate that the agent presents to the registry, for the requests of
     /// clients on this node's loopback.
-    pub client: Option<Arc<TlsIdentity>>,
+    pub client_tls_identity: Option<Arc<TlsIdentity>>,
     /// How long its responses for tags may be reused. `None` uses the top-level `tag_ttl`.
     pub tag_ttl: Option<Duration>,
     /// The pull-through cache that receives mirrored requests for this registry. Its path replaces
     /// `/v2`; it is never empty and has no trailing slash.
     pub via: Option<http::Uri>,
     /// The file with the agent's own credentials for `via`.
-    pub credentials_file: Option<PathBuf>,
+    pub via_credentials_file: Option<PathBuf>,
     /// The access policy while it is down. `None` uses the top-level `when_registry_down`.
     pub when_registry_down: Option<WhenRegistryDown>,
 }

@@ -21,7 +21,7 @@ const OVERDUE_DIVISOR: i64 = 4;
 
 /// The period in which the certificates of one file are valid.
 #[derive(Clone, Debug)]
-pub struct Validity {
+pub struct CertificateValidity {
     /// The setting that names the file.
     pub setting: String,
     /// The file.
@@ -30,7 +30,7 @@ pub struct Validity {
     not_after: ASN1Time,
 }
 
-impl Validity {
+impl CertificateValidity {
     /// Returns the validity of a chain, which ends as soon as any of its certificates expires. A
     /// root among the issuers is ignored, because clients use their own copy of it. Returns `None`
     /// if no certificate parses.
@@ -85,7 +85,7 @@ impl Validity {
     /// Returns whether the operator must act at the Unix time `now`, because the certificates are
     /// not valid then or their replacement is overdue.
     #[must_use]
-    pub fn is_urgent(&self, now: i64) -> bool {
+    pub fn is_invalid_or_overdue(&self, now: i64) -> bool {
         let start = self.not_before.timestamp();
         let margin = OVERDUE_SECONDS.min((self.expires_at() - start) / OVERDUE_DIVISOR);
         !(start..self.expires_at() - margin).contains(&now)
@@ -117,7 +117,7 @@ impl Validity {
 
 /// Returns the Unix time.
 #[must_use]
-pub fn now() -> i64 {
+pub fn unix_seconds_now() -> i64 {
     ASN1Time::now().timestamp()
 }
 
@@ -153,7 +153,7 @@ mod tests {
                 .copied()
                 .map(certificate_lasting)
                 .collect();
-            let period = Validity::of_bundle("s", Path::new("f"), &cas).unwrap();
+            let period = CertificateValidity::of_bundle("s", Path::new("f"), &cas).unwrap();
             let warning = period.warning(day * DAY_SECONDS);
             assert_eq!(warning.is_some(), says.is_some(), "{day}");
             assert!(
@@ -161,7 +161,11 @@ mod tests {
                     .zip(says)
                     .is_none_or(|(warning, says)| warning.contains(says))
             );
-            assert_eq!(period.is_urgent(day * DAY_SECONDS), is_urgent, "{day}");
+            assert_eq!(
+                period.is_invalid_or_overdue(day * DAY_SECONDS),
+                is_urgent,
+                "{day}"
+            );
         }
     }
 }

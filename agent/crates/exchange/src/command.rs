@@ -19,7 +19,7 @@ use darter_common::sizes::Sizes;
 use darter_store::{Removal, Store};
 use darter_swarm::times;
 use darter_swarm::wire::{
-    Command, CommandReply, HoldQuery, HoldReport, HoldState, MemberName, Open,
+    Command, CommandReply, HoldQuery, HoldReport, HoldState, MemberName, OpeningFrame,
 };
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, Transport};
@@ -29,7 +29,7 @@ use tokio::sync::watch;
 
 use crate::gossip::{Member, Roster, zone_number};
 use crate::members::{self, MemberResponse};
-use crate::pull::{Pulls, tasks_of};
+use crate::pull::{Pulls, whole_or_part_tasks};
 
 /// Tasks that one member fetches at a time. Container runtimes request this many layers at once.
 const CONCURRENT_TASKS_MAX: usize = 3;
@@ -45,7 +45,7 @@ pub enum NodeSelector {
     /// Every member.
     All,
     /// This many members, including the contacted one.
-    Some(NonZeroUsize),
+    Count(NonZeroUsize),
     /// The members with this `node.zone`.
     Zone(String),
     /// The members with these labels.
@@ -63,7 +63,7 @@ impl FromStr for NodeSelector {
             }
             _ => text
                 .parse()
-                .map(Self::Some)
+                .map(Self::Count)
                 .ok()
                 .or_else(|| text.parse().map(Self::Labels).ok())
                 .ok_or_else(|| {
@@ -77,7 +77,7 @@ impl fmt::Display for NodeSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::All => f.write_str("all"),
-            Self::Some(count) => count.fmt(f),
+            Self::Count(count) => count.fmt(f),
             Self::Zone(name) => write!(f, "zone={name}"),
             Self::Labels(selector) => selector.fmt(f),
         }
@@ -88,7 +88,7 @@ impl fmt::Display for NodeSelector {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct CommandReport {
     /// The number of members that completed it. A member that had nothing to remove is not counted.
-    pub done: usize,
+    pub done_count: usize,
     /// For `Remove`: members that keep the task because they are pulling or reading it.
     pub in_use: Vec<SocketAddr>,
     /// Members that did not respond, failed, or run a release that does not support the command.
@@ -103,13 +103,15 @@ impl CommandReport {
         let mut report = Self::default();
         for (member, response) in responses {
             match response {
-                MemberResponse::Replied(CommandReply::Done) => report.done += 1,
+                MemberResponse::Replied(CommandReply::Done) => report.done_count += 1,
                 MemberResponse::Replied(CommandReply::NotHeld) => {}
-                MemberResponse::Replied(CommandReply::InUse) => report.in_use.push(member.peer),
-                _ => report.failed.push(member.peer),
+                MemberResponse::Replied(CommandReply::InUse) => {
+                    report.in_use.push(member.peer_address)
+                }
+                _ => report.failed.push(member.peer_address),
             }
             if response == MemberResponse::Unsupported {
-                report.unsupported.push(member.peer);
+                report.unsupported.push(member.peer_address);
             }
         }
         report
@@ -136,7 +138,7 @@ impl Commander {
     /// Returns the peers that `nodes` selects. If `nodes` is a count, it selects the peers that
     /// rank highest for `task`, so that a repeated command reaches the same ones.
     pub async fn select_peers(&self, nodes: &NodeSelector, task: &TaskId) -> Vec<Member> {
-        let mut selected = select_ranked(&self.roster.borrow().members, nodes, task);
+        let mut selected = select_ranked(&self.roster.borrow().other_members, nodes, task);
         if let NodeSelector::Labels(selector) = nodes {
             // Gossip carries no labels, so this borrows the query about an entry of the `hold`
             // list. The default `entry` matches no entry, and each member then only replies whether
@@ -169,8 +171,14 @@ impl Commander {
         &self,
         queries: &[HoldQuery],
     ) -> Vec<(Member, MemberResponse<HoldReport>)> {
-        let members: Vec<Member> = self.roster.borrow().members.values().copied().collect();
-        let request = || Open::Hold(queries.to_vec());
+        let members: Vec<Member> = self
+            .roster
+            .borrow()
+            .other_members
+            .values()
+            .copied()
+            .collect();
+        let request = || OpeningFrame::Hold(queries.to_vec());
         let ask = |member| members::ask(&self.transport, member, request(), times::TIMEOUT);
         ask_each(members, ask).await
     }
@@ -180,7 +188,7 @@ impl Commander {
     ///
     /// The members fetch a large file in the form in which this node has it: as one task, or in
     /// parts, which are slices with a task each.
-    pub async fn fetch(
+    pub async fn make_members_fetch(
         &self,
         members: Vec<Member>,
         tasks: &[(TaskId, u64)],
@@ -191,7 +199,7 @@ impl Commander {
         for &(whole, length) in tasks {
             let stored_as = match self.store.peek(&whole) {
                 Some((_, pieces)) if pieces.is_full() => vec![(whole, length)],
-                _ => tasks_of(whole, length, &self.sizes),
+                _ => whole_or_part_tasks(whole, length, &self.sizes),
             };
             // Release 0.1.0 cannot use parts. It also misreads a task whose ID combines a SHA-256
             // digest with an upstream, and takes that ID for a SHA-512 digest.
@@ -205,10 +213,12 @@ impl Commander {
         let commands = &commands;
         let on_done = &on_done;
         let fetch_on = move |member: Member| async move {
-            // Release 0.1.0 supports neither such tasks nor `Open::Name`, so that request serves as
-            // a test of the member's release. `times::STALE` is only the timeout for its reply.
+            // Release 0.1.0 supports neither such tasks nor `OpeningFrame::Name`, so that request
+            // serves as a test of the member's release. `times::STALE` is only the timeout for its
+            // reply.
             if !suits_release_0_1_0 {
-                let member_name = members::ask(&self.transport, member, Open::Name, times::STALE);
+                let member_name =
+                    members::ask(&self.transport, member, OpeningFrame::Name, times::STALE);
                 match member_name.await {
                     MemberResponse::Replied(MemberName { .. }) => {}
                     MemberResponse::Unsupported => return MemberResponse::Unsupported,
@@ -232,8 +242,14 @@ impl Commander {
     }
 
     /// Makes all other members remove all `tasks`.
-    pub async fn remove(&self, tasks: &BTreeSet<TaskId>) -> CommandReport {
-        let members: Vec<Member> = self.roster.borrow().members.values().copied().collect();
+    pub async fn remove_from_peers(&self, tasks: &BTreeSet<TaskId>) -> CommandReport {
+        let members: Vec<Member> = self
+            .roster
+            .borrow()
+            .other_members
+            .values()
+            .copied()
+            .collect();
         let remove_on = |member: Member| async move {
             // One reply sums up all tasks: `InUse` outranks `Done`, which outranks `NotHeld`.
             let mut outcome = CommandReply::NotHeld;
@@ -256,7 +272,7 @@ impl Commander {
     async fn send_command(&self, member: Member, command: Command) -> MemberResponse<CommandReply> {
         let exchange = async {
             let mut stream =
-                members::open(&self.transport, member, &Open::Command(command)).await?;
+                members::open(&self.transport, member, &OpeningFrame::Command(command)).await?;
             // A release that does not know the command closes the stream without a reply.
             let mut last = MemberResponse::Unsupported;
             // The loop needs no timeout, because the transport fails the stream of a dead
@@ -271,7 +287,7 @@ impl Commander {
         };
         exchange.await.unwrap_or_else(|error| {
             tracing::debug!(
-                member = %member.peer,
+                member = %member.peer_address,
                 %error,
                 ?command,
                 "a member failed to run a command"
@@ -298,11 +314,11 @@ fn select_ranked(
     nodes: &NodeSelector,
     task: &TaskId,
 ) -> Vec<Member> {
-    let ranked = members::ranked(members, task).into_iter();
+    let ranked = members::in_rendezvous_order(members, task).into_iter();
     match nodes {
         NodeSelector::All | NodeSelector::Labels(_) => ranked.collect(),
         // The count includes this node.
-        NodeSelector::Some(count) => ranked.take(count.get() - 1).collect(),
+        NodeSelector::Count(count) => ranked.take(count.get() - 1).collect(),
         NodeSelector::Zone(zone) => ranked
             .filter(|member| member.zone == zone_number(zone))
             .collect(),
@@ -313,7 +329,10 @@ fn select_ranked(
 pub(crate) async fn execute(command: Command, pulls: &Arc<Pulls>) -> CommandReply {
     match command {
         Command::Fetch { task, length } => {
-            if !pulls.fetch_with_retries(task, length, FETCH_ATTEMPTS).await {
+            if !pulls
+                .fetch_from_peers_with_retries(task, length, FETCH_ATTEMPTS)
+                .await
+            {
                 return CommandReply::Failed;
             }
             // Without this, the store could drop the new blob instead of writing it to disk.
@@ -364,7 +383,7 @@ mod tests {
                 Member {
                     id,
                     gossip: address,
-                    peer: address,
+                    peer_address: address,
                     epoch: 1,
                     role: Role::Node,
                     zone,
@@ -414,7 +433,7 @@ mod tests {
         let member = Member {
             id: key.id(),
             gossip: address,
-            peer: address,
+            peer_address: address,
             epoch: 1,
             role: Role::Node,
             zone: 0,
@@ -428,12 +447,12 @@ mod tests {
             runtime_blobs: None,
             max_size: DiskSpace::Bytes(0),
             min_free: DiskSpace::Bytes(0),
-            relay_bytes: 0,
-            idle: Duration::ZERO,
+            relay_allowance_bytes: 0,
+            idle_timeout: Duration::ZERO,
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
-            buffered_bytes_min: 1 << 20,
+            buffered_blob_bytes_min: 1 << 20,
             write_delay: Duration::ZERO,
         };
         Store::open(settings, Arc::default()).unwrap()
@@ -447,7 +466,7 @@ mod tests {
             let (new, new_member) = member(3, mode);
             let roster = Roster {
                 me,
-                members: BTreeMap::new(),
+                other_members: BTreeMap::new(),
             };
             let cache = tempfile::tempdir().unwrap();
             let store = empty_store(&cache);
@@ -466,14 +485,14 @@ mod tests {
             // This member knows the command, but closes the stream before its final reply.
             let new_reply = async {
                 let mut stream = new.accept().await.unwrap().stream;
-                stream.receive::<Open>().await.unwrap();
+                stream.receive::<OpeningFrame>().await.unwrap();
                 stream.send(&CommandReply::Working).await.unwrap();
                 drop(stream);
                 std::future::pending::<()>().await;
             };
             let task = (TaskId::blob(Digest::Sha256([7; 32])), 1);
             let report = tokio::select! {
-                report = commander.fetch(
+                report = commander.make_members_fetch(
                     vec![old_member, new_member],
                     std::slice::from_ref(&task),
                     || {},
@@ -483,7 +502,7 @@ mod tests {
             };
             assert_eq!(
                 (report.failed.len(), report.unsupported),
-                (2, vec![old_member.peer]),
+                (2, vec![old_member.peer_address]),
                 "{mode:?}"
             );
         }

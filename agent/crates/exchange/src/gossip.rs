@@ -56,7 +56,7 @@ pub struct GossipSettings {
     /// address on the network of the bootstrap addresses.
     pub advertise_is_detected: bool,
     /// Whether gossip uses TCP where UDP is dropped.
-    pub tcp: bool,
+    pub falls_back_to_tcp: bool,
     /// The port on which this node serves peers.
     pub peer_port: u16,
     /// This node's role.
@@ -105,7 +105,7 @@ pub struct Gossip {
     events: broadcast::Sender<MembershipEvent>,
     metrics: Arc<Metrics>,
     /// The bootstrap addresses.
-    seeds: Seeds,
+    bootstrap_addresses: Seeds,
     /// The gossip task. `None` after `leave` or `abort`.
     task: Mutex<Option<AbortOnDropHandle<()>>>,
 }
@@ -127,7 +127,10 @@ impl Gossip {
     pub(crate) fn is_in_other_zone(&self, peer: NodeId) -> bool {
         let roster = self.roster.borrow();
         let own_zone = roster.me.zone;
-        let peer_zone = roster.members.get(&peer).map_or(0, |member| member.zone);
+        let peer_zone = roster
+            .other_members
+            .get(&peer)
+            .map_or(0, |member| member.zone);
         own_zone != 0 && peer_zone != 0 && own_zone != peer_zone
     }
 
@@ -141,7 +144,13 @@ impl Gossip {
     #[must_use]
     pub fn alone_status(&self) -> Option<AloneStatus> {
         let since = *self.state.alone_since.borrow();
-        since.map(|since| AloneStatus::new(since, &self.seeds, self.roster.borrow().me.gossip))
+        since.map(|since| {
+            AloneStatus::new(
+                since,
+                &self.bootstrap_addresses,
+                self.roster.borrow().me.gossip,
+            )
+        })
     }
 
     /// Returns the members whose latest gossip came over TCP, because their UDP datagrams were
@@ -153,7 +162,7 @@ impl Gossip {
 
     /// Subscribes to future events. A lagging receiver misses the oldest events and gets an error.
     #[must_use]
-    pub fn events(&self) -> broadcast::Receiver<MembershipEvent> {
+    pub fn subscribe_to_membership(&self) -> broadcast::Receiver<MembershipEvent> {
         self.events.subscribe()
     }
 
@@ -168,7 +177,7 @@ impl Gossip {
     }
 
     /// Withdraws this node's announcement of a task, if it has made one.
-    pub async fn withdraw(&self, task: TaskId) {
+    pub async fn withdraw_announcement(&self, task: TaskId) {
         // An error means that the gossip task has ended, so nothing can be announced.
         let _ = self.commands.send(GossipCommand::Withdraw(task)).await;
     }
@@ -183,17 +192,17 @@ impl Gossip {
     /// Returns the other live members that have announced `task`, with their progress in
     /// quarters: 0 is started, 4 is complete.
     #[must_use]
-    pub fn holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
+    pub fn announced_quarters_by_peer(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         let mut holders = self.state.holdings.borrow().holders(task);
         let roster = self.roster.borrow();
-        holders.retain(|(node, _)| roster.members.contains_key(node));
+        holders.retain(|(node, _)| roster.other_members.contains_key(node));
         holders
     }
 
     /// Returns whether `node`, which may be this one, has announced that it holds or pulls `task`.
     pub(crate) fn has_announced(&self, node: NodeId, task: &TaskId) -> bool {
         let holdings = self.state.holdings.borrow();
-        holdings.announced_by(node, task).is_some()
+        holdings.quarters_announced_by(node, task).is_some()
     }
 
     /// Returns the announced progress of other live members, in quarters, by task and by the
@@ -202,7 +211,8 @@ impl Gossip {
     pub fn progress_by_task(&self) -> BTreeMap<TaskId, BTreeMap<SocketAddr, u8>> {
         let holdings = self.state.holdings.borrow();
         let roster = self.roster.borrow();
-        let address = |(node, quarters)| Some((roster.members.get(&node)?.peer, quarters));
+        let address =
+            |(node, quarters)| Some((roster.other_members.get(&node)?.peer_address, quarters));
         let tasks = holdings
             .tasks()
             .map(|(task, holders)| (task, holders.into_iter().filter_map(address).collect()));
@@ -215,14 +225,14 @@ impl Gossip {
     /// address of its peer port. This node may be among them. Unlike `GossipTracker::homes`, this
     /// includes members that do not respond.
     #[must_use]
-    pub fn homes(&self, task: &TaskId) -> Vec<SocketAddr> {
+    pub fn ranked_home_addresses(&self, task: &TaskId) -> Vec<SocketAddr> {
         let roster = self.roster.borrow();
-        let mut members = roster.members.clone();
+        let mut members = roster.other_members.clone();
         members.insert(roster.me.id, roster.me);
-        let ranked = crate::members::ranked(&members, task).into_iter();
+        let ranked = crate::members::in_rendezvous_order(&members, task).into_iter();
         ranked
-            .take(rendezvous::HOMES)
-            .map(|member| member.peer)
+            .take(rendezvous::HOME_CANDIDATE_COUNT)
+            .map(|member| member.peer_address)
             .collect()
     }
 

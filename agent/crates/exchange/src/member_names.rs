@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use darter_common::lock::lock;
-use darter_swarm::wire::{MemberName, Open};
+use darter_swarm::wire::{MemberName, OpeningFrame};
 use darter_tracker::NodeId;
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
@@ -112,11 +112,11 @@ impl MemberNames {
         let roster = self.roster.borrow().clone();
         let mut responses = lock(&self.responses);
         responses.retain(|node, (asked_at, response)| {
-            roster.members.contains_key(node)
+            roster.other_members.contains_key(node)
                 && (response.is_some() || asked_at.elapsed() < RETRY_DELAY)
         });
         roster
-            .members
+            .other_members
             .values()
             .filter(|member| !responses.contains_key(&member.id))
             .copied()
@@ -126,7 +126,7 @@ impl MemberNames {
     async fn request_one(&self, member: Member) {
         // The failure is recorded first, so that it also counts if the request is cancelled.
         lock(&self.responses).insert(member.id, (Instant::now(), None));
-        let request = members::ask(&self.transport, member, Open::Name, LOOKUP_TIMEOUT);
+        let request = members::ask(&self.transport, member, OpeningFrame::Name, LOOKUP_TIMEOUT);
         let fits =
             |response: &MemberName| response.name.len().max(response.zone.len()) <= NAME_BYTES_MAX;
         if let Some(response) = request.await.into_reply().filter(fits) {

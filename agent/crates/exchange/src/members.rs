@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use darter_swarm::wire::Open;
+use darter_swarm::wire::OpeningFrame;
 use darter_swarm::{rendezvous, times};
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, Peer, PeerStream, Transport};
@@ -46,7 +46,7 @@ impl<T> MemberResponse<T> {
 
 /// Returns the members in their rendezvous rank for a task, so the task's home comes first.
 #[must_use]
-pub fn ranked(members: &BTreeMap<NodeId, Member>, task: &TaskId) -> Vec<Member> {
+pub fn in_rendezvous_order(members: &BTreeMap<NodeId, Member>, task: &TaskId) -> Vec<Member> {
     let ids = rendezvous::order(
         task,
         members.values().map(|member| (member.id, member.role)),
@@ -64,10 +64,10 @@ pub fn ranked(members: &BTreeMap<NodeId, Member>, task: &TaskId) -> Vec<Member> 
 pub async fn open(
     transport: &Transport,
     member: Member,
-    request: &Open,
+    request: &OpeningFrame,
 ) -> Result<PeerStream, NetError> {
     let id = member.id;
-    let addr = member.peer;
+    let addr = member.peer_address;
     let mut stream = transport.open(Peer { id, addr }).await?;
     stream.send(request).await?;
     Ok(stream)
@@ -77,7 +77,7 @@ pub async fn open(
 pub async fn ask<T: DeserializeOwned>(
     transport: &Transport,
     member: Member,
-    request: Open,
+    request: OpeningFrame,
     reply_timeout: Duration,
 ) -> MemberResponse<T> {
     let exchange = async { open(transport, member, &request).await?.receive().await };

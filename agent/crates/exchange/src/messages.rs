@@ -13,7 +13,10 @@ pub(crate) async fn dispatch<F: Future<Output = Result<Reply, TrackerError>>>(
 ) -> Result<Reply, TrackerError> {
     match call {
         Call::Register(request) => tracker.register(home, request).await.map(Reply::Registered),
-        Call::PullPiece(request) => tracker.pull_piece(home, request).await.map(Reply::Pulled),
+        Call::PullPiece(request) => tracker
+            .pull_piece(home, request)
+            .await
+            .map(Reply::PullPiece),
         Call::ReportPiece(request) => tracker
             .report_piece(home, request)
             .await
@@ -26,12 +29,14 @@ pub(crate) async fn dispatch<F: Future<Output = Result<Reply, TrackerError>>>(
             .report_error(home, request)
             .await
             .map(|()| Reply::Done),
-        Call::Compare(_) | Call::AskTag { .. } | Call::TellTag { .. } => other(call).await,
+        Call::ExchangeHomeState(_) | Call::AskTag { .. } | Call::TellTag { .. } => {
+            other(call).await
+        }
     }
 }
 
 /// Returns the error for a home that has given no usable reply.
-pub(crate) fn unreachable(reason: impl ToString) -> TrackerError {
+pub(crate) fn unreachable_home_error(reason: impl ToString) -> TrackerError {
     let reason = reason.to_string();
     TrackerError::Unreachable { reason }
 }
@@ -45,7 +50,7 @@ macro_rules! tracker_by_messages {
                 register(RegisterRequest) -> darter_tracker::RegisterResponse,
                     Register, Reply::Registered(response) => response;
                 pull_piece(PullPieceRequest) -> darter_tracker::PullPieceResponse,
-                    PullPiece, Reply::Pulled(response) => response;
+                    PullPiece, Reply::PullPiece(response) => response;
                 report_piece(ReportPieceRequest) -> darter_tracker::ReportPieceResponse,
                     ReportPiece, Reply::Reported(response) => response;
                 service_down(ServiceDownRequest) -> (), ServiceDown, Reply::Done => ();
@@ -64,7 +69,7 @@ macro_rules! tracker_by_messages {
             match self.call(home, Call::$call(request)).await? {
                 $reply => Ok($value),
                 Reply::Failed(error) => Err(error),
-                _ => Err(unreachable("the reply does not match the call")),
+                _ => Err(unreachable_home_error("the reply does not match the call")),
             }
         })*
     };

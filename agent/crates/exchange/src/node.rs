@@ -61,12 +61,12 @@ pub struct NodeHandle {
     /// Starts pulls and delivers their events.
     pub pulls: PullQueue,
     /// Delivers the requests of peers.
-    pub peers: PeerRequests,
+    pub peer_requests: PeerRequests,
 }
 
 impl NodeHandle {
     /// Starts the loop of the node `id`. It runs until it is aborted. An agent without the
-    /// cluster's secret has no `peers`.
+    /// cluster's secret has no `peer_requests`.
     #[must_use]
     pub fn start(
         id: NodeId,
@@ -80,7 +80,7 @@ impl NodeHandle {
     /// Like [`Self::start`], but the five calls of [`Tracker`] go to `homes` instead of to other
     /// members. Pieces, and the calls about image tags, still travel between members.
     #[must_use]
-    pub fn start_with(
+    pub fn start_with_tracker(
         id: NodeId,
         store: Arc<Store>,
         peers: Option<(Arc<Gossip>, Transport)>,
@@ -122,13 +122,13 @@ impl NodeHandle {
                 metrics,
             }),
             pulls: PullQueue(pull_sender),
-            peers: PeerRequests(peer_sender),
+            peer_requests: PeerRequests(peer_sender),
         };
         let mut inputs = NodeInputs {
             pulls: pull_inputs,
             peers: peer_requests,
             tracker: tracker_events,
-            gossip: view.gossip().map(|gossip| gossip.events()),
+            gossip: view.gossip().map(|gossip| gossip.subscribe_to_membership()),
             roster: view.gossip().map(|gossip| gossip.roster()),
         };
         let tracker = handle.tracker.clone();
@@ -221,7 +221,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                 Some(input) = self.pull_changes.next() => LoopEvent::Pull(input),
                 Some(request) = inputs.peers.recv() => LoopEvent::Peer(request),
                 Some(event) = inputs.tracker.recv() => LoopEvent::Tracker(event),
-                Some(outcome) = self.calls.replies.next() => LoopEvent::Call(outcome),
+                Some(outcome) = self.calls.outgoing.next() => LoopEvent::Call(outcome),
                 Some(progress) = self.searches.next() => LoopEvent::Search(progress),
                 Some(event) = next_event(&mut inputs.gossip) => LoopEvent::Gossip(event),
                 Some(()) = roster_change(&mut inputs.roster) => LoopEvent::Roster,
@@ -262,7 +262,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
 
     /// Returns the IO side of a task's pull, together with the access to the node that its methods
     /// need.
-    fn pull(&mut self, task: &TaskId) -> Option<(&mut PullIo, NodeStep<'_>)> {
+    fn pull_io_and_step(&mut self, task: &TaskId) -> Option<(&mut PullIo, NodeStep<'_>)> {
         let step = NodeStep {
             node: &mut self.node,
             view: &self.view,
@@ -282,7 +282,9 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             }
             PullInput::Event(id, event) => {
                 // An earlier pull of the same task may have left events in the queue.
-                if let Some((pull, step)) = self.pull(&id.task).filter(|(pull, _)| pull.id() == id)
+                if let Some((pull, step)) = self
+                    .pull_io_and_step(&id.task)
+                    .filter(|(pull, _)| pull.id() == id)
                 {
                     pull.handle(event, step);
                     self.changed.insert(id.task);
@@ -320,7 +322,8 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
 
     fn handle_roster(&mut self) {
         self.node.home().set_zones(self.view.zones());
-        self.node.handle_members(&*self.view, clock::now());
+        self.node
+            .handle_membership_change(&*self.view, clock::now());
     }
 
     /// Executes all pending outputs of the node.
@@ -333,15 +336,15 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     }
                     // This node, as a home, replies to an incoming call.
                     NodeMessage::Reply(number, reply) => {
-                        send_to_waiter(&mut self.calls.delayed, number, *reply)
+                        send_to_waiter(&mut self.calls.waiting_for_search, number, *reply)
                     }
                     // The `ticket` identifies a turn and its upload. `suggested` is a piece that no
                     // other member is known to have.
                     NodeMessage::Turn(ticket, suggested) => {
-                        send_to_waiter(&mut self.uploads.offers, ticket, suggested)
+                        send_to_waiter(&mut self.uploads.queued_turns, ticket, suggested)
                     }
                     message => {
-                        if let Some((pull, step)) = self.pull(&task) {
+                        if let Some((pull, step)) = self.pull_io_and_step(&task) {
                             pull.send(to, message, step);
                         }
                     }
@@ -356,7 +359,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                     }
                 }
                 // Gossip carries only how many quarters of the blob this node has.
-                NodeOutput::Announce(task, geometry, quarters) => {
+                NodeOutput::GossipProgress(task, geometry, quarters) => {
                     if let Some(pull) = self.pulls.get(&task) {
                         pull.announce(geometry, quarters);
                     }
@@ -368,20 +371,20 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
                         .push(search.map(move |progress| (task, progress)).boxed());
                 }
                 // A member has told this node, as a home, that it holds all of the task.
-                NodeOutput::Completed(task, geometry) => {
+                NodeOutput::MemberCompleted(task, geometry) => {
                     // Only an agent with the role `seed` subscribes, in order to store the blobs
                     // whose home it is. So having no receiver is not an error.
                     let _ = self.tracker.completed.send((task, geometry));
                 }
                 NodeOutput::Upstream(task, action) => {
-                    if let Some((pull, step)) = self.pull(&task) {
+                    if let Some((pull, step)) = self.pull_io_and_step(&task) {
                         pull.execute_upstream_action(action, step);
                     }
                 }
                 NodeOutput::Serve { ticket, pieces, .. } => {
-                    send_to_waiter(&mut self.uploads.starts, ticket, pieces)
+                    send_to_waiter(&mut self.uploads.turns_awaiting_slot, ticket, pieces)
                 }
-                NodeOutput::Stop(ticket) => self.uploads.stop(ticket),
+                NodeOutput::StopUpload(ticket) => self.uploads.stop(ticket),
                 // A home has replied to a call from outside the loop.
                 NodeOutput::Replied(number, reply) => {
                     send_to_waiter(&mut self.calls.callers, number, *reply)
@@ -393,10 +396,10 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
     /// Closes those of the changed pulls that have an outcome.
     fn end_pulls(&mut self) {
         while let Some(task) = self.changed.pop_first() {
-            let Some((pull, step)) = self.pull(&task) else {
+            let Some((pull, step)) = self.pull_io_and_step(&task) else {
                 continue;
             };
-            let Some(outcome) = pull.outcome(step.node, step.now) else {
+            let Some(outcome) = pull.poll_outcome(step.node, step.now) else {
                 continue;
             };
             pull.finish(&outcome, step);
@@ -425,7 +428,7 @@ impl<'a, T: Tracker + 'static> NodeLoop<'a, T> {
             (before, until) if before != until => {
                 let (others, port) = self.view.gossip().map_or((0, 0), |gossip| {
                     let roster = gossip.current_roster();
-                    (roster.members.len(), roster.me.peer.port())
+                    (roster.other_members.len(), roster.me.peer_address.port())
                 });
                 tracing::warn!(
                     others,

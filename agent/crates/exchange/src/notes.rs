@@ -28,7 +28,7 @@ impl Notes {
     /// Handles [`darter_swarm::wire::Open::Note`]: stores `text` if there is one, and returns the
     /// current note with its age. An empty `text` deletes the note, and an empty result means that
     /// there is no note.
-    pub(crate) fn handle(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
+    pub(crate) fn read_or_write(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         match text {
             Some(text) if (1..=NOTE_BYTES_MAX).contains(&text.len()) => self.0.insert(name, text),
             Some(_) => self.0.remove(&name),

@@ -8,7 +8,8 @@ use darter_store::verify::run_hashing;
 use darter_store::{Blob, Buffer, HashedBytes};
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{
-    Call, Offer, Open, PieceReply, Reply, SessionFrame, Shortcuts, TurnFrame, TurnReply,
+    Call, Offer, OpeningFrame, PieceReply, Reply, SessionFrame, TurnFrame, TurnReply,
+    VerificationShortcuts,
 };
 use darter_tracker::{Added, ErrorKind, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{
@@ -34,11 +35,11 @@ pub enum PeerError {
     Declined,
     /// The peer does not have the piece that it offered.
     #[error("the peer does not have the piece")]
-    NotHeld,
+    PieceMissing,
     /// The response is missing, does not match the request, or has no valid signature. Nothing was
     /// stored.
     #[error("the peer sent an invalid response: {0}")]
-    Wrong(&'static str),
+    InvalidResponse(&'static str),
     /// The peer was unreachable, or the stream broke.
     #[error("the peer cannot be reached")]
     Unreachable(#[from] NetError),
@@ -46,12 +47,12 @@ pub enum PeerError {
 
 impl PeerError {
     /// Returns the kind to report to the home, or `None` if the peer is not to blame.
-    pub fn kind(&self) -> Option<ErrorKind> {
+    pub fn kind_to_report(&self) -> Option<ErrorKind> {
         match self {
             // The peer is not to blame if this node has run out of connections.
-            Self::Busy | Self::Declined | Self::Unreachable(NetError::Full) => None,
-            Self::NotHeld => Some(ErrorKind::NotFound),
-            Self::Wrong(_) => Some(ErrorKind::Mismatch),
+            Self::Busy | Self::Declined | Self::Unreachable(NetError::LimitReached) => None,
+            Self::PieceMissing => Some(ErrorKind::NotFound),
+            Self::InvalidResponse(_) => Some(ErrorKind::Mismatch),
             Self::Unreachable(_) => Some(ErrorKind::Unreachable),
         }
     }
@@ -86,7 +87,7 @@ pub struct OfferedTurn {
 /// still works.
 ///
 /// # Errors
-/// See [`PeerError`]. Returns [`PeerError::NotHeld`] if the peer has nothing of the task.
+/// See [`PeerError`]. Returns [`PeerError::PieceMissing`] if the peer has nothing of the task.
 pub async fn wait_for_turn(
     transport: &Transport,
     peer: Peer,
@@ -95,19 +96,24 @@ pub async fn wait_for_turn(
     holds: u32,
 ) -> Result<OfferedTurn, PeerError> {
     if let Some(TurnStream(mut stream)) = turn_stream
-        && stream.send(&TurnFrame::Again { holds }).await.is_ok()
+        && stream
+            .send(&TurnFrame::RequestNextTurn { holds })
+            .await
+            .is_ok()
     {
         match receive_turn(stream).await {
             // The peer may have closed the idle stream, or the connection may be gone. The peer is
             // blamed only if a new stream fails too.
-            Err(PeerError::Unreachable(_) | PeerError::Wrong(_)) => {}
+            Err(PeerError::Unreachable(_) | PeerError::InvalidResponse(_)) => {}
             outcome => return outcome,
         }
     }
     // The connection for the pieces can be set up while this node waits for its turn.
     transport.preconnect_bulk(peer);
     let mut stream = transport.open(peer).await?;
-    stream.send(&Open::Ask { task, holds }).await?;
+    stream
+        .send(&OpeningFrame::RequestTurn { task, holds })
+        .await?;
     receive_turn(stream).await
 }
 
@@ -125,11 +131,11 @@ async fn receive_turn(mut stream: PeerStream) -> Result<OfferedTurn, PeerError> 
                 });
             }
             Some(TurnReply::Busy) => return Err(PeerError::Busy),
-            Some(TurnReply::NotHeld) => return Err(PeerError::NotHeld),
+            Some(TurnReply::NotHeld) => return Err(PeerError::PieceMissing),
             // This may repeat without limit: the `swarm` crate detects a silent peer, and waiting
             // costs nothing.
             Some(TurnReply::Queued) => {}
-            None => return Err(PeerError::Wrong("no answer")),
+            None => return Err(PeerError::InvalidResponse("no answer")),
         }
     }
 }
@@ -184,12 +190,12 @@ pub(crate) async fn fetch_pieces(
     // `Added` wraps a field that earlier releases lack. With `None`, they understand the message.
     let midstates = Added(wants_midstates);
     let open = match pieces.count {
-        1 if wants_midstates.is_none() => Open::Piece {
+        1 if wants_midstates.is_none() => OpeningFrame::Piece {
             task,
             piece: pieces.first,
             ticket,
         },
-        _ => Open::Batch {
+        _ => OpeningFrame::Batch {
             task,
             pieces,
             ticket,
@@ -214,8 +220,10 @@ pub(crate) async fn fetch_pieces(
                 length = end;
             }
             // The batch ends early. The pull requests the missing pieces again.
-            Ok(None) | Err(PeerError::Busy | PeerError::NotHeld) if piece > pieces.first => break,
-            Ok(None) => return Err(PeerError::Wrong("no answer")),
+            Ok(None) | Err(PeerError::Busy | PeerError::PieceMissing) if piece > pieces.first => {
+                break;
+            }
+            Ok(None) => return Err(PeerError::InvalidResponse("no answer")),
             Err(error) => return Err(error),
         }
     }
@@ -225,17 +233,17 @@ pub(crate) async fn fetch_pieces(
     let check = move || vouchers.check_batch(&task, &geometry, headers, bytes);
     let checked = run_hashing(length, check).await;
     // `run_hashing` fails if the agent is stopping.
-    let checked = checked.map_err(|_| NetError::Closed)?;
-    Ok((checked.map_err(PeerError::Wrong)?, kind))
+    let checked = checked.map_err(|_| NetError::TransportClosed)?;
+    Ok((checked.map_err(PeerError::InvalidResponse)?, kind))
 }
 
 /// Receives a piece that fills `into`. Returns its proof (the signed hash from the member that
-/// fetched it from the upstream) and its [`Shortcuts`] (midstates and vouchers), or `None` at the
-/// end of the stream.
+/// fetched it from the upstream) and its [`VerificationShortcuts`] (midstates and vouchers), or
+/// `None` at the end of the stream.
 async fn receive_piece(
     stream: &mut PeerStream,
     into: &mut [u8],
-) -> Result<Option<(PieceProof, Shortcuts)>, PeerError> {
+) -> Result<Option<(PieceProof, VerificationShortcuts)>, PeerError> {
     loop {
         match stream.receive::<PieceReply>().await? {
             Some(PieceReply::Piece {
@@ -246,9 +254,11 @@ async fn receive_piece(
                 stream.receive_into(into).await?;
                 return Ok(Some((proof, shortcuts.unwrap_or_default())));
             }
-            Some(PieceReply::Piece { .. }) => return Err(PeerError::Wrong("wrong length")),
+            Some(PieceReply::Piece { .. }) => {
+                return Err(PeerError::InvalidResponse("wrong length"));
+            }
             Some(PieceReply::Busy) => return Err(PeerError::Busy),
-            Some(PieceReply::NotHeld) => return Err(PeerError::NotHeld),
+            Some(PieceReply::NotHeld) => return Err(PeerError::PieceMissing),
             // This may repeat until the deadline that the `swarm` crate has set for the piece.
             Some(PieceReply::Queued) => {}
             None => return Ok(None),
@@ -263,16 +273,16 @@ async fn receive_piece(
 /// Fails if no reply arrives.
 pub async fn call(transport: &Transport, peer: Peer, call: Call) -> Result<Reply, NetError> {
     let mut stream = transport.open(peer).await?;
-    stream.send_last(&Open::Call(call)).await?;
-    stream.receive().await?.ok_or(NetError::Abandoned)
+    stream.send_last(&OpeningFrame::Call(call)).await?;
+    stream.receive().await?.ok_or(NetError::AbortedByPeer)
 }
 
 /// Opens a session for a task and exchanges offers with the peer. An [`Offer`] lists the pieces
 /// that one side has.
 ///
 /// # Errors
-/// [`PeerError::Declined`], [`PeerError::Unreachable`], or [`PeerError::Wrong`] if the reply is not
-/// an offer for this task.
+/// [`PeerError::Declined`], [`PeerError::Unreachable`], or [`PeerError::InvalidResponse`] if the
+/// reply is not an offer for this task.
 pub async fn open_session(
     transport: &Transport,
     peer: Peer,
@@ -280,14 +290,14 @@ pub async fn open_session(
 ) -> Result<(FrameSender, FrameReceiver, Offer), PeerError> {
     let task = offer.task;
     let (mut sender, mut receiver) = transport.open(peer).await?.split();
-    sender.send(&Open::Session(offer)).await?;
+    sender.send(&OpeningFrame::Session(offer)).await?;
     match receiver.receive::<SessionFrame>().await {
         Ok(Some(SessionFrame::Offer(theirs))) if theirs.task == task => {
             Ok((sender, receiver, theirs))
         }
-        Ok(Some(_)) => Err(PeerError::Wrong("not an offer for this task")),
+        Ok(Some(_)) => Err(PeerError::InvalidResponse("not an offer for this task")),
         // A peer declines by ending the stream without an offer.
-        Ok(None) | Err(NetError::Abandoned) => Err(PeerError::Declined),
+        Ok(None) | Err(NetError::AbortedByPeer) => Err(PeerError::Declined),
         Err(error) => Err(error.into()),
     }
 }

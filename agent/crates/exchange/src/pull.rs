@@ -99,14 +99,14 @@ mod waits;
 mod withhold;
 
 pub use self::account::{EndedPull, ReceivedBytes};
-pub use self::by_digest::is_scoped_copy_of;
+pub use self::by_digest::is_per_upstream_copy_of;
 pub use self::error::PullError;
 pub use self::held_files::HeldDownload;
 pub(crate) use self::integrity::wrong_bytes::handle_notice;
-pub use self::integrity::wrong_bytes::{Evidence, check_resumption, found_wrong};
+pub use self::integrity::wrong_bytes::{Evidence, check_resumption, report_wrong_bytes};
 pub use self::live::{PieceHolder, PullSnapshot};
 pub use self::names::TaskNames;
-pub(crate) use self::parts::tasks_of;
+pub(crate) use self::parts::whole_or_part_tasks;
 pub use self::pulls::{PullContext, Pulls};
 pub use self::read::open;
 pub use self::request::{BlobRequest, BlobStream, ClientIdentity, Intent, Takeover};

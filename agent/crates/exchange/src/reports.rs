@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use darter_common::lock::lock;
 use darter_swarm::isolation::Isolation;
-use darter_swarm::wire::{NodeReport, Open};
+use darter_swarm::wire::{NodeReport, OpeningFrame};
 use darter_tracker::NodeId;
 use darter_transport::Transport;
 use futures_util::StreamExt as _;
@@ -89,15 +89,15 @@ impl MemberReports {
     }
 
     /// Asks all peers what they have recorded about `what`, which names an image, a file or a
-    /// model. Each reply is JSON; see [`Open::Why`].
+    /// model. Each reply is JSON; see [`OpeningFrame::Why`].
     pub async fn ask_why(&self, what: &str) -> Vec<(Member, MemberResponse<String>)> {
         let roster = self.roster.borrow().clone();
         let ask = |member: Member| async move {
-            let request = Open::Why(what.to_owned());
+            let request = OpeningFrame::Why(what.to_owned());
             let reply = members::ask(&self.transport, member, request, REPLY_TIMEOUT).await;
             (member, reply)
         };
-        let requests = roster.members.values().copied().map(ask);
+        let requests = roster.other_members.values().copied().map(ask);
         members::ask_many(requests).collect().await
     }
 
@@ -106,11 +106,11 @@ impl MemberReports {
     pub async fn cross_zone_bytes(&self) -> BTreeMap<NodeId, u64> {
         let roster = self.roster.borrow().clone();
         let ask = |member: Member| async move {
-            let request = Open::CrossZoneBytes;
+            let request = OpeningFrame::CrossZoneBytes;
             let reply = members::ask(&self.transport, member, request, REPLY_TIMEOUT).await;
             Some((member.id, reply.into_reply()?))
         };
-        let requests = roster.members.values().copied().map(ask);
+        let requests = roster.other_members.values().copied().map(ask);
         let replies: Vec<_> = members::ask_many(requests).collect().await;
         replies.into_iter().flatten().collect()
     }
@@ -171,12 +171,12 @@ impl MemberReports {
 
     /// Returns whether gossip lists peers, but none of those probed has responded for a while.
     #[must_use]
-    pub fn is_cut_off(&self) -> bool {
+    pub fn is_this_node_isolated(&self) -> bool {
         self.is_cut_off.load(Ordering::Relaxed)
     }
 
-    /// Keeps [`Self::is_cut_off`] up to date. Whenever a pull fails to reach a member, this probes
-    /// members until one responds.
+    /// Keeps [`Self::is_this_node_isolated`] up to date. Whenever a pull fails to reach a member,
+    /// this probes members until one responds.
     ///
     /// The node's loop also judges whether the node is cut off ([`Isolation`]), but that changes
     /// only during pulls. `is_cut_off` stays valid between pulls, and clears without a pull.
@@ -202,7 +202,7 @@ impl MemberReports {
     /// Probes a few random peers. Returns `true` if there are peers and none of them responds.
     async fn probes_fail(&self) -> bool {
         let roster = self.roster.borrow().clone();
-        let members = roster.members.values().copied();
+        let members = roster.other_members.values().copied();
         let members = members.sample(&mut rand::rng(), PROBED_MEMBERS_MAX);
         let replies = join_all(members.into_iter().map(|member| self.ask(member))).await;
         !replies.is_empty()
@@ -250,7 +250,7 @@ impl MemberReports {
     /// Returns whether a member has left by `deadline`.
     async fn has_left_by(&self, member: Member, deadline: Instant) -> bool {
         let mut roster = self.roster.clone();
-        let left = roster.wait_for(|roster| !roster.members.contains_key(&member.id));
+        let left = roster.wait_for(|roster| !roster.other_members.contains_key(&member.id));
         timeout_at(deadline, left).await.is_ok()
     }
 
@@ -265,7 +265,7 @@ impl MemberReports {
         let mut roster = self.roster.clone();
         loop {
             let current = roster.borrow_and_update().clone();
-            let mut members = current.members.values();
+            let mut members = current.other_members.values();
             if let Some(found) =
                 members.find(|member| member.gossip == former.gossip && fits(member))
             {
@@ -279,6 +279,6 @@ impl MemberReports {
     }
 
     async fn ask(&self, member: Member) -> ReportReply {
-        members::ask(&self.transport, member, Open::Report, REPLY_TIMEOUT).await
+        members::ask(&self.transport, member, OpeningFrame::Report, REPLY_TIMEOUT).await
     }
 }

@@ -43,7 +43,7 @@ struct Span {
 struct TraceIds {
     trace: [u8; 16],
     /// The id of the root span, which covers the whole pull.
-    pull: [u8; 8],
+    root_span: [u8; 8],
 }
 
 impl TraceIds {
@@ -53,11 +53,11 @@ impl TraceIds {
             .update(task.to_string().as_bytes());
         let mut ids = Self {
             trace: [0; 16],
-            pull: [0; 8],
+            root_span: [0; 8],
         };
         let mut bytes = hash.finalize_xof();
         bytes.fill(&mut ids.trace);
-        bytes.fill(&mut ids.pull);
+        bytes.fill(&mut ids.root_span);
         ids
     }
 }
@@ -120,12 +120,22 @@ impl FinishedSpan {
 impl Traces {
     /// Adds a child span, or *step*, to the trace of a task that `puller` pulls. `build` is not
     /// called if the span would be dropped.
-    pub fn record_step(&self, task: &TaskId, puller: NodeId, build: impl FnOnce() -> FinishedSpan) {
+    pub fn record_child_span(
+        &self,
+        task: &TaskId,
+        puller: NodeId,
+        build: impl FnOnce() -> FinishedSpan,
+    ) {
         self.add(task, puller, || Some(rand::rng().random()), build);
     }
 
     /// Ends the trace with the root span of the pull.
-    pub fn record_pull(&self, task: &TaskId, puller: NodeId, build: impl FnOnce() -> FinishedSpan) {
+    pub fn record_root_span(
+        &self,
+        task: &TaskId,
+        puller: NodeId,
+        build: impl FnOnce() -> FinishedSpan,
+    ) {
         self.add(task, puller, || None, build);
     }
 

@@ -37,7 +37,7 @@ impl PeerTraffic {
     }
 
     /// Returns the piece bytes per peer so far. The metrics count the bytes from upstreams.
-    pub fn peers(&self) -> BTreeMap<SocketAddr, u64> {
+    pub fn bytes_by_peer(&self) -> BTreeMap<SocketAddr, u64> {
         lock(&self.0).clone()
     }
 }

@@ -1,9 +1,9 @@
 //! Checks the signatures of the pieces that this node receives and sends. Each piece has a *proof*,
 //! which is signed by the member that fetched it from the upstream. A [`Voucher`] replaces the
-//! signatures of a whole *batch*, the pieces of one turn, with one signature. It lists a [`Claim`]
-//! for each piece, which is a hash of the piece's proof and optionally of its first and last
-//! *midstate*. Midstates are internal states of SHA-256 within a piece, with which a receiver
-//! hashes the piece's sections in parallel.
+//! signatures of a whole *batch*, the pieces of one turn, with one signature. It lists a
+//! [`PieceClaim`] for each piece, which is a hash of the piece's proof and optionally of its first
+//! and last *midstate*. Midstates are internal states of SHA-256 within a piece, with which a
+//! receiver hashes the piece's sections in parallel.
 //!
 //! This node sends a piece only with a valid voucher that covers it, or after it has checked the
 //! piece's proof itself. The sender of an invalid piece is therefore always to blame.
@@ -15,8 +15,8 @@ use bytes::Bytes;
 use darter_common::table::LruTable;
 use darter_store::{Blob, BlobStatus, HashedBytes, PieceMidstates, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey, verify_piece};
-use darter_swarm::voucher::{Claim, Voucher};
-use darter_swarm::wire::Shortcuts;
+use darter_swarm::voucher::{PieceClaim, Voucher};
+use darter_swarm::wire::VerificationShortcuts;
 use darter_tracker::{Geometry, PieceIndex, PieceProof, TaskId};
 
 /// Limit on the cached claims, which take 150 to 750 bytes each. A piece whose claim was evicted
@@ -27,7 +27,7 @@ const CLAIMS_MAX: usize = 8192;
 pub(crate) struct Vouchers {
     keys: Arc<ClusterKeys>,
     node_key: Arc<NodeKey>,
-    by_claim: LruTable<Claim, Arc<Voucher>, CLAIMS_MAX>,
+    by_claim: LruTable<PieceClaim, Arc<Voucher>, CLAIMS_MAX>,
 }
 
 impl Vouchers {
@@ -40,13 +40,13 @@ impl Vouchers {
     }
 
     /// Checks and hashes a batch. `headers` has one entry per piece, and `bytes` has the pieces in
-    /// the same order. A piece's `Shortcuts` has its midstates, and vouchers for any pieces of the
-    /// batch. The error says what the sender has done wrong.
+    /// the same order. A piece's `VerificationShortcuts` has its midstates, and vouchers for any
+    /// pieces of the batch. The error says what the sender has done wrong.
     pub(crate) fn check_batch(
         &self,
         task: &TaskId,
         geometry: &Geometry,
-        mut headers: Vec<(PieceIndex, PieceProof, Shortcuts)>,
+        mut headers: Vec<(PieceIndex, PieceProof, VerificationShortcuts)>,
         mut bytes: Bytes,
     ) -> Result<Vec<(PieceIndex, PieceProof, HashedBytes)>, &'static str> {
         let mut received = Vec::new();
@@ -59,10 +59,10 @@ impl Vouchers {
         for voucher in &received {
             self.verify_and_remember(voucher)?;
         }
-        let check = |(piece, proof, shortcuts): (PieceIndex, PieceProof, Shortcuts)| {
+        let check = |(piece, proof, shortcuts): (PieceIndex, PieceProof, VerificationShortcuts)| {
             let bytes = bytes.split_to(geometry.piece_length(piece) as usize);
             let guarantor = |boundary_states| {
-                let claim = Claim::new(task, geometry, piece, &proof, boundary_states);
+                let claim = PieceClaim::new(task, geometry, piece, &proof, boundary_states);
                 let voucher = received
                     .iter()
                     .find(|voucher| voucher.claims.contains(&claim))?;
@@ -71,7 +71,7 @@ impl Vouchers {
             let midstates = shortcuts.midstates.as_deref();
             // If the bytes match midstates that a voucher covers, their digest is not computed.
             // `digest` then returns that of the proof, and the piece is accepted by its midstates.
-            let bytes = HashedBytes::received(task, &proof, bytes, midstates, guarantor);
+            let bytes = HashedBytes::hash_from_peer(task, &proof, bytes, midstates, guarantor);
             if bytes.digest() != proof.digest {
                 return Err("the bytes do not match their digest");
             }
@@ -118,7 +118,7 @@ pub(crate) struct BatchVouchers<'a> {
     /// once.
     previous: Option<Arc<Voucher>>,
     /// The claims for the pieces that this node has checked itself, and will sign at the end.
-    unsigned: Vec<Claim>,
+    unsigned: Vec<PieceClaim>,
 }
 
 impl<'a> BatchVouchers<'a> {
@@ -134,7 +134,7 @@ impl<'a> BatchVouchers<'a> {
 
     /// Adds the next piece to the batch. Returns its voucher if it has one that was not just sent.
     /// A piece without a voucher is checked here, and is covered by [`Self::sign`]. A piece that
-    /// fails the check is reported as `NotHeld`, since it must not be sent.
+    /// fails the check is reported as `PieceNotStored`, since it must not be sent.
     pub(crate) async fn add(
         &mut self,
         piece: PieceIndex,
@@ -146,13 +146,14 @@ impl<'a> BatchVouchers<'a> {
         let me = self.known.node_key.signer();
         let task = blob.task();
         let geometry = blob.geometry();
-        let without_midstates = Claim::new(task, geometry, piece, proof, None);
-        let with_midstates = midstates
-            .map(|states| Claim::new(task, geometry, piece, proof, Some(states.boundary_states())));
+        let without_midstates = PieceClaim::new(task, geometry, piece, proof, None);
+        let with_midstates = midstates.map(|states| {
+            PieceClaim::new(task, geometry, piece, proof, Some(states.boundary_states()))
+        });
         let mut voucher = with_midstates.and_then(|claim| known.by_claim.get(&claim));
         if voucher.is_none() {
             // A piece that was accepted by its midstates alone must now match its proof's digest.
-            blob.confirm(piece, proof, bytes).await?;
+            blob.confirm_piece_digest(piece, proof, bytes).await?;
             // A new claim that covers the midstates lets each receiver check the piece by its
             // midstates alone, without also computing the digest in its proof. If another member
             // has signed the proof, this node must first check that signature. That check pays off
@@ -172,7 +173,7 @@ impl<'a> BatchVouchers<'a> {
         }
         if proof.signer != me {
             verify_piece(&known.keys, task, geometry, piece, proof)
-                .map_err(|_| StoreError::NotHeld { piece })?;
+                .map_err(|_| StoreError::PieceNotStored { piece })?;
         }
         self.unsigned
             .push(with_midstates.unwrap_or(without_midstates));

@@ -30,7 +30,9 @@ use darter_common::clock::WallTime;
 use darter_config::WhenRegistryDown;
 use darter_tracker::Digest;
 
-use crate::fact::{CREDENTIALS_TTL, Fact, FactValue, Grantee, MANIFESTS, Scope, Subject};
+use crate::fact::{
+    DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Grantee, MANIFESTS_ONLY_CLASS, Scope, Subject,
+};
 
 /// Read access to the facts that a node has.
 pub trait FactLookup {
@@ -55,7 +57,7 @@ pub struct AccessRequest {
     pub needs: RequiredGrant,
     /// The manifests that the content is or belongs to. Credentials that have pulled one of these
     /// images need no other grant.
-    pub images: Vec<Digest>,
+    pub covering_image_manifests: Vec<Digest>,
 }
 
 /// One password, token or client certificate, by the *names* under which facts know it. A name is a
@@ -76,7 +78,8 @@ pub struct CredentialName {
     pub at_server: Option<Grantee>,
 }
 
-/// The kinds of grant that cover some content, besides the grants for [`AccessRequest::images`].
+/// The kinds of grant that cover some content, besides the grants for
+/// [`AccessRequest::covering_image_manifests`].
 #[derive(Clone, Debug)]
 pub enum RequiredGrant {
     /// A grant for the whole repository covers it, and one for its manifests does not. Blobs and a
@@ -93,9 +96,9 @@ pub enum RequiredGrant {
 
 /// The reason that a client may be served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Grounds {
+pub enum ServeReason {
     /// The setting `when_registry_down` is `allow`.
-    Policy,
+    AllowPolicy,
     /// The upstream has served anonymous clients since the content became known.
     Public,
     /// The upstream has served the client's credentials.
@@ -106,7 +109,7 @@ pub enum Grounds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotServed {
     /// The setting `when_registry_down` is `deny`.
-    Denied,
+    DenyPolicy,
     /// The upstream has not confirmed the content to any member.
     Unconfirmed,
     /// The upstream has deleted or blocked the content.
@@ -117,7 +120,7 @@ pub enum NotServed {
 
 impl NotServed {
     /// Returns the reason that a fact about content has no value.
-    pub(crate) fn for_missing(content: &Fact) -> Self {
+    pub(crate) fn for_fact_without_value(content: &Fact) -> Self {
         match content.last_value {
             None => Self::Unconfirmed,
             Some(_) => Self::Withdrawn,
@@ -137,16 +140,16 @@ pub fn may_serve(
     request: &AccessRequest,
     content: Option<&Fact>,
     now: WallTime,
-) -> Result<Grounds, NotServed> {
+) -> Result<ServeReason, NotServed> {
     if request.policy == WhenRegistryDown::Deny {
-        return Err(NotServed::Denied);
+        return Err(NotServed::DenyPolicy);
     }
     // This check precedes `allow`. Otherwise a client could read any cached blob by naming its
     // digest in a repository that never had it.
     if let Some(content) = content
         && content.value().is_none()
     {
-        return Err(NotServed::for_missing(content));
+        return Err(NotServed::for_fact_without_value(content));
     }
     // A registry may block the GET of a manifest that a HEAD still confirms.
     if let Some(manifest) = content.and_then(Fact::manifest)
@@ -156,7 +159,7 @@ pub fn may_serve(
         return Err(NotServed::Withdrawn);
     }
     if request.policy == WhenRegistryDown::Allow {
-        return Ok(Grounds::Policy);
+        return Ok(ServeReason::AllowPolicy);
     }
     let grants = Grants {
         facts,
@@ -167,11 +170,11 @@ pub fn may_serve(
         .map(|fact| fact.first_confirmed_at)
         .unwrap_or_default();
     if grants.cover_anonymous_clients(known_since) {
-        return Ok(Grounds::Public);
+        return Ok(ServeReason::Public);
     }
     let mut all_credentials = request.credentials.iter();
     if all_credentials.any(|credentials| grants.cover_credentials(credentials)) {
-        return Ok(Grounds::Credentials);
+        return Ok(ServeReason::Credentials);
     }
     Err(NotServed::NoGrant)
 }
@@ -205,7 +208,7 @@ impl AccessRequest {
     }
 
     fn image_subjects(&self, grantee: Grantee) -> impl Iterator<Item = Subject> {
-        let images = self.images.iter();
+        let images = self.covering_image_manifests.iter();
         images.map(move |image| Subject::image_access(grantee, *image))
     }
 }
@@ -213,10 +216,10 @@ impl AccessRequest {
 impl RequiredGrant {
     /// Returns the subjects of the sufficient grants that are narrower than the repository.
     fn class_subjects(&self, grantee: Grantee) -> Vec<Subject> {
-        let subject = |class: &str| Subject::FileAccess(grantee, class.to_owned());
+        let subject = |class: &str| Subject::NarrowAccess(grantee, class.to_owned());
         match self {
             Self::Repository => Vec::new(),
-            Self::Manifests => vec![subject(MANIFESTS)],
+            Self::Manifests => vec![subject(MANIFESTS_ONLY_CLASS)],
             Self::FileClasses(classes) => classes.iter().map(|class| subject(class)).collect(),
         }
     }
@@ -248,7 +251,9 @@ impl<F: FactLookup> Grants<'_, F> {
             let grantee = name.in_repository;
             let mut images = self.request.image_subjects(grantee);
             images.any(|image| is_valid(&self.fact(&image), Duration::MAX))
-                || self.has_required_grant(grantee, |grant| is_valid(grant, CREDENTIALS_TTL))
+                || self.has_required_grant(grantee, |grant| {
+                    is_valid(grant, DEFAULT_REPOSITORY_GRANT_TTL)
+                })
         })
     }
 
@@ -260,7 +265,7 @@ impl<F: FactLookup> Grants<'_, F> {
             let in_repository = self.fact(&Subject::Access(name.in_repository));
             refused_at = refused_at.max(in_repository.withdrawn_at);
             if let Some(at_server) = name.at_server {
-                let server = self.request.scope.root();
+                let server = self.request.scope.server_scope();
                 let password = self.facts.get(&server, &Subject::Access(at_server));
                 refused_at = refused_at.max(password.withdrawn_at);
             }

@@ -16,15 +16,15 @@ use serde::{Deserialize, Serialize};
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// How long a grant to credentials covers a whole repository, unless the operator sets `login_ttl`.
-pub const CREDENTIALS_TTL: Duration = Duration::from_secs(24 * 3600);
+pub const DEFAULT_REPOSITORY_GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The class in [`Subject::FileAccess`] of a grant that covers a repository's manifests, but not
+/// The class in [`Subject::NarrowAccess`] of a grant that covers a repository's manifests, but not
 /// its blobs.
-pub const MANIFESTS: &str = "/manifests";
+pub const MANIFESTS_ONLY_CLASS: &str = "/manifests";
 
 /// The text that a grant for a repository has as its value, if the credentials are a cloud's
 /// short-lived password. Each node gets its own password, so a new node cannot use the grant.
-pub const SHORT_LIVED: &str = "short-lived";
+pub const SHORT_LIVED_PASSWORD_MARK: &str = "short-lived";
 
 /// The start of the text in [`Subject::possession`]. No other document's name begins with a
 /// parenthesis.
@@ -36,7 +36,7 @@ const HUB_LISTING: &str = "tree ";
 const HUB_DESCRIPTION: &str = "revision ";
 
 /// The start of the text in [`Subject::manifest_get`], which the manifest's digest follows.
-pub(crate) const MANIFEST_GET: &str = "GET ";
+pub(crate) const MANIFEST_GET_PREFIX: &str = "GET ";
 
 /// A repository, or a server as a whole.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -59,7 +59,7 @@ impl Scope {
 
     /// Returns the scope of the server itself.
     #[must_use]
-    pub fn root(&self) -> Self {
+    pub fn server_scope(&self) -> Self {
         Self::for_server(&self.server)
     }
 }
@@ -86,7 +86,7 @@ impl Grantee {
     /// The value links the two, and so lets a member end the grant when the password is rejected,
     /// without knowing that password. Returns `None` unless `self` is a [`Self::Credentials`].
     #[must_use]
-    pub fn as_grant_owner(self) -> Option<FactValue> {
+    pub fn as_image_grant_value(self) -> Option<FactValue> {
         match self {
             Self::Credentials(name) => Some(FactValue::Text(blake3::Hash::from(name).to_string())),
             _ => None,
@@ -119,7 +119,7 @@ impl std::fmt::Debug for UsedCredentialsKey {
 pub enum SignInScheme {
     /// They do not sign in. In a server's scope, this also stands for clients that have fetched
     /// their token without the agent.
-    Open,
+    NoSignIn,
     /// They send their password.
     Basic,
     /// They fetch a token.
@@ -135,22 +135,22 @@ pub enum Subject {
     ///
     /// - a *class* of a hub's files, which is a group that one grant covers;
     /// - the path of one such file, which begins with a slash;
-    /// - [`MANIFESTS`];
+    /// - [`MANIFESTS_ONLY_CLASS`];
     /// - the digest of an image's manifest.
-    FileAccess(Grantee, String),
+    NarrowAccess(Grantee, String),
     /// Whether a client has been served after signing in this way.
     SignIn(SignInScheme),
     /// The repository as image names spell it, such as `docker.io/library/alpine`. It is recorded
     /// only for *trusted* registries, which are those that the operator has listed in the
     /// configuration.
-    Name,
+    TrustedRepositoryName,
     /// A blob that the repository has, with which a client's access can be tested.
     Witness,
     /// A tag.
     Tag(String),
     /// A tag, for clients whose `Accept` header is *narrow*: it has no type of index. They may get
     /// the image of one platform instead.
-    NarrowTag(String),
+    TagForNoIndexClients(String),
     /// Content that the registry has served as a manifest.
     Manifest(Digest),
     /// A blob that the repository has.
@@ -165,20 +165,20 @@ pub enum Subject {
     /// The text decides the meaning. With a URL, the fact says whether an agent has reached that
     /// token service. With a path, the fact is the *baseline* for probes: the response that a probe
     /// of that path gets while the server is up. For other texts, see [`Self::manifest_get`].
-    Realm(String),
+    RealmOrBaselineOrManifestGet(String),
 }
 
 impl Subject {
     /// Returns the subject of a grant for an image that `grantee` has pulled.
     #[must_use]
     pub fn image_access(grantee: Grantee, manifest: Digest) -> Self {
-        Self::FileAccess(grantee, manifest.to_string())
+        Self::NarrowAccess(grantee, manifest.to_string())
     }
 
-    /// Returns the subject of a grant for [`MANIFESTS`].
+    /// Returns the subject of a grant for [`MANIFESTS_ONLY_CLASS`].
     #[must_use]
-    pub fn manifest_access(grantee: Grantee) -> Self {
-        Self::FileAccess(grantee, MANIFESTS.to_owned())
+    pub fn manifests_only_access(grantee: Grantee) -> Self {
+        Self::NarrowAccess(grantee, MANIFESTS_ONLY_CLASS.to_owned())
     }
 
     /// Returns the subject of the proof that the repository has the bytes of a blob (see
@@ -221,29 +221,29 @@ impl Subject {
     /// one.
     #[must_use]
     pub fn manifest_get(manifest: Digest) -> Self {
-        Self::Realm(format!("{MANIFEST_GET}{manifest}"))
+        Self::RealmOrBaselineOrManifestGet(format!("{MANIFEST_GET_PREFIX}{manifest}"))
     }
 
     /// Returns the subject of the same tag for the other kind of client, if this is a tag:
-    /// [`Self::NarrowTag`] for [`Self::Tag`], and the reverse.
+    /// [`Self::TagForNoIndexClients`] for [`Self::Tag`], and the reverse.
     pub(crate) fn other_tag_subject(&self) -> Option<Self> {
         match self {
-            Self::Tag(tag) => Some(Self::NarrowTag(tag.clone())),
-            Self::NarrowTag(tag) => Some(Self::Tag(tag.clone())),
+            Self::Tag(tag) => Some(Self::TagForNoIndexClients(tag.clone())),
+            Self::TagForNoIndexClients(tag) => Some(Self::Tag(tag.clone())),
             _ => None,
         }
     }
 
     /// Returns the digest of the image's manifest, if this is a grant for an image.
-    pub fn pulled_image(&self) -> Option<Digest> {
+    pub fn granted_image(&self) -> Option<Digest> {
         match self {
-            Self::FileAccess(_, manifest) => manifest.parse().ok(),
+            Self::NarrowAccess(_, manifest) => manifest.parse().ok(),
             _ => None,
         }
     }
 
     /// Returns the credentials, if this subject in `scope` is about a password at a whole server.
-    pub fn password(&self, scope: &Scope) -> Option<Grantee> {
+    pub fn server_password_grantee(&self, scope: &Scope) -> Option<Grantee> {
         match self {
             Self::Access(grantee @ Grantee::Credentials(_)) if scope.repository.is_empty() => {
                 Some(*grantee)
@@ -255,7 +255,7 @@ impl Subject {
     /// Returns the grantee, if this is a grant.
     pub(crate) fn grantee(&self) -> Option<Grantee> {
         match self {
-            Self::Access(grantee) | Self::FileAccess(grantee, _) => Some(*grantee),
+            Self::Access(grantee) | Self::NarrowAccess(grantee, _) => Some(*grantee),
             _ => None,
         }
     }
@@ -265,7 +265,7 @@ impl Subject {
     /// the node that has them.
     pub fn is_replicated(&self) -> bool {
         match self {
-            Self::Name | Self::File(_) => false,
+            Self::TrustedRepositoryName | Self::File(_) => false,
             // Nodes look for a hub's listing or description while another node is still fetching
             // it. The scope's first home then asks all members, finds nothing, and reuses that
             // result for a while. Unless the home is sent the fact, it would go on answering that
@@ -289,7 +289,7 @@ pub enum FactValue {
     /// A blob and its length.
     Blob(Digest, u64),
     /// A text whose meaning depends on the subject, such as a repository's name, a commit,
-    /// [`SHORT_LIVED`], or the result of [`Grantee::as_grant_owner`].
+    /// [`SHORT_LIVED_PASSWORD_MARK`], or the result of [`Grantee::as_image_grant_value`].
     Text(String),
     /// A response without its body.
     Response(Box<SavedResponse>),
@@ -468,7 +468,7 @@ impl SentFacts {
     /// Returns the offset of the sender's clock, given that the sender has sent the facts between
     /// `earliest` and `latest` on the receiver's clock. A delay in transit must not count as an
     /// offset, because that would make old facts look new.
-    pub(crate) fn offset(&self, earliest: WallTime, latest: WallTime) -> ClockOffset {
+    pub(crate) fn sender_clock_offset(&self, earliest: WallTime, latest: WallTime) -> ClockOffset {
         let ahead = self.sent_at.since(latest);
         if earliest.since(self.sent_at).max(ahead) <= CLOCK_TOLERANCE {
             return ClockOffset::default();
@@ -490,7 +490,7 @@ impl SentFacts {
     }
 
     /// Returns the facts with their times converted to the receiver's clock.
-    pub(crate) fn receive(mut self, offset: ClockOffset, now: WallTime) -> Facts {
+    pub(crate) fn into_receiver_time(mut self, offset: ClockOffset, now: WallTime) -> Facts {
         for (_, fact) in &mut self.facts {
             fact.map_times(|time| time.plus(offset.behind).minus(offset.ahead));
             fact.clamp_times(now);
@@ -528,7 +528,7 @@ pub struct FactRequest {
     pub(crate) facts: SentFacts,
     /// The number of other members that the sender knows. A home that has just started waits
     /// briefly until it knows as many, before it runs a survey.
-    pub(crate) members: usize,
+    pub(crate) known_peer_count: usize,
 }
 
 /// The reply to a [`FactRequest`].
@@ -585,17 +585,26 @@ mod tests {
         for (sent_at, confirmed_at, expected) in
             [(5000, 4990, 990), (100, 90, 990), (1000, 9000, 999)]
         {
-            let facts = vec![(Subject::Name, text("a", confirmed_at))];
+            let facts = vec![(Subject::TrustedRepositoryName, text("a", confirmed_at))];
             let sent = SentFacts::new(facts, at(sent_at));
-            let offset = sent.offset(at(1000), at(1000));
-            assert_eq!(sent.receive(offset, at(1000))[0].1, text("a", expected));
+            let offset = sent.sender_clock_offset(at(1000), at(1000));
+            assert_eq!(
+                sent.into_receiver_time(offset, at(1000))[0].1,
+                text("a", expected)
+            );
         }
     }
 
     #[test]
     fn a_late_reply_makes_no_fact_newer() {
-        let sent = SentFacts::new(vec![(Subject::Name, text("a", 990))], at(1000));
-        let offset = sent.offset(at(1000), at(1004));
-        assert_eq!(sent.receive(offset, at(1004))[0].1, text("a", 990));
+        let sent = SentFacts::new(
+            vec![(Subject::TrustedRepositoryName, text("a", 990))],
+            at(1000),
+        );
+        let offset = sent.sender_clock_offset(at(1000), at(1004));
+        assert_eq!(
+            sent.into_receiver_time(offset, at(1004))[0].1,
+            text("a", 990)
+        );
     }
 }

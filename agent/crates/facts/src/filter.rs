@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::fact::{Grantee, MANIFEST_GET, Subject};
+use crate::fact::{Grantee, MANIFEST_GET_PREFIX, Subject};
 
 /// With this many bytes per word, the rate of false positives is 1 in 32.
 const BYTES_PER_WORD: usize = 4;
@@ -58,17 +58,18 @@ impl FactFilter {
         match subject {
             // The prediction is for a new node, which would not have another node's token.
             Subject::Access(grantee) => !matches!(grantee, Grantee::Token(_)),
-            // A `NarrowTag` is a tag for clients that accept no index. A `FileAccess` is a grant
-            // for less than the repository. For one image, its word is the manifest's digest.
-            Subject::Tag(word) | Subject::NarrowTag(word) | Subject::FileAccess(_, word) => {
-                self.has(word)
-            }
+            // A `TagForNoIndexClients` is a tag for clients that accept no index. A `NarrowAccess`
+            // is a grant for less than the repository. For one image, its word is the manifest's
+            // digest.
+            Subject::Tag(word)
+            | Subject::TagForNoIndexClients(word)
+            | Subject::NarrowAccess(_, word) => self.has(word),
             Subject::Manifest(digest) => self.has(&digest.to_string()),
             // This is the repository as image names spell it.
-            Subject::Name => true,
+            Subject::TrustedRepositoryName => true,
             // This is a `Subject::manifest_get`, which records whether the manifest is blocked.
-            Subject::Realm(text) => text
-                .strip_prefix(MANIFEST_GET)
+            Subject::RealmOrBaselineOrManifestGet(text) => text
+                .strip_prefix(MANIFEST_GET_PREFIX)
                 .is_some_and(|digest| self.has(digest)),
             // The words include no digests of layers, so every proof of possession passes.
             _ => subject.possessed_blob().is_some(),

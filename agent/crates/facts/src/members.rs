@@ -6,7 +6,7 @@ use std::time::Duration;
 use darter_exchange::gossip::{Member, Roster};
 use darter_exchange::members::{self, ask_many};
 use darter_swarm::rendezvous;
-use darter_swarm::wire::Open;
+use darter_swarm::wire::OpeningFrame;
 use darter_tracker::{Digest, TaskId};
 use darter_transport::{PeerStream, Transport};
 use futures_util::StreamExt as _;
@@ -22,7 +22,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request that this crate sends to a member.
 ///
-/// It shares the stream type [`Open::Images`] with the requests of the crate `images`. The
+/// It shares the stream type [`OpeningFrame::Images`] with the requests of the crate `images`. The
 /// receiver decodes it as the variant of the same name in that crate's `ImageRequest`, which also
 /// documents the replies.
 #[derive(Debug)]
@@ -92,16 +92,16 @@ impl MemberClient {
     /// Returns all members but this node.
     pub fn others(&self) -> Vec<Member> {
         self.roster()
-            .map(|roster| roster.members.values().copied().collect())
+            .map(|roster| roster.other_members.values().copied().collect())
             .unwrap_or_default()
     }
 
     /// Waits until this node knows `count` other members.
-    pub async fn wait_for(&self, count: usize) {
+    pub async fn wait_for_peer_count(&self, count: usize) {
         if let Some((_, mut roster)) = self.peers.clone() {
             // An error means that gossip has ended.
             let _ = roster
-                .wait_for(|roster| roster.members.len() >= count)
+                .wait_for(|roster| roster.other_members.len() >= count)
                 .await;
         }
     }
@@ -120,15 +120,15 @@ impl MemberClient {
     /// Returns all members, in the order in which they rank as the home of `name` by rendezvous
     /// hashing. `name` is any text, such as a repository. `None` is this node. The list is empty
     /// for an agent without a secret.
-    pub fn homes(&self, name: &str) -> Vec<Option<Member>> {
+    pub fn ranked_as_home_of(&self, name: &str) -> Vec<Option<Member>> {
         let Some(roster) = self.roster() else {
             return Vec::new();
         };
         let key = TaskId::blob(Digest::Sha256(blake3::hash(name.as_bytes()).into()));
-        let all = roster.members.values().chain([&roster.me]);
+        let all = roster.other_members.values().chain([&roster.me]);
         let ranked = rendezvous::order(&key, all.map(|member| (member.id, member.role)));
         // `roster.members` has only the other members, so this node's own id gives `None`.
-        let member = |id| roster.members.get(id).copied();
+        let member = |id| roster.other_members.get(id).copied();
         ranked.iter().map(member).collect()
     }
 
@@ -148,7 +148,7 @@ impl MemberClient {
 
     /// Exchanges facts with a member. The request is built only once the stream is open, because it
     /// contains the time at which it is sent.
-    pub(crate) async fn facts(
+    pub(crate) async fn exchange_facts(
         &self,
         member: Member,
         build: impl FnOnce() -> FactRequest,
@@ -162,7 +162,11 @@ impl MemberClient {
     }
 
     /// Sends a request whose reply is a `bool`. Returns that reply, or `None` if there is none.
-    pub async fn tell(&self, member: Member, request: impl Serialize + Sync) -> Option<bool> {
+    pub async fn ask_yes_or_no(
+        &self,
+        member: Member,
+        request: impl Serialize + Sync,
+    ) -> Option<bool> {
         self.send(member, request).await?.receive().await.ok()?
     }
 
@@ -175,7 +179,7 @@ impl MemberClient {
 
     async fn open(&self, member: Member) -> Option<PeerStream> {
         let (transport, _) = self.peers.as_ref()?;
-        let opened = members::open(transport, member, &Open::Images);
+        let opened = members::open(transport, member, &OpeningFrame::Images);
         timeout(OPEN_TIMEOUT, opened).await.ok()?.ok()
     }
 }

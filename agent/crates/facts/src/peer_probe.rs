@@ -81,6 +81,6 @@ impl PeerProbes {
     /// Returns whether the upstream responds to `member`, or `None` if the member does not say.
     async fn ask(&self, member: Member, request: &ProbeRequest) -> Option<bool> {
         let request = MemberRequest::Probe(request.clone());
-        self.members.tell(member, request).await
+        self.members.ask_yes_or_no(member, request).await
     }
 }

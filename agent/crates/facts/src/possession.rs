@@ -23,7 +23,7 @@ const OTHER_TASKS_MAX: usize = 4;
 /// Returns the task for a digest that one upstream claims for its content. No other upstream shares
 /// that task. `hasher` must contain everything that identifies that upstream.
 #[must_use]
-pub fn claimed_task(digest: Digest, hasher: &blake3::Hasher) -> Option<TaskId> {
+pub fn per_upstream_task(digest: Digest, hasher: &blake3::Hasher) -> Option<TaskId> {
     let mut name = [0; 16];
     hasher.finalize_xof().fill(&mut name);
     match digest {
@@ -37,16 +37,20 @@ pub fn claimed_task(digest: Digest, hasher: &blake3::Hasher) -> Option<TaskId> {
 /// Returns a repository's task for a digest. No other repository shares that task. `context` is the
 /// hash's domain separator. Returns `None` for a SHA-512 digest.
 #[must_use]
-pub fn scoped_task(context: &str, repository: &Scope, digest: Digest) -> Option<TaskId> {
+pub fn repository_task_in_domain(
+    context: &str,
+    repository: &Scope,
+    digest: Digest,
+) -> Option<TaskId> {
     let mut hasher = blake3::Hasher::new_derive_key(context);
     hasher.update(format!("{}/{}", repository.server, repository.repository).as_bytes());
-    claimed_task(digest, &hasher)
+    per_upstream_task(digest, &hasher)
 }
 
 /// Returns the repository's own task for a blob or manifest, or `None` for a SHA-512 digest.
 #[must_use]
-pub fn own_task(repository: &Scope, digest: Digest) -> Option<TaskId> {
-    scoped_task(CONTEXT, repository, digest)
+pub fn repository_task(repository: &Scope, digest: Digest) -> Option<TaskId> {
+    repository_task_in_domain(CONTEXT, repository, digest)
 }
 
 /// Returns the tasks from which a repository's clients may read a blob in an outage, beginning with
@@ -56,7 +60,7 @@ pub fn own_task(repository: &Scope, digest: Digest) -> Option<TaskId> {
 /// [`Subject::possession`]: crate::fact::Subject::possession
 #[must_use]
 pub fn readable_tasks(repository: &Scope, digest: Digest, proof: &Fact) -> Vec<TaskId> {
-    let own = own_task(repository, digest);
+    let own = repository_task(repository, digest);
     let Some(mut tasks) = other_tasks(digest, proof) else {
         return Vec::from_iter(own);
     };
@@ -115,7 +119,7 @@ mod tests {
     }
 
     fn task(name: impl ToString) -> TaskId {
-        own_task(&repository(name), DIGEST).unwrap()
+        repository_task(&repository(name), DIGEST).unwrap()
     }
 
     fn prove(earlier: &Fact, other_task: Option<TaskId>) -> Fact {
@@ -140,7 +144,7 @@ mod tests {
         for number in 0..6 {
             proof = prove(&proof, Some(task(number)));
         }
-        let other_content = own_task(&repository("api"), Digest::Sha256([8; 32]));
+        let other_content = repository_task(&repository("api"), Digest::Sha256([8; 32]));
         let proof = prove(&proof, other_content);
         // The task of the other content is ignored, but has taken one of the four places.
         assert_eq!(other_tasks(DIGEST, &proof).unwrap(), [5, 4, 3].map(task));

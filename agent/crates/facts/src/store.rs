@@ -70,7 +70,7 @@ const PUBLISHERS: usize = 32;
 const FETCH_MESSAGES_MAX: usize = 4;
 
 /// The number of manifests that are queued for a slow subscriber of
-/// [`FactStore::subscribe_to_served`]. The oldest are dropped.
+/// [`FactStore::subscribe_to_served_manifests`]. The oldest are dropped.
 const SERVED_MAX: usize = 256;
 
 /// The facts that this node knows, and its link to those of the other members.
@@ -84,7 +84,7 @@ pub struct FactStore {
     /// The changes that have not been sent to their homes yet.
     unpublished: Mutex<BTreeMap<Scope, BTreeMap<Subject, FactChange>>>,
     has_unpublished: Notify,
-    /// Announces manifests to the subscribers of [`Self::subscribe_to_served`].
+    /// Announces manifests to the subscribers of [`Self::subscribe_to_served_manifests`].
     served: broadcast::Sender<(Scope, ResolvedTag)>,
     /// Receives every fact that this agent learns first-hand, once a hot restart has begun.
     successor: OnceLock<mpsc::Sender<Vec<u8>>>,
@@ -93,7 +93,7 @@ pub struct FactStore {
 impl FactStore {
     /// Creates the store of a node without members or a disk.
     #[must_use]
-    pub fn alone() -> Self {
+    pub fn without_peers_or_disk() -> Self {
         Self::open(None, None, MemberClient::new(None), Sizes::DEFAULT)
     }
 
@@ -185,7 +185,7 @@ impl FactStore {
             content.push(Subject::manifest_get(digest));
         }
         content.extend(request.grant_subjects());
-        let server = request.scope.root();
+        let server = request.scope.server_scope();
         tokio::join!(
             self.fetch(&request.scope, content),
             self.fetch(&server, request.password_subjects())
@@ -217,7 +217,7 @@ impl FactStore {
 
     /// Subscribes to the manifests, other than indexes, that registries serve to this node's
     /// clients.
-    pub fn subscribe_to_served(&self) -> broadcast::Receiver<(Scope, ResolvedTag)> {
+    pub fn subscribe_to_served_manifests(&self) -> broadcast::Receiver<(Scope, ResolvedTag)> {
         self.served.subscribe()
     }
 
@@ -232,7 +232,7 @@ impl FactStore {
 
     /// Returns the repository as image names spell it, if its registry is *trusted*, which means
     /// that the operator has listed it in the configuration.
-    pub fn repository(&self, scope: &Scope) -> Option<String> {
+    pub fn trusted_repository_name(&self, scope: &Scope) -> Option<String> {
         let table = lock(&self.exchange.table);
         image_repository(table.scopes().get(scope)?).map(str::to_owned)
     }
@@ -319,10 +319,10 @@ impl FactStore {
 
     /// Keeps the facts within their limits. `held` returns the digests of the blobs and manifests
     /// that this node has. Never returns.
-    pub async fn trim<F: Future<Output = BTreeSet<Digest>>>(&self, held: impl Fn() -> F) {
+    pub async fn run_trim_loop<F: Future<Output = BTreeSet<Digest>>>(&self, held: impl Fn() -> F) {
         loop {
-            // `filled` is notified when the table exceeds its size limit.
-            let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.filled.notified()).await;
+            // `over_limit` is notified when the table exceeds its size limit.
+            let _ = timeout(ABSENT_IMAGES_INTERVAL, self.exchange.over_limit.notified()).await;
             let held = held().await;
             let is_held = |digest: &Digest| held.contains(digest);
             lock(&self.exchange.table).expire_absent_images(is_held, WallTime::now());
@@ -373,7 +373,7 @@ impl FactLookup for FactStore {
 /// Returns the repository of these facts as image names spell it, if its registry is trusted.
 #[must_use]
 pub fn image_repository(facts: &BTreeMap<Subject, Fact>) -> Option<&str> {
-    match facts.get(&Subject::Name)?.value()? {
+    match facts.get(&Subject::TrustedRepositoryName)?.value()? {
         FactValue::Text(name) => Some(name),
         _ => None,
     }

@@ -2,11 +2,11 @@
 //! predicts the effect of an outage.
 //!
 //! A tag has two facts, because a registry's response depends on `Accept`. [`Subject::Tag`] has the
-//! response to clients that accept an index, and [`Subject::NarrowTag`] has the response to the
-//! other clients.
+//! response to clients that accept an index, and [`Subject::TagForNoIndexClients`] has the response
+//! to the other clients.
 //!
-//! [`Subject::Tag`]: crate::fact::Subject::Tag
-//! [`Subject::NarrowTag`]: crate::fact::Subject::NarrowTag
+//! [`Subject::Tag`]: crate::fact::Subject::Tag [`Subject::TagForNoIndexClients`]:
+//! crate::fact::Subject::TagForNoIndexClients
 
 use darter_common::clock::WallTime;
 use darter_swarm::tags::{ManifestType, ResolvedTag};
@@ -27,7 +27,7 @@ pub fn resolve_tag(
     let is_narrow = narrow_tag.confirmed_at > tag.confirmed_at;
     let newest = if is_narrow { narrow_tag } else { tag };
     let Some(manifest) = newest.manifest() else {
-        return Err(NotServed::for_missing(newest));
+        return Err(NotServed::for_fact_without_value(newest));
     };
     // For a client that accepts no index, CNCF Distribution replaces a Docker manifest list with
     // the image of one platform. A client that accepts the list may run on another platform.

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use crate::image::{Image, ImageContent, ImageName};
 use crate::inventory::Inventory;
 use crate::recorded;
-use crate::unseen::targets;
+use crate::unseen::names_with_digests;
 
 /// The shortest delay before each request.
 const DELAY_MIN: Duration = Duration::from_millis(250);
@@ -58,7 +58,7 @@ pub trait Registries: Sync {
 pub enum HeadResult {
     /// Asking again soon would change nothing: the registry has confirmed the name, or has refused
     /// it without a challenge, or its response is of no use to the agent.
-    Responded,
+    Settled,
     /// The repository needs credentials that the agent lacks.
     Private,
     /// The registry has failed. The duration is the pause that it has asked for, or zero.
@@ -86,15 +86,15 @@ impl Confirmer {
 
     /// Returns those manifests of an image index whose blobs are all on this node. Returns none
     /// unless containerd has the index.
-    pub async fn platforms(&self, index: ImageContent) -> Vec<Digest> {
+    pub async fn complete_platform_manifests(&self, index: ImageContent) -> Vec<Digest> {
         let content = &self.inventory.content;
-        if content.stored_at(index).await.is_none() {
+        if content.runtime_stored_at(index).await.is_none() {
             return Vec::new();
         }
         // An index may list manifests of another repository. They are not filtered out here,
         // because the caller checks each with the registry.
         let contents = content
-            .complete_contents(index, |_| true)
+            .contents_of_complete_platforms(index, |_| true)
             .await
             .unwrap_or_default();
         let manifests = contents
@@ -110,7 +110,7 @@ impl Confirmer {
         let contents = self
             .inventory
             .content
-            .complete_contents(root, |_| true)
+            .contents_of_complete_platforms(root, |_| true)
             .await?;
         Some(contents.iter().find(|item| item.manifest.is_none())?.digest)
     }
@@ -147,11 +147,11 @@ impl Confirmer {
     /// Requests the image by its name, and then each of its manifests that is still unconfirmed.
     /// That includes the root manifest if the registry's tag now points to another image.
     async fn confirm(&self, registries: &impl Registries, image: &Image) -> HeadResult {
-        let mut result = HeadResult::Responded;
+        let mut result = HeadResult::Settled;
         for name in names(image) {
             if !self.is_due(
                 &name,
-                &self.confirmed_names(|repository| repository == name.repository()),
+                &self.confirmed_names(|repository| repository == name.qualified_repository()),
             ) {
                 continue;
             }
@@ -187,5 +187,5 @@ impl Confirmer {
 /// Returns the names under which an image needs a confirmation: its own, and the digests of its
 /// manifests.
 fn names(image: &Image) -> impl Iterator<Item = ImageName> + use<> {
-    targets(image).into_iter().map(|(name, _)| name)
+    names_with_digests(image).into_iter().map(|(name, _)| name)
 }

@@ -54,7 +54,7 @@ pub(crate) async fn images(socket: &Path) -> io::Result<Vec<RuntimeImage>> {
 /// Kubernetes adds, and manifests of unsupported types.
 fn record(namespace: &str, image: ImageMessage) -> Option<RuntimeImage> {
     let target = image.target?;
-    let manifest = Some(manifest::type_from_name(&target.media_type)?);
+    let manifest = Some(manifest::type_from_media_type(&target.media_type)?);
     Some(RuntimeImage {
         namespace: namespace.to_owned(),
         name: image.name.parse().ok()?,

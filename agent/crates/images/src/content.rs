@@ -1,5 +1,5 @@
 //! Finds the manifests and blobs of an image on this node: in the cache, or in the container
-//! runtime's own store. [`open`] also gets them from peers.
+//! runtime's own store. [`open_without_upstream`] also gets them from peers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -51,7 +51,7 @@ impl ContentStore {
     ///
     /// Whoever pushes an index can list any digest as any type, and an artifact can list any blob,
     /// even one of another repository. Such an entry counts only if `in_repository` accepts it.
-    pub(crate) async fn complete_contents(
+    pub(crate) async fn contents_of_complete_platforms(
         &self,
         root: ImageContent,
         in_repository: impl Fn(ImageContent) -> bool,
@@ -89,7 +89,10 @@ impl ContentStore {
     }
 
     /// Returns the manifests of an index that are for a platform, each with the platform's name.
-    pub(crate) async fn platforms(&self, root: ImageContent) -> Vec<(ImageContent, String)> {
+    pub(crate) async fn platform_manifests(
+        &self,
+        root: ImageContent,
+    ) -> Vec<(ImageContent, String)> {
         let bytes = self.read(root).await.unwrap_or_default();
         let named = index_entries(&bytes).filter_map(|(item, platform)| Some((item, platform?)));
         named.take(CONTENTS_MAX).collect()
@@ -148,7 +151,7 @@ impl ContentStore {
 
     /// Returns the digests of the complete blobs that the cache has for one repository alone, as it
     /// does for an untrusted registry. Their task IDs differ from the plain one for their digest.
-    pub(crate) fn unshared_digests(&self) -> BTreeSet<Digest> {
+    pub(crate) fn repository_scoped_digests(&self) -> BTreeSet<Digest> {
         let unshared = |task: TaskId| {
             task.content()
                 .filter(|digest| task != TaskId::blob(*digest))
@@ -189,7 +192,7 @@ impl ContentStore {
     /// Asks the cache to import the manifests and blobs that only the runtime has, ahead of the
     /// runtime's other blobs, so that peers can get them. Returns `true` if nothing is left to
     /// import. Content that this node lacks is ignored.
-    pub(crate) async fn request_sharing(&self, contents: &[ImageContent]) -> bool {
+    pub(crate) async fn is_imported_else_request(&self, contents: &[ImageContent]) -> bool {
         let mut is_shared = true;
         for item in contents {
             if !self.is_cached(*item) && self.runtime_file(*item).await.is_some() {
@@ -201,7 +204,7 @@ impl ContentStore {
     }
 
     /// Returns when the runtime stored a manifest or blob.
-    pub(crate) async fn stored_at(&self, item: ImageContent) -> Option<SystemTime> {
+    pub(crate) async fn runtime_stored_at(&self, item: ImageContent) -> Option<SystemTime> {
         let file = tokio::fs::metadata(self.runtime_file(item).await?).await;
         file.ok()?.modified().ok()
     }
@@ -225,7 +228,7 @@ impl ContentStore {
     }
 
     /// Returns whether the cache has any piece of a task.
-    pub(crate) fn has_begun(&self, task: TaskId) -> bool {
+    pub(crate) fn has_any_piece(&self, task: TaskId) -> bool {
         let stored = self.store.peek(&task);
         stored.is_some_and(|(_, held)| !held.is_empty())
     }
@@ -256,7 +259,7 @@ fn listed_blobs(
 
 /// Opens a blob without its registry, and waits for the first bytes. It tries again for as long as
 /// a node may need to import the blob from its runtime.
-pub(crate) async fn open(
+pub(crate) async fn open_without_upstream(
     pulls: &Arc<Pulls>,
     task: TaskId,
     length: u64,
@@ -264,7 +267,7 @@ pub(crate) async fn open(
 ) -> Result<BlobStream, PullError> {
     let deadline = Instant::now() + IMPORT_TIMEOUT;
     loop {
-        match open_once(pulls, task, length, range.clone()).await {
+        match open_without_upstream_once(pulls, task, length, range.clone()).await {
             // These errors mean that no peer has delivered the blob yet.
             Err(PullError::Unavailable { .. } | PullError::Refused | PullError::Abandoned)
                 if Instant::now() < deadline => {}
@@ -274,8 +277,8 @@ pub(crate) async fn open(
     }
 }
 
-/// Like [`open`], with a single attempt.
-pub(crate) async fn open_once(
+/// Like [`open_without_upstream`], with a single attempt.
+pub(crate) async fn open_without_upstream_once(
     pulls: &Arc<Pulls>,
     task: TaskId,
     length: u64,
@@ -295,7 +298,7 @@ pub fn index_entries(index: &[u8]) -> impl Iterator<Item = (ImageContent, Option
         .into_iter()
         .filter(|entry| entry.urls.is_empty())
         .filter_map(|entry| {
-            let manifest = Some(manifest::type_from_name(&entry.media_type?)?);
+            let manifest = Some(manifest::type_from_media_type(&entry.media_type?)?);
             let item = ImageContent {
                 digest: entry.digest.parse().ok()?,
                 length: entry.size,
@@ -340,12 +343,12 @@ pub(crate) mod tests {
             runtime_blobs: None,
             max_size: DiskSpace::Bytes(1 << 20),
             min_free: DiskSpace::Bytes(0),
-            relay_bytes: 0,
-            idle: Duration::ZERO,
+            relay_allowance_bytes: 0,
+            idle_timeout: Duration::ZERO,
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
-            buffered_bytes_min: 1 << 20,
+            buffered_blob_bytes_min: 1 << 20,
             write_delay: Duration::ZERO,
         };
         ContentStore::new(
@@ -412,22 +415,33 @@ pub(crate) mod tests {
         );
 
         assert_eq!(
-            content.complete_contents(index, |_| true).await.unwrap(),
+            content
+                .contents_of_complete_platforms(index, |_| true)
+                .await
+                .unwrap(),
             [index, amd, layers[0], arm, layers[1]]
         );
         assert_eq!(
             content
-                .complete_contents(index, |item| item == arm)
+                .contents_of_complete_platforms(index, |item| item == arm)
                 .await
                 .unwrap(),
             [index, arm, layers[1]]
         );
         std::fs::remove_file(file(layers[1].digest)).unwrap();
         assert_eq!(
-            content.complete_contents(index, |_| true).await.unwrap(),
+            content
+                .contents_of_complete_platforms(index, |_| true)
+                .await
+                .unwrap(),
             [index, amd, layers[0]]
         );
         std::fs::remove_file(file(layers[0].digest)).unwrap();
-        assert_eq!(content.complete_contents(index, |_| true).await, None);
+        assert_eq!(
+            content
+                .contents_of_complete_platforms(index, |_| true)
+                .await,
+            None
+        );
     }
 }

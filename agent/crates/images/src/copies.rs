@@ -22,8 +22,8 @@ pub struct OtherCopy {
     /// The task.
     pub task: TaskId,
     /// Whether the task belongs to another repository of the same registry as the repository that
-    /// was passed to [`BlobCopies::others`]. Until the task's digest has matched, the task may have
-    /// any bytes that this registry has sent.
+    /// was passed to [`BlobCopies::outside_repository`]. Until the task's digest has matched, the
+    /// task may have any bytes that this registry has sent.
     pub is_from_same_registry: bool,
     /// Whether it is complete on this node. Otherwise a peer may have it.
     pub is_local: bool,
@@ -39,8 +39,8 @@ pub struct BlobCopies<'a> {
 impl BlobCopies<'_> {
     /// Returns whether this node has at least one piece of a task.
     #[must_use]
-    pub fn has_begun(&self, task: TaskId) -> bool {
-        self.content.has_begun(task)
+    pub fn has_any_piece(&self, task: TaskId) -> bool {
+        self.content.has_any_piece(task)
     }
 
     /// Returns whether this node has all of a task.
@@ -52,7 +52,11 @@ impl BlobCopies<'_> {
     /// Returns the copies of a blob or manifest that this node has, or that the node's clients may
     /// have pulled through the agent, from anywhere but `repository`. Those from the same registry
     /// come first, and among them the local ones.
-    pub async fn others(&self, repository: &Scope, content: ImageContent) -> Vec<OtherCopy> {
+    pub async fn outside_repository(
+        &self,
+        repository: &Scope,
+        content: ImageContent,
+    ) -> Vec<OtherCopy> {
         // Trusted registries and the runtime's blobs use the task that the digest alone names.
         let plain_task = content.task();
         let has_plain_task = self.content.has_all(&[content]).await;
@@ -139,13 +143,13 @@ impl BlobCopies<'_> {
         let root = ImageContent::from(root);
         let mut manifests = vec![root];
         // Each repository of an untrusted registry has a task of its own for a SHA-256 digest.
-        if let Some(task) = possession::own_task(repository, root.digest) {
+        if let Some(task) = possession::repository_task(repository, root.digest) {
             let entries = self.content.entries(task, root).await.into_iter().flatten();
             let entries = entries.map(|(entry, _)| entry);
             manifests.extend(entries.filter(|entry| entry.manifest.is_some()));
         }
         let if_complete = |manifest: ImageContent| {
-            let task = possession::own_task(repository, manifest.digest)?;
+            let task = possession::repository_task(repository, manifest.digest)?;
             self.is_complete(task, manifest.length)
                 .then_some((task, manifest.length))
         };
@@ -186,12 +190,16 @@ impl BlobCopies<'_> {
         let (last, others) = tasks.split_last()?;
         // One at a time, because each pull reserves space for the whole blob.
         for &task in others {
-            if let Ok(bytes) = content::open_once(self.pulls, task, length, range.clone()).await {
+            if let Ok(bytes) =
+                content::open_without_upstream_once(self.pulls, task, length, range.clone()).await
+            {
                 return Some((task, bytes));
             }
         }
         // Only the last task is retried, for as long as a peer may need to import the blob.
-        let bytes = content::open(self.pulls, *last, length, range).await.ok()?;
+        let bytes = content::open_without_upstream(self.pulls, *last, length, range)
+            .await
+            .ok()?;
         Some((*last, bytes))
     }
 }

@@ -17,9 +17,9 @@ use darter_common::clock::WallTime;
 use darter_config::{Repositories, WhenRegistryDown};
 use darter_facts::FactStore;
 use darter_facts::access::{
-    AccessRequest, CredentialName, Credentials, Grounds, NotServed, RequiredGrant, may_serve,
+    AccessRequest, CredentialName, Credentials, NotServed, RequiredGrant, ServeReason, may_serve,
 };
-use darter_facts::fact::{Fact, FactValue, Grantee, SHORT_LIVED, Scope, Subject};
+use darter_facts::fact::{Fact, FactValue, Grantee, SHORT_LIVED_PASSWORD_MARK, Scope, Subject};
 use darter_facts::filter::FactFilter;
 use darter_facts::tag::resolve_tag;
 use darter_tracker::Digest;
@@ -53,7 +53,7 @@ pub struct PullRoute {
     /// The keyed hashes under which facts know the *node identity* in the repository. That identity
     /// is the cloud role behind the passwords of the credential providers, and is the same on all
     /// nodes.
-    pub node_identity: Vec<Grantee>,
+    pub node_identity_grantees: Vec<Grantee>,
 }
 
 /// The clients that would get an image, fewest first.
@@ -103,16 +103,16 @@ pub(crate) struct LocatedImage {
     pub(crate) is_in_inventory: bool,
     /// The manifests whose blobs the nodes have between them, each with the repository whose
     /// clients could read those blobs.
-    pub(crate) complete: BTreeSet<(Scope, Digest)>,
+    pub(crate) complete_manifests: BTreeSet<(Scope, Digest)>,
     /// Whether a member has not said which blobs it has, and so may have one that seems missing.
-    pub(crate) may_be_elsewhere: bool,
+    pub(crate) lacks_member_replies: bool,
     /// Whether its repository is `shared`, and a search of the nodes by digest finds it. A search
     /// leaves out the images that are known only from the list of containerd's images that the
     /// pod's init container has saved (see `listed`).
-    pub(crate) is_found_by_digest: bool,
+    pub(crate) is_shared_by_digest: bool,
     /// The digest of the image that a search of the nodes for the name finds, if the repository is
     /// `shared`.
-    pub(crate) found_by_name: Option<Digest>,
+    pub(crate) shared_digest_for_name: Option<Digest>,
     /// Whether it is on a member whose release cannot send its facts for a forecast.
     pub(crate) is_on_earlier_release: bool,
 }
@@ -158,7 +158,7 @@ impl<'a> Forecaster<'a> {
         let mut routes = BTreeMap::new();
         for LocatedImage { name, .. } in images {
             routes
-                .entry(name.repository().to_owned())
+                .entry(name.qualified_repository().to_owned())
                 .or_insert_with(|| proxy.routes(name));
         }
         Self {
@@ -169,7 +169,7 @@ impl<'a> Forecaster<'a> {
 
     /// Returns the filter for the facts that decide about these images. It is a Bloom filter over
     /// *words*: the names of repositories, tags and digests.
-    pub(crate) fn filter(&self, images: &[LocatedImage]) -> FactFilter {
+    pub(crate) fn fact_filter(&self, images: &[LocatedImage]) -> FactFilter {
         let mut words = Vec::new();
         for image in images {
             words.extend(
@@ -194,7 +194,10 @@ impl<'a> Forecaster<'a> {
     /// Returns the forecast for the route on which the most clients would get the image. The new
     /// node is assumed to use the same route as the nodes that have pulled it.
     pub(crate) fn forecast(&self, facts: &FactStore, image: &LocatedImage) -> OutageForecast {
-        let is_shared = self.repositories.policy(image.name.repository()).shared;
+        let is_shared = self
+            .repositories
+            .policy(image.name.qualified_repository())
+            .shared;
         let pulls = self.routes(image).iter().map(|route| OutagePull {
             facts,
             route,
@@ -219,7 +222,7 @@ impl<'a> Forecaster<'a> {
 
     fn routes(&self, image: &LocatedImage) -> &[PullRoute] {
         self.routes
-            .get(image.name.repository())
+            .get(image.name.qualified_repository())
             .map_or(&[], Vec::as_slice)
     }
 }
@@ -284,7 +287,7 @@ impl OutagePull<'_> {
     /// Checks that the name leads to this image.
     fn check_name(&self) -> Result<(), OfflineGap> {
         let LocatedImage { name, root, .. } = self.image;
-        let resolved = match (name.tag(), self.image.found_by_name) {
+        let resolved = match (name.tag(), self.image.shared_digest_for_name) {
             (None, _) => *root,
             // `keep` has made this tag up for an untagged signature or the like, which clients
             // request by its digest.
@@ -301,7 +304,7 @@ impl OutagePull<'_> {
 
     /// Returns who gets a manifest, and with it the blobs that it lists.
     fn audience_of(&self, digest: Digest) -> Availability {
-        if self.is_shared && self.image.is_found_by_digest {
+        if self.is_shared && self.image.is_shared_by_digest {
             return Ok(GrantedClients::Anybody);
         }
         if self.route.is_bypassed {
@@ -330,11 +333,11 @@ impl OutagePull<'_> {
         let image = self.image;
         let is_complete = (image.is_in_inventory && self.route.is_trusted)
             || image
-                .complete
+                .complete_manifests
                 .contains(&(self.route.scope.clone(), manifest));
         if is_complete {
             Ok(())
-        } else if image.may_be_elsewhere {
+        } else if image.lacks_member_replies {
             // The member that has not replied may have the missing blobs.
             Err(OfflineGap::Untracked)
         } else {
@@ -344,10 +347,10 @@ impl OutagePull<'_> {
 
     /// Returns the largest group of clients that may be served a manifest.
     fn granted_clients(&self, manifest: Digest) -> Result<GrantedClients, NotServed> {
-        let node_identity = &self.route.node_identity;
+        let node_identity = &self.route.node_identity_grantees;
         let mut passwords = self.facts.known_credentials(&self.route.scope);
         passwords.retain(|name| !node_identity.contains(name));
-        let short_lived = FactValue::Text(SHORT_LIVED.to_owned());
+        let short_lived = FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned());
         let is_short_lived = |name: &Grantee| {
             self.fact(Subject::Access(*name)).last_value.as_ref() == Some(&short_lived)
         };
@@ -366,8 +369,10 @@ impl OutagePull<'_> {
             let request = self.access_request(manifest, names);
             match may_serve(self.facts, &request, Some(&content), WallTime::now()) {
                 // `when_registry_down` is `allow`, or the registry has served anonymous clients.
-                Ok(Grounds::Policy | Grounds::Public) => return Ok(GrantedClients::Anybody),
-                Ok(Grounds::Credentials) => return Ok(granted),
+                Ok(ServeReason::AllowPolicy | ServeReason::Public) => {
+                    return Ok(GrantedClients::Anybody);
+                }
+                Ok(ServeReason::Credentials) => return Ok(granted),
                 Err(NotServed::NoGrant) => {}
                 Err(reason) => return Err(reason),
             }
@@ -397,7 +402,7 @@ impl OutagePull<'_> {
             // A pull needs the blobs too, which a grant for manifests does not cover.
             needs: RequiredGrant::Repository,
             // A grant for an index includes its platforms.
-            images: vec![self.image.root, manifest],
+            covering_image_manifests: vec![self.image.root, manifest],
         }
     }
 
@@ -410,7 +415,7 @@ impl OutagePull<'_> {
 /// tag is the registry's response to clients that accept no index.
 fn resolve(facts: &FactStore, scope: &Scope, tag: &str) -> Result<Digest, OfflineGap> {
     let any = facts.get(scope, &Subject::Tag(tag.to_owned()));
-    let narrow = facts.get(scope, &Subject::NarrowTag(tag.to_owned()));
+    let narrow = facts.get(scope, &Subject::TagForNoIndexClients(tag.to_owned()));
     let (manifest, _) = resolve_tag(&any, &narrow, |_| true)?;
     Ok(manifest.digest)
 }
@@ -424,7 +429,7 @@ mod tests {
     #[test]
     fn an_index_is_available_for_the_platforms_that_were_known_at_the_grant() {
         let [index, amd64, arm64] = [0, 1, 2].map(|byte| Digest::Sha256([byte; 32]));
-        let facts = FactStore::alone();
+        let facts = FactStore::without_peers_or_disk();
         let route = PullRoute {
             scope: Scope {
                 server: "https://r.example:443".into(),
@@ -434,7 +439,7 @@ mod tests {
             is_trusted: true,
             is_bypassed: false,
             has_node_identity: false,
-            node_identity: Vec::new(),
+            node_identity_grantees: Vec::new(),
         };
         let forecast = |is_on_earlier_release| {
             let image = LocatedImage {
@@ -442,10 +447,10 @@ mod tests {
                 root: index,
                 platforms: [(amd64, "amd64".into()), (arm64, "arm64".into())].into(),
                 is_in_inventory: true,
-                complete: BTreeSet::new(),
-                may_be_elsewhere: false,
-                is_found_by_digest: false,
-                found_by_name: None,
+                complete_manifests: BTreeSet::new(),
+                lacks_member_replies: false,
+                is_shared_by_digest: false,
+                shared_digest_for_name: None,
                 is_on_earlier_release,
             };
             OutagePull {

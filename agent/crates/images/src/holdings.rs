@@ -16,7 +16,7 @@ use darter_facts::members::MemberClient;
 use darter_tracker::{NodeId, TaskId};
 
 use crate::content::ContentStore;
-use crate::image::{Fingerprint, ImageContent, ManifestEntries};
+use crate::image::{ImageContent, ManifestEntries, TaskFingerprint};
 use crate::members::{ImageRequest, request_items};
 
 /// How long members may take to reply.
@@ -45,7 +45,7 @@ pub(crate) struct Holdings {
     /// The nodes that have replied. `None` is this node.
     nodes: Vec<Option<NodeId>>,
     /// The positions in `nodes` of each task's holders.
-    holders: HashMap<Fingerprint, Vec<u32>>,
+    holders: HashMap<TaskFingerprint, Vec<u32>>,
     /// Whether a member has not replied. Members of release 0.4.0 and earlier never do.
     pub(crate) lacks_replies: bool,
 }
@@ -69,7 +69,7 @@ impl Holdings {
         }
     }
 
-    fn add(&mut self, node: Option<NodeId>, frames: Vec<Vec<Fingerprint>>) {
+    fn add(&mut self, node: Option<NodeId>, frames: Vec<Vec<TaskFingerprint>>) {
         let position = self.nodes.len() as u32;
         self.nodes.push(node);
         for fingerprint in frames.into_iter().take(FRAMES_MAX).flatten() {
@@ -85,7 +85,7 @@ impl Holdings {
     }
 
     fn positions(&self, task: &TaskId) -> &[u32] {
-        let positions = self.holders.get(&Fingerprint::of(task));
+        let positions = self.holders.get(&TaskFingerprint::of(task));
         positions.map_or(&[], Vec::as_slice)
     }
 
@@ -141,9 +141,9 @@ impl Holdings {
 }
 
 /// Returns the fingerprints of this node's complete tasks, in groups that fit into a frame.
-pub(crate) fn own_fingerprints(content: &ContentStore) -> Vec<Vec<Fingerprint>> {
+pub(crate) fn own_fingerprints(content: &ContentStore) -> Vec<Vec<TaskFingerprint>> {
     let tasks = content.complete_tasks();
-    let frame = |tasks: &[TaskId]| tasks.iter().map(Fingerprint::of).collect();
+    let frame = |tasks: &[TaskId]| tasks.iter().map(TaskFingerprint::of).collect();
     let frames = tasks.chunks(FRAME_FINGERPRINTS).take(FRAMES_MAX);
     frames.map(frame).collect()
 }

@@ -59,9 +59,9 @@ pub(crate) type ManifestEntries = Vec<(ImageContent, Option<String>)>;
 
 /// A short hash of a task's ID. With these, a node names a thousand tasks in 8 kB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Fingerprint([u8; 8]);
+pub(crate) struct TaskFingerprint([u8; 8]);
 
-impl Fingerprint {
+impl TaskFingerprint {
     pub(crate) fn of(task: &TaskId) -> Self {
         let mut hasher = blake3::Hasher::new();
         match task.digest() {
@@ -93,7 +93,7 @@ impl Image {
     }
 
     /// Returns the manifests below the root.
-    pub(crate) fn children(&self) -> impl Iterator<Item = Digest> {
+    pub(crate) fn child_manifests(&self) -> impl Iterator<Item = Digest> {
         let contents = self.contents.iter().skip(1);
         contents
             .filter(|item| item.manifest.is_some())
@@ -104,7 +104,7 @@ impl Image {
     /// repository.
     pub(crate) fn resolve(&self, name: &ImageName) -> Option<ImageContent> {
         match name.digest() {
-            _ if name.repository() != self.name.repository() => None,
+            _ if name.qualified_repository() != self.name.qualified_repository() => None,
             Some(digest) => self
                 .contents
                 .iter()
@@ -139,13 +139,13 @@ pub(crate) struct ImageSummary {
 
 /// The platforms of an index that a node has, such as `linux/amd64`, and whether the node keeps
 /// each of them.
-pub(crate) type Platforms = BTreeMap<String, bool>;
+pub(crate) type IsKeptByPlatform = BTreeMap<String, bool>;
 
 /// One node's copy of an image.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ImageCopy {
     pub(crate) summary: ImageSummary,
-    pub(crate) platforms: Platforms,
+    pub(crate) platforms: IsKeptByPlatform,
     /// `None` if the copy is on a member whose release is too old to send them.
     pub(crate) details: Option<CopyDetails>,
 }
@@ -158,7 +158,7 @@ pub(crate) struct CopyDetails {
     pub(crate) manifests: BTreeMap<Digest, String>,
     /// When the image got its name, if the repository is configured as `shared` and the node serves
     /// the image to others.
-    pub(crate) shared_at: Option<SystemTime>,
+    pub(crate) named_at_if_shared: Option<SystemTime>,
 }
 
 #[cfg(test)]

@@ -19,11 +19,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::containerd::{self, RuntimeImage};
 use crate::content::ContentStore;
-use crate::image::{Image, ImageContent, ImageName, ImageSummary, Platforms};
+use crate::image::{Image, ImageContent, ImageName, ImageSummary, IsKeptByPlatform};
 use crate::listed;
 use crate::naming::{ImageRecord, NamingTimes};
 use crate::recorded;
-use crate::unseen::UnseenNames;
+use crate::unseen::UnseenPulls;
 
 /// The shortest interval between queries to containerd. After a slow query, the interval is ten
 /// times as long as that took. The last list is used in between.
@@ -69,7 +69,7 @@ pub(crate) struct Inventory {
     /// has containerd's socket.
     listed: Vec<ImageRecord>,
     /// The image names in containerd whose pull the agent has not seen.
-    pub(crate) unseen: UnseenNames,
+    pub(crate) unseen: UnseenPulls,
     /// Why the last query to containerd failed, if it did.
     problem: Mutex<Option<String>>,
     pub(crate) facts: Arc<FactStore>,
@@ -90,7 +90,7 @@ impl Inventory {
                 Some(_) => Vec::new(),
                 None => listed::read(cache),
             },
-            unseen: UnseenNames::read(cache.to_owned()),
+            unseen: UnseenPulls::read(cache.to_owned()),
             socket,
             runtime: tokio::sync::Mutex::new(RuntimeListing {
                 due_at: Instant::now(),
@@ -130,7 +130,7 @@ impl Inventory {
 
     /// Returns the latest image with exactly this name.
     pub(crate) async fn named(&self, name: &ImageName) -> Option<Image> {
-        let is_same_repository = |repository: &str| repository == name.repository();
+        let is_same_repository = |repository: &str| repository == name.qualified_repository();
         self.images(is_same_repository, |candidate| candidate == name)
             .await
             .into_iter()
@@ -138,9 +138,9 @@ impl Inventory {
     }
 
     /// Returns the latest image with this tag, or with a manifest or blob that has this digest.
-    pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
+    pub(crate) async fn find_and_request_import(&self, name: &ImageName) -> Option<Image> {
         let by_digest = name.digest().is_some();
-        let is_same_repository = |repository: &str| repository == name.repository();
+        let is_same_repository = |repository: &str| repository == name.qualified_repository();
         let images = self
             .images(is_same_repository, |candidate| {
                 by_digest || candidate == name
@@ -151,22 +151,24 @@ impl Inventory {
             .find(|image| image.resolve(name).is_some())?;
         // A pull of the image usually follows. So the cache starts to hash the blobs that only
         // containerd has, which peers cannot get before that.
-        self.content.request_sharing(&image.contents).await;
+        self.content.is_imported_else_request(&image.contents).await;
         Some(image)
     }
 
     /// Waits up to [`SHARING_TIMEOUT`] until peers can get all manifests and blobs of the image
     /// that are here.
-    pub(crate) async fn wait_until_shared(&self, image: &Image) {
+    pub(crate) async fn wait_until_imported(&self, image: &Image) {
         let deadline = Instant::now() + SHARING_TIMEOUT;
-        // `request_sharing` returns `true` once no blob is left to hash.
-        while !self.content.request_sharing(&image.contents).await && Instant::now() < deadline {
+        // `is_imported_else_request` returns `true` once no blob is left to hash.
+        while !self.content.is_imported_else_request(&image.contents).await
+            && Instant::now() < deadline
+        {
             sleep(RETRY_DELAY).await;
         }
     }
 
     /// Returns this node's lines for `darter images`.
-    pub(crate) async fn list(&self) -> Vec<(ImageSummary, Platforms)> {
+    pub(crate) async fn list(&self) -> Vec<(ImageSummary, IsKeptByPlatform)> {
         let kept = lock(&self.kept).clone();
         let mut listed = Vec::new();
         for image in self.shown_images().await {
@@ -174,7 +176,7 @@ impl Inventory {
             let is_same = |kept: &&Image| kept.name == image.name && kept.root() == Some(root);
             let kept = kept.iter().find(is_same);
             let is_kept = |item| kept.is_some_and(|kept| kept.contents.contains(&item));
-            let platforms = self.content.platforms(root).await.into_iter();
+            let platforms = self.content.platform_manifests(root).await.into_iter();
             let platforms = platforms
                 .filter(|(item, _)| image.contents.contains(item) || is_kept(*item))
                 .map(|(item, platform)| (platform, is_kept(item)));
@@ -220,7 +222,10 @@ impl Inventory {
     async fn with_contents(&self, records: Vec<ImageRecord>) -> Vec<Image> {
         let mut images = Vec::new();
         for record in records {
-            let contents = self.content.complete_contents(record.root, |_| true).await;
+            let contents = self
+                .content
+                .contents_of_complete_platforms(record.root, |_| true)
+                .await;
             images.extend(contents.map(|contents| Image {
                 name: record.name,
                 named_at: record.named_at,
@@ -237,7 +242,8 @@ impl Inventory {
         in_repository: impl Fn(&str) -> bool,
         has_name: impl Fn(&ImageName) -> bool,
     ) -> Vec<Image> {
-        let wanted = |name: &ImageName| in_repository(name.repository()) && has_name(name);
+        let wanted =
+            |name: &ImageName| in_repository(name.qualified_repository()) && has_name(name);
         let in_runtime = self.runtime_records(&wanted).await.into_iter();
         let pulled = recorded::manifests(&self.facts, &in_repository);
         let served: BTreeMap<ImageName, ImageContent> = pulled
@@ -275,11 +281,15 @@ impl Inventory {
                 _ if in_runtime => true,
                 // `item.manifest` is a manifest's media type, and `None` for a blob.
                 _ if item.manifest.is_none() => {
-                    recorded::had_blob(&self.facts, name.repository(), item.digest)
+                    recorded::had_blob(&self.facts, name.qualified_repository(), item.digest)
                 }
                 served => served.is_some_and(|served| served.manifest == item.manifest),
             };
-            if let Some(contents) = self.content.complete_contents(root, is_served).await {
+            if let Some(contents) = self
+                .content
+                .contents_of_complete_platforms(root, is_served)
+                .await
+            {
                 images.push(Image {
                     name,
                     named_at,
@@ -350,7 +360,7 @@ impl Inventory {
         let socket = socket.display();
         let problem = match result {
             Ok(Ok(listed)) => {
-                let stored_at = |root| self.content.stored_at(root);
+                let stored_at = |root| self.content.runtime_stored_at(root);
                 listing.records = listing.times.assign_times(listed, stored_at).await;
                 None
             }
@@ -403,7 +413,7 @@ mod tests {
         let began = Instant::now();
         let socket = folder.join("socket");
         let _silent = tokio::net::UnixListener::bind(&socket).unwrap();
-        let facts = Arc::new(FactStore::alone());
+        let facts = Arc::new(FactStore::without_peers_or_disk());
         let inventory = Inventory::new(content(folder), facts.clone(), Some(socket), folder);
         let name: ImageName = "registry.example/team/app:1".parse().unwrap();
         let manifest = image(store(folder, &json!("layer"), None));
@@ -426,7 +436,7 @@ mod tests {
         for (served_as, is_found) in [(OciImage, true), (OciIndex, false)] {
             let folder = tempfile::tempdir().unwrap();
             let folder = folder.path();
-            let facts = Arc::new(FactStore::alone());
+            let facts = Arc::new(FactStore::without_peers_or_disk());
             let inventory = Inventory::new(content(folder), facts.clone(), None, folder);
             let layer = store(folder, &json!("private"), None);
             let child = store(folder, &image(layer), Some(served_as));
@@ -445,7 +455,9 @@ mod tests {
                     contents: vec![index, child],
                 },
             );
-            let found = inventory.find(&name.with_digest(layer.digest)).await;
+            let found = inventory
+                .find_and_request_import(&name.with_digest(layer.digest))
+                .await;
             assert_eq!(found.is_some(), is_found, "{served_as:?}");
         }
     }

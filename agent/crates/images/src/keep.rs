@@ -34,7 +34,7 @@ use crate::members::{KeepReply, request_keep};
 use crate::recorded;
 pub(crate) use ledger::is_attachment_name;
 use ledger::{KeepLedger, attachment_name};
-use offered::Offered;
+use offered::SentKeepOrders;
 
 /// How often a node checks for new images and membership changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -119,7 +119,7 @@ impl Keeper {
     ) -> Self {
         let repositories = config.repositories.clone();
         let mut ledger = KeepLedger::read(store.path());
-        ledger.apply_rules(|name| repositories.policy(name.repository()).keep);
+        ledger.apply_rules(|name| repositories.policy(name.qualified_repository()).kept_copies);
         store.pin_kept_images(ledger.blobs().into_keys().collect());
         inventory.set_kept(ledger.images());
         Self {
@@ -187,7 +187,7 @@ impl Keeper {
     /// change of members or [`ROUND_INTERVAL`], it sends all of this node's orders again. Never
     /// returns.
     pub(crate) async fn run(&self) {
-        let mut offered = Offered::default();
+        let mut offered = SentKeepOrders::default();
         // The orders that have found too few keepers, and are retried in the next round.
         let mut unplaced: Vec<KeepOrder> = Vec::new();
         let mut last_round_at = Instant::now();
@@ -234,7 +234,7 @@ impl Keeper {
     /// platform, or if a later pull has advanced its `named_at` by a minute or past another
     /// image's. That is the time at which containerd assigned the name, or the registry last
     /// confirmed it. It matters because keepers drop the oldest images first.
-    async fn new_orders(&self, offered: &mut Offered) -> Vec<KeepOrder> {
+    async fn new_orders(&self, offered: &mut SentKeepOrders) -> Vec<KeepOrder> {
         let is_kept = |repository: &str| self.copies_by_rule(repository) > 0;
         let mut images = self.inventory.distinct_images(is_kept).await;
         // An untagged signature or the like gets a made-up tag, from which the keepers can tell the
@@ -249,16 +249,26 @@ impl Keeper {
             }
         }
         let order = |image: Image| KeepOrder {
-            copies: self.copies_by_rule(image.name.repository()),
+            copies: self.copies_by_rule(image.name.qualified_repository()),
             image,
             is_by_rule: true,
         };
-        offered.update(images).into_iter().map(order).collect()
+        offered
+            .update_and_select_due(images)
+            .into_iter()
+            .map(order)
+            .collect()
     }
 
     /// Sends this node's orders to their keepers again. Returns an error if one has too few nodes.
     async fn resend_orders(&self) -> Option<KeepError> {
-        let orders: Vec<KeepOrder> = self.ledger.lock().await.active().cloned().collect();
+        let orders: Vec<KeepOrder> = self
+            .ledger
+            .lock()
+            .await
+            .orders_except_releases()
+            .cloned()
+            .collect();
         let mut problem = None;
         for order in orders {
             if let Err(error @ (KeepError::TooFewNodes { .. } | KeepError::Unanswered { .. })) =
@@ -274,7 +284,7 @@ impl Keeper {
     async fn place(&self, order: &KeepOrder) -> Result<(), KeepError> {
         // The keepers may need blobs that this node has only in its runtime. Peers can get those
         // only after their import into the cache.
-        self.inventory.wait_until_shared(&order.image).await;
+        self.inventory.wait_until_imported(&order.image).await;
         let name = order.image.name.clone();
         let copies = usize::from(order.copies);
         let mut candidates = self
@@ -308,7 +318,7 @@ impl Keeper {
                 match reply {
                     Some(KeepReply::Done) => keepers.push(node),
                     Some(_) => {}
-                    None => silent.extend(node.map(|member| member.peer)),
+                    None => silent.extend(node.map(|member| member.peer_address)),
                 }
             }
         }
@@ -326,8 +336,8 @@ impl Keeper {
             return vec![None];
         };
         let ranked = placement::rank(
-            name.repository(),
-            roster.members.values().copied().chain([roster.me]),
+            name.qualified_repository(),
+            roster.other_members.values().copied().chain([roster.me]),
         );
         ranked
             .into_iter()
@@ -342,7 +352,7 @@ impl Keeper {
             Some(member) => {
                 let reply = request_keep(&self.members, member, order).await;
                 if reply == Some(KeepReply::Done) {
-                    recorded::copy_to(&self.inventory.facts, member, &order.image).await;
+                    recorded::send_facts_to(&self.inventory.facts, member, &order.image).await;
                 }
                 reply
             }
@@ -355,7 +365,9 @@ impl Keeper {
     pub(crate) async fn execute(&self, order: KeepOrder) -> KeepReply {
         // An order from a rule must match this node's own `keep` setting. Otherwise nodes would
         // keep passing around the orders of a rule that the operator has removed.
-        if order.is_by_rule && order.copies != self.copies_by_rule(order.image.name.repository()) {
+        if order.is_by_rule
+            && order.copies != self.copies_by_rule(order.image.name.qualified_repository())
+        {
             return KeepReply::Failed;
         }
         let mut ledger = self.ledger.lock().await;
@@ -368,7 +380,7 @@ impl Keeper {
         let bytes = blobs
             .values()
             .fold(0, |sum: u64, length| sum.saturating_add(*length));
-        if order.copies > 0 && !self.store.may_pin(bytes) {
+        if order.copies > 0 && !self.store.has_room_for_kept_images(bytes) {
             return KeepReply::Failed;
         }
         // The blobs of both ledgers stay pinned until the new order is complete.
@@ -401,7 +413,7 @@ impl Keeper {
         // A copy in the runtime's store is not enough, because the runtimes of all nodes may delete
         // an image at the same moment.
         self.pulls
-            .fetch_with_retries(task, item.length, FETCH_ATTEMPTS)
+            .fetch_from_peers_with_retries(task, item.length, FETCH_ATTEMPTS)
             .await
             && self.store.persist(&task).await.is_ok()
     }
@@ -431,6 +443,6 @@ impl Keeper {
     }
 
     fn copies_by_rule(&self, repository: &str) -> u8 {
-        self.repositories.policy(repository).keep
+        self.repositories.policy(repository).kept_copies
     }
 }

@@ -75,7 +75,7 @@ pub use containerd::{containerd_version, cri};
 use content::ContentStore;
 pub use content::index_entries;
 pub use copies::{BlobCopies, OtherCopy};
-use forecast::kept::KeptWatch;
+use forecast::kept::KeptImagesCheck;
 pub use forecast::{Audience, OfflineGap, OutageForecast, PullRoute, PullRoutes};
 use image::Image;
 pub use image::{ImageContent, ImageName, NameError};
@@ -121,7 +121,7 @@ impl Images {
         metrics: Arc<Metrics>,
         peers: Option<(Transport, watch::Receiver<Arc<Roster>>)>,
     ) -> Arc<Self> {
-        let content = ContentStore::new(store.clone(), config.cache.runtime_blobs.clone());
+        let content = ContentStore::new(store.clone(), config.cache.runtime_blobs_dir.clone());
         let socket = config.cache.runtime_socket.clone();
         let members = MemberClient::new(peers);
         let directory = &config.cache.dir;
@@ -132,11 +132,11 @@ impl Images {
             config.sizes,
         )
         .with_keys(LastingKeys::open(directory, &config.secrets));
-        migration::migrate(&facts, &content).await;
+        migration::forget_unchecked_blob_claims(&facts, &content).await;
         let inventory = Arc::new(Inventory::new(content, facts.into(), socket, directory));
         let agent_image = config
             .node
-            .image
+            .agent_image
             .as_ref()
             .and_then(|image| image.parse().ok());
         Arc::new(Self {
@@ -195,7 +195,7 @@ impl Images {
     /// Returns the service that finds the layers that a client has skipped, because it had them
     /// from another repository.
     #[must_use]
-    pub fn copies(&self) -> BlobCopies<'_> {
+    pub fn blob_copies(&self) -> BlobCopies<'_> {
         BlobCopies {
             content: &self.inventory.content,
             facts: self.facts(),
@@ -214,7 +214,7 @@ impl Images {
         // for each repository, so it is looked up for `route.scope`, the repository at the server
         // that a pull contacts.
         for route in proxy.routes(name).iter().filter(|route| !route.is_trusted) {
-            found.extend(self.copies().manifests_from(&route.scope, name).await);
+            found.extend(self.blob_copies().manifests_from(&route.scope, name).await);
         }
         found
     }
@@ -222,7 +222,7 @@ impl Images {
     /// Sends the facts about one of this node's images to members that have fetched its blobs.
     pub async fn share_facts(&self, name: &ImageName, members: Vec<Member>) {
         if let Some(image) = self.inventory.named(name).await {
-            let copy = |member| recorded::copy_to(self.facts(), member, &image);
+            let copy = |member| recorded::send_facts_to(self.facts(), member, &image);
             ask_many(members.into_iter().map(copy))
                 .collect::<()>()
                 .await;
@@ -231,14 +231,17 @@ impl Images {
 
     /// Returns whether any node has an image that contains the digest in `name`, with all blobs of
     /// at least one platform.
-    pub async fn is_complete(&self, name: &ImageName) -> bool {
-        self.search.latest(name).await.is_some()
+    pub async fn is_complete_on_any_node(&self, name: &ImageName) -> bool {
+        self.search.latest_in_cluster(name).await.is_some()
     }
 
     /// Searches all nodes for the manifest or blob that a tag or digest refers to. Returns it with
     /// the time at which the image that contains it got its name.
-    pub async fn find(&self, name: &ImageName) -> Option<(ImageContent, std::time::SystemTime)> {
-        let image = self.search.find(name).await?;
+    pub async fn search_cluster(
+        &self,
+        name: &ImageName,
+    ) -> Option<(ImageContent, std::time::SystemTime)> {
+        let image = self.search.find_and_record(name).await?;
         self.record_names(&image);
         Some((image.resolve(name)?, image.named_at))
     }
@@ -254,8 +257,8 @@ impl Images {
 
     /// Looks up a digest in the images found within the last minute, without querying any node.
     #[must_use]
-    pub fn find_recent(&self, name: &ImageName) -> Option<ImageContent> {
-        self.search.find_recent(name)
+    pub fn recently_found(&self, name: &ImageName) -> Option<ImageContent> {
+        self.search.recently_found(name)
     }
 
     /// Opens a manifest or a blob of an image without its registry, and waits for the first bytes.
@@ -268,7 +271,7 @@ impl Images {
         item: ImageContent,
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
-        content::open(&self.pulls, item.task(), item.length, range).await
+        content::open_without_upstream(&self.pulls, item.task(), item.length, range).await
     }
 
     /// Has `node` unpack an image, or this node if that is `None`. Returns the final state, and
@@ -301,7 +304,7 @@ impl Images {
     /// Keeps checking that the images which this node keeps could be served during an outage.
     /// [`Self::problem`] reports those that could not. Never returns.
     pub async fn watch_offline_availability(&self, proxy: &dyn PullRoutes) {
-        let watch = KeptWatch {
+        let watch = KeptImagesCheck {
             repositories: &self.repositories,
             keeper: &self.keeper,
             facts: self.facts(),
@@ -343,11 +346,11 @@ impl Images {
             let facts = self.facts();
             tokio::join!(
                 self.keeper.run(),
-                self.rollouts.watch(),
+                self.rollouts.announce_runtime_pulls(),
                 self.unpacker.run(&self.rollouts),
                 facts.publish_changes(),
-                facts.keys().share(&self.members),
-                facts.trim(|| self.inventory.digests()),
+                facts.keys().save_and_share_former_keys(&self.members),
+                facts.run_trim_loop(|| self.inventory.digests()),
                 facts.save_changes()
             );
         })
@@ -371,11 +374,15 @@ impl Images {
             };
             match request? {
                 None => Ok(()),
-                Some(ImageRequest::Has(name)) => {
-                    stream.send_last(&self.inventory.find(&name).await).await
+                Some(ImageRequest::FindLocally(name)) => {
+                    stream
+                        .send_last(&self.inventory.find_and_request_import(&name).await)
+                        .await
                 }
-                Some(ImageRequest::Find(name)) => {
-                    stream.send_last(&self.search.survey(&name).await).await
+                Some(ImageRequest::FindInCluster(name)) => {
+                    stream
+                        .send_last(&self.search.latest_from_all_members(&name).await)
+                        .await
                 }
                 Some(ImageRequest::List) => {
                     let images = self.inventory.list().await.into_iter();
@@ -416,16 +423,16 @@ impl Images {
                     let work = self.unpacker.unpack(&plan, report);
                     members::send_progress(stream, states, work).await
                 }
-                Some(ImageRequest::Announce(plan)) => {
+                Some(ImageRequest::BroadcastRollout(plan)) => {
                     let sent = stream.send_last(&self.rollouts.is_enabled_for(&plan)).await;
                     // The sender has reported a rolling update to this node, as the repository's
-                    // home. If that is news here, this node tells all members with `Ahead`.
-                    if self.rollouts.receive(&plan) {
+                    // home. If that is news here, this node tells all members with `RolloutBegun`.
+                    if self.rollouts.enqueue_if_new(&plan) {
                         self.rollouts.broadcast(&plan).await;
                     }
                     sent
                 }
-                Some(ImageRequest::SourcesDown) => {
+                Some(ImageRequest::ListUpstreamsDown) => {
                     stream
                         .send_last(&self.metrics.outages.down_upstreams())
                         .await
@@ -436,8 +443,8 @@ impl Images {
                     // responded.
                     stream.send_last(&is_up.unwrap_or_default()).await
                 }
-                Some(ImageRequest::Ahead(plan)) => {
-                    stream.send_last(&self.rollouts.receive(&plan)).await
+                Some(ImageRequest::RolloutBegun(plan)) => {
+                    stream.send_last(&self.rollouts.enqueue_if_new(&plan)).await
                 }
             }
         })

@@ -32,7 +32,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// If containerd does not respond in time, or responds with an error.
-pub async fn query(socket: &Path, is_wanted: impl Fn(&ImageName) -> bool) -> io::Result<String> {
+pub async fn text_from_containerd(
+    socket: &Path,
+    is_wanted: impl Fn(&ImageName) -> bool,
+) -> io::Result<String> {
     let images = timeout(TIMEOUT, containerd::images(socket)).await??;
     let wanted = images.into_iter().filter(|image| is_wanted(&image.name));
     let records = wanted.map(|image| ImageRecord {

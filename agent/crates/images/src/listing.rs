@@ -104,17 +104,20 @@ impl CopyTotals {
         // that name.
         let details = copy.details.unwrap_or(CopyDetails {
             manifests: BTreeMap::new(),
-            shared_at: Some(SystemTime::UNIX_EPOCH),
+            named_at_if_shared: Some(SystemTime::UNIX_EPOCH),
         });
         self.details.manifests.extend(details.manifests);
-        self.details.shared_at = self.details.shared_at.max(details.shared_at);
+        self.details.named_at_if_shared = self
+            .details
+            .named_at_if_shared
+            .max(details.named_at_if_shared);
     }
 
     fn add_pulled(&mut self, image: PulledImage) {
         self.bytes = self.bytes.max(image.bytes);
         self.nodes.extend(image.nodes);
         for (manifest, platform) in image.platforms {
-            let is_complete = image.complete.contains(&manifest);
+            let is_complete = image.complete_manifests.contains(&manifest);
             // A manifest without a platform has its digest in place of the platform's name.
             if is_complete && platform != manifest.to_string() {
                 // This lists the platform, and counts no keeper for it.
@@ -126,7 +129,7 @@ impl CopyTotals {
                 self.details.manifests.insert(manifest, platform);
             }
         }
-        let complete = image.complete.into_iter();
+        let complete = image.complete_manifests.into_iter();
         self.complete
             .extend(complete.map(|manifest| (image.scope.clone(), manifest)));
     }
@@ -153,7 +156,7 @@ impl Lister<'_> {
         let ((mut totals, silent), mut holdings, facts) = tokio::join!(
             self.totals(),
             Holdings::collect(&self.inventory.content, self.members),
-            self.inventory.facts.collect(&all_facts)
+            self.inventory.facts.collect_from_cluster(&all_facts)
         );
         let pulled = self.pulled(proxy, &facts, &mut holdings, &totals).await;
         add_pulled(&mut totals, pulled);
@@ -215,14 +218,18 @@ impl Lister<'_> {
         };
         let ask = |member: Member| async move {
             add(Some(member.id), request_list(self.members, member).await?);
-            Some(member.peer)
+            Some(member.peer_address)
         };
         let (own, answered) = tokio::join!(
             self.own_copies(),
             self.members.query_all(LISTING_TIMEOUT, ask)
         );
         add(None, own);
-        let addresses = self.members.others().into_iter().map(|member| member.peer);
+        let addresses = self
+            .members
+            .others()
+            .into_iter()
+            .map(|member| member.peer_address);
         let silent = addresses
             .filter(|address| !answered.contains(address))
             .collect();
@@ -252,9 +259,12 @@ impl Lister<'_> {
         // found in containerd. Those are not served until a registry has confirmed them.
         for image in self.inventory.shown_images().await {
             let Some(root) = image.root() else { continue };
-            let mut manifests =
-                BTreeMap::from_iter(image.children().map(|digest| (digest, digest.to_string())));
-            let mut named = self.inventory.content.platforms(root).await;
+            let mut manifests = BTreeMap::from_iter(
+                image
+                    .child_manifests()
+                    .map(|digest| (digest, digest.to_string())),
+            );
+            let mut named = self.inventory.content.platform_manifests(root).await;
             named.retain(|(item, _)| image.contents.contains(item));
             // If an index has entries with a platform, its other entries are attestations.
             if !named.is_empty() {
@@ -265,7 +275,7 @@ impl Lister<'_> {
             }
             let copy = CopyDetails {
                 manifests: manifests.into_iter().take(MANIFESTS_MAX).collect(),
-                shared_at: shared.contains(&image.name).then_some(image.named_at),
+                named_at_if_shared: shared.contains(&image.name).then_some(image.named_at),
             };
             details.insert((image.name, root.digest), copy);
         }
@@ -319,22 +329,26 @@ fn add_pulled(totals: &mut Totals, mut pulled: Vec<PulledImage>) {
 /// Converts the totals into the input of the forecast, in the same order.
 fn located_images(totals: &Totals, holdings: &Holdings) -> Vec<LocatedImage> {
     // A *shared* repository is one whose images the nodes serve even if the registry lacks them.
-    // There, a name resolves to the image that got it last on any node. `shared_at` is that time,
-    // and is set only if a node serves the image to others.
+    // There, a name resolves to the image that got it last on any node. `named_at_if_shared` is
+    // that time, and is set only if a node serves the image to others.
     let mut latest = BTreeMap::new();
     for ((name, digest), total) in totals {
         let entry = latest.entry(name).or_insert(None);
-        *entry = total.details.shared_at.map(|at| (at, *digest)).max(*entry);
+        *entry = total
+            .details
+            .named_at_if_shared
+            .map(|at| (at, *digest))
+            .max(*entry);
     }
     let image = |((name, root), total): (&(ImageName, Digest), &CopyTotals)| LocatedImage {
         name: name.clone(),
         root: *root,
         platforms: total.details.manifests.clone(),
         is_in_inventory: total.is_in_inventory,
-        complete: total.complete.clone(),
-        may_be_elsewhere: holdings.lacks_replies,
-        is_found_by_digest: total.details.shared_at.is_some(),
-        found_by_name: latest[name].map(|(_, digest)| digest),
+        complete_manifests: total.complete.clone(),
+        lacks_member_replies: holdings.lacks_replies,
+        is_shared_by_digest: total.details.named_at_if_shared.is_some(),
+        shared_digest_for_name: latest[name].map(|(_, digest)| digest),
         is_on_earlier_release: total.is_on_earlier_release,
     };
     totals.iter().map(image).collect()

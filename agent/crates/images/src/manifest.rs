@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 
 use darter_common::hash::sha256;
 use darter_common::image::{
-    DOCKER_LIST, DOCKER_MANIFEST, Manifest, ManifestEntry, OCI_CONFIG, OCI_INDEX, OCI_MANIFEST,
+    DOCKER_MANIFEST, DOCKER_MANIFEST_LIST, Manifest, ManifestEntry, OCI_CONFIG, OCI_INDEX,
+    OCI_MANIFEST,
 };
 use darter_swarm::tags::ManifestType;
 use darter_tracker::Digest;
@@ -21,11 +22,11 @@ pub const MANIFEST_TYPES: [(&str, ManifestType); 4] = [
     (OCI_MANIFEST, ManifestType::OciImage),
     (OCI_INDEX, ManifestType::OciIndex),
     (DOCKER_MANIFEST, ManifestType::DockerImage),
-    (DOCKER_LIST, ManifestType::DockerList),
+    (DOCKER_MANIFEST_LIST, ManifestType::DockerList),
 ];
 
 /// Returns the manifest type for a media type.
-pub fn type_from_name(media_type: &str) -> Option<ManifestType> {
+pub fn type_from_media_type(media_type: &str) -> Option<ManifestType> {
     MANIFEST_TYPES
         .into_iter()
         .find(|(name, _)| *name == media_type)
@@ -38,7 +39,7 @@ pub fn media_type(kind: ManifestType) -> &'static str {
         ManifestType::OciImage => OCI_MANIFEST,
         ManifestType::OciIndex => OCI_INDEX,
         ManifestType::DockerImage => DOCKER_MANIFEST,
-        ManifestType::DockerList => DOCKER_LIST,
+        ManifestType::DockerList => DOCKER_MANIFEST_LIST,
     }
 }
 
@@ -114,7 +115,7 @@ impl ImageManifest {
 
     /// Returns the blobs whose presence in the repository the registry has checked on push.
     #[must_use]
-    pub fn checked_blobs(&self) -> &[Descriptor] {
+    pub fn blobs_checked_on_push(&self) -> &[Descriptor] {
         match self.blobs.first() {
             _ if !self.is_artifact => &self.blobs,
             // An artifact's empty config counts as well. It is no secret, and `oras pull` never
@@ -197,7 +198,7 @@ mod tests {
             let config = format!(r#"{{"digest":"{}","size":2}}"#, sha256(config));
             let body = format!(r#"{{"config":{config},"layers":[{}]}}"#, entry('a', 1));
             let manifest = ImageManifest::parse(IMAGE, body.as_bytes()).unwrap();
-            assert_eq!(manifest.checked_blobs(), &manifest.blobs[..checked]);
+            assert_eq!(manifest.blobs_checked_on_push(), &manifest.blobs[..checked]);
         }
     }
 

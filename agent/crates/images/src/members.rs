@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::image::{Image, ImageContent, ImageCopy, ImageName, KeepOrder, Platforms};
+use crate::image::{Image, ImageContent, ImageCopy, ImageName, IsKeptByPlatform, KeepOrder};
 use crate::plan::{UnpackPlan, UnpackState};
 
 /// Maximum number of items, such as images, that are read from one member's list. The rest of its
@@ -50,10 +50,10 @@ const PROGRESS_INTERVAL: Duration = times::BACKOFF;
 pub(crate) enum ImageRequest {
     /// Requests the receiver's own image that has this tag, or a manifest or blob with this digest.
     /// The reply is an `Option<Image>`.
-    Has(ImageName),
+    FindLocally(ImageName),
     /// Asks the receiver, as the home of the image's name, to search the whole cluster. The reply
     /// is an `Option<Image>`.
-    Find(ImageName),
+    FindInCluster(ImageName),
     /// Requests the receiver's images. The reply is a `Some(ImageSummary)` for each, then `None`.
     List,
     /// Orders the receiver to keep an image. The reply is `None` once a second as a keepalive, then
@@ -66,15 +66,16 @@ pub(crate) enum ImageRequest {
     /// Orders the receiver to unpack an image. The reply is an `UnpackState` at once and at least
     /// once a second, until one is final.
     Unpack(UnpackPlan),
-    /// Asks the repository's home to send `Ahead` to all members, unless it has just done so. The
-    /// reply is `false` if the home's configuration does not set `unpack` for the repository.
-    Announce(UnpackPlan),
+    /// Asks the repository's home to send `RolloutBegun` to all members, unless it has just done
+    /// so. The reply is `false` if the home's configuration does not set `unpack` for the
+    /// repository.
+    BroadcastRollout(UnpackPlan),
     /// Tells the receiver that a rolling update of pods to this image has begun, so that it can
     /// unpack the image ahead of its own pull. The reply is whether the receiver's configuration
     /// sets `unpack` for the repository, and the update is news to it.
-    Ahead(UnpackPlan),
+    RolloutBegun(UnpackPlan),
     /// Requests the upstreams that are down for the receiver. The reply is a `Vec<DownUpstream>`.
-    SourcesDown,
+    ListUpstreamsDown,
     /// Like `List`, but each item is a `Some(ImageCopy)`.
     ListCopies,
     /// Requests the receiver's facts about many images. The reply is a `Some((Scope, SentFacts))`
@@ -107,8 +108,8 @@ pub(crate) enum KeepReply {
     Failed,
 }
 
-/// Sends `Has` or `Find`. `Some(None)` means that there is no such image, and `None` that the
-/// member has not replied.
+/// Sends `FindLocally` or `FindInCluster`. `Some(None)` means that there is no such image, and
+/// `None` that the member has not replied.
 pub(crate) async fn request_image(
     client: &MemberClient,
     member: Member,
@@ -136,7 +137,7 @@ pub(crate) async fn request_list(client: &MemberClient, member: Member) -> Optio
         .into_iter();
     Some(
         images
-            .map(|image| copy((image, Platforms::new())))
+            .map(|image| copy((image, IsKeptByPlatform::new())))
             .collect(),
     )
 }
@@ -183,7 +184,7 @@ pub(crate) async fn request_upstreams_down(
     client: &MemberClient,
 ) -> BTreeMap<NodeId, Vec<DownUpstream>> {
     let ask = |member: Member| async move {
-        let mut stream = client.send(member, ImageRequest::SourcesDown).await?;
+        let mut stream = client.send(member, ImageRequest::ListUpstreamsDown).await?;
         Some((member.id, stream.receive().await.ok()??))
     };
     BTreeMap::from_iter(client.query_all(UPSTREAMS_DOWN_TIMEOUT, ask).await)

@@ -20,25 +20,25 @@ use crate::image::ImageContent;
 use crate::manifest::{ImageManifest, media_type};
 
 /// Forgets the blobs that may only have been claimed. Call this before any fact is used.
-pub(crate) async fn migrate(fact_store: &FactStore, content: &ContentStore) {
+pub(crate) async fn forget_unchecked_blob_claims(fact_store: &FactStore, content: &ContentStore) {
     if !fact_store.needs_migration() {
         return;
     }
     let scopes = fact_store.read_all(ScopedFacts::clone);
-    let unshared = content.unshared_digests();
+    let unshared = content.repository_scoped_digests();
     let mut in_images = BTreeSet::new();
     let mut claims = Vec::new();
     for (scope, facts) in &scopes {
         let listed = listed_blobs(facts, content).await;
         // A blob of an untrusted registry is *unshared*: it is cached for its repository alone, so
         // a claim to it gives no access to another repository. The facts of such a repository have
-        // no `Subject::Name`. A missing name alone does not prove that the registry is untrusted,
-        // because facts from other members lack the name too.
+        // no `Subject::TrustedRepositoryName`. A missing name alone does not prove that the
+        // registry is untrusted, because facts from other members lack the name too.
         let is_unshared = |digest| image_repository(facts).is_none() && unshared.contains(&digest);
         for blob in blobs(facts) {
             if !listed.checked.contains(&blob.digest) && !is_unshared(blob.digest) {
                 // The runtime has the blob, but not through any manifest of this repository.
-                let is_unlisted_runtime_blob = content.stored_at(blob).await.is_some()
+                let is_unlisted_runtime_blob = content.runtime_stored_at(blob).await.is_some()
                     && !listed.in_runtime.contains(&blob.digest);
                 let was_pulled = !is_unlisted_runtime_blob && content.has_all(&[blob]).await;
                 claims.push((scope, blob, was_pulled));
@@ -85,9 +85,13 @@ async fn listed_blobs(facts: &BTreeMap<Subject, Fact>, content: &ContentStore) -
             && let Some(body) = content.read((*resolved).into()).await
             && let Some(manifest) = ImageManifest::parse(media_type(resolved.media_type), &body)
         {
-            let checked = manifest.checked_blobs().iter();
+            let checked = manifest.blobs_checked_on_push().iter();
             listed.checked.extend(checked.map(|blob| blob.digest));
-            if content.stored_at((*resolved).into()).await.is_some() {
+            if content
+                .runtime_stored_at((*resolved).into())
+                .await
+                .is_some()
+            {
                 listed
                     .in_runtime
                     .extend(manifest.blobs.iter().map(|blob| blob.digest));
@@ -137,7 +141,7 @@ mod tests {
         move_to_task(&content, unshared, task).await;
         std::fs::remove_file(path.join("sha256").join(elsewhere.digest.hex())).unwrap();
         // Each row has a repository, the blob that it lists, and whether the fact about that blob
-        // stays. Only the repositories that begin with `r/` get a `Subject::Name`.
+        // stays. Only the repositories that begin with `r/` get a `Subject::TrustedRepositoryName`.
         let repositories = [
             ("r/image", layer, true),
             ("r/forged-layer", layer, false),
@@ -163,7 +167,7 @@ mod tests {
                 let text = FactValue::Text(name.into());
                 fact_store.record(
                     &Scope::for_server(name),
-                    Subject::Name,
+                    Subject::TrustedRepositoryName,
                     text,
                     WallTime::now(),
                 );
@@ -187,7 +191,7 @@ mod tests {
         fact_store.withdraw(&far, blob.clone(), deleted_at);
         let after_start = async || {
             let fact_store = open();
-            migrate(&fact_store, &content).await;
+            forget_unchecked_blob_claims(&fact_store, &content).await;
             assert_eq!(fact_store.get(&far, &blob).withdrawn_at, deleted_at);
             repositories.map(|(name, layer, _)| {
                 let fact = fact_store.get(&Scope::for_server(name), &Subject::Blob(layer.digest));

@@ -254,7 +254,7 @@ impl UnpackStep<'_> {
     /// short text whose hash is another image's chain ID, and replace that image's snapshot. That
     /// text is shorter than a tar header, so such lengths are refused, except for that of an empty
     /// archive.
-    pub(crate) fn accepts(&self, digest: &str, bytes: u64) -> bool {
+    pub(crate) fn matches_extracted_archive(&self, digest: &str, bytes: u64) -> bool {
         digest == self.layer.diff_id.to_string() && !(1..TAR_BLOCK_BYTES).contains(&bytes)
     }
 }
@@ -317,10 +317,16 @@ mod tests {
     fn only_the_archive_of_the_diff_id_is_accepted() {
         let plan = plan(|_, _| {}).unwrap();
         let step = &plan.steps().unwrap()[0];
-        assert!(step.accepts(&digest("a"), 1024) && step.accepts(&digest("a"), 0));
-        assert!(!step.accepts(&digest("b"), 1024) && !step.accepts("", 0));
+        assert!(
+            step.matches_extracted_archive(&digest("a"), 1024)
+                && step.matches_extracted_archive(&digest("a"), 0)
+        );
+        assert!(
+            !step.matches_extracted_archive(&digest("b"), 1024)
+                && !step.matches_extracted_archive("", 0)
+        );
         let chain_text = format!("{} {}", digest("b"), digest("c"));
-        assert!(!step.accepts(&digest("a"), chain_text.len() as u64));
+        assert!(!step.matches_extracted_archive(&digest("a"), chain_text.len() as u64));
     }
 
     #[test]

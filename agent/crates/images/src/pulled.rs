@@ -40,7 +40,7 @@ pub(crate) struct PulledImage {
     pub(crate) platforms: BTreeMap<Digest, String>,
     /// The manifests of which every blob is on some node. An index counts if one of its platforms
     /// does.
-    pub(crate) complete: BTreeSet<Digest>,
+    pub(crate) complete_manifests: BTreeSet<Digest>,
     /// The nodes that have all manifests and blobs for at least one of the image's platforms.
     pub(crate) nodes: Nodes,
     /// The length of the manifests and blobs of all platforms whose manifest some node has.
@@ -63,7 +63,9 @@ pub(crate) fn repositories<'a>(
     proxy: &dyn PullRoutes,
     known: impl Iterator<Item = &'a ImageName>,
 ) -> Vec<PulledRepository> {
-    let known: BTreeMap<&str, &ImageName> = known.map(|name| (name.repository(), name)).collect();
+    let known: BTreeMap<&str, &ImageName> = known
+        .map(|name| (name.qualified_repository(), name))
+        .collect();
     let mut known_by_scope = BTreeMap::new();
     for name in known.into_values() {
         for route in proxy.routes(name) {
@@ -133,11 +135,15 @@ impl PulledRepository {
         for (subject, fact) in &self.facts {
             // A narrow tag is a tag as it resolves for clients that accept no index.
             let reference = match subject {
-                Subject::Tag(tag) | Subject::NarrowTag(tag) => tag.clone(),
+                Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => tag.clone(),
                 Subject::Manifest(digest) => digest.to_string(),
                 _ => continue,
             };
-            let name = ImageName::new(self.name.registry(), self.name.path(), &reference);
+            let name = ImageName::new(
+                self.name.registry(),
+                self.name.repository_path(),
+                &reference,
+            );
             let Some((name, root)) = name.zip(manifest_of(fact)) else {
                 continue;
             };
@@ -146,7 +152,7 @@ impl PulledRepository {
             // A fact has no value once the registry has withdrawn it. Such an image is listed only
             // if the nodes still have all of one platform.
             let is_in_use = fact.value().is_some() && (image.has_root || is_recent_tag);
-            if is_in_use || !image.complete.is_empty() {
+            if is_in_use || !image.complete_manifests.is_empty() {
                 images.push(image);
             }
         }
@@ -167,7 +173,7 @@ impl PulledRepository {
             scope: self.scope.clone(),
             has_root: self.entries_of(root, entries).is_some(),
             platforms: BTreeMap::new(),
-            complete: BTreeSet::new(),
+            complete_manifests: BTreeSet::new(),
             nodes: Nodes::new(),
             bytes: 0,
         };
@@ -188,7 +194,9 @@ impl PulledRepository {
                 .map(|item| holdings.holders(&self.tasks(*item)));
             let holders: Vec<Nodes> = holders.collect();
             if holders.iter().all(|nodes| !nodes.is_empty()) {
-                image.complete.extend([root.digest, manifest.digest]);
+                image
+                    .complete_manifests
+                    .extend([root.digest, manifest.digest]);
             }
             let with_all = holders.into_iter().reduce(|some, others| &some & &others);
             image.nodes.extend(with_all.unwrap_or_default());
@@ -247,7 +255,7 @@ impl PulledRepository {
         if self.is_trusted {
             Some(TaskId::blob(digest))
         } else {
-            possession::own_task(&self.scope, digest)
+            possession::repository_task(&self.scope, digest)
         }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) fn manifests(
             records.extend(facts.iter().filter_map(|(subject, fact)| {
                 // A narrow tag is a tag as it resolves for clients that accept no index.
                 let reference = match subject {
-                    Subject::Tag(tag) | Subject::NarrowTag(tag) => tag.clone(),
+                    Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => tag.clone(),
                     Subject::Manifest(digest) => digest.to_string(),
                     _ => return None,
                 };
@@ -66,13 +66,16 @@ pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
     // These facts come from other nodes and not from a registry, so their scope has no server.
     let scope = Scope {
         server: String::new(),
-        repository: image.name.repository().to_owned(),
+        repository: image.name.qualified_repository().to_owned(),
     };
     let record = |subject, value| {
         fact_store.record_locally(&scope, subject, value, image.named_at.into());
     };
-    // The fact `Name` has the repository as image names spell it.
-    record(Subject::Name, FactValue::Text(scope.repository.clone()));
+    // The fact `TrustedRepositoryName` has the repository as image names spell it.
+    record(
+        Subject::TrustedRepositoryName,
+        FactValue::Text(scope.repository.clone()),
+    );
     for item in &image.contents {
         let digest = item.digest;
         match item.resolved_tag() {
@@ -89,28 +92,29 @@ pub(crate) fn record_found(fact_store: &FactStore, image: &Image) {
 /// Sends the facts about an image to a member that gets the image's blobs. These are the facts
 /// about the image's repository, and those about its registry as a whole. The facts on whether the
 /// registry accepts a password are left out.
-pub(crate) async fn copy_to(fact_store: &FactStore, member: Member, image: &Image) {
+pub(crate) async fn send_facts_to(fact_store: &FactStore, member: Member, image: &Image) {
     let digests: BTreeSet<Digest> = image.contents.iter().map(|item| item.digest).collect();
     let belongs = |subject: &&Subject| match subject {
-        Subject::Tag(tag) | Subject::NarrowTag(tag) => image.name.tag() == Some(tag),
+        Subject::Tag(tag) | Subject::TagForNoIndexClients(tag) => image.name.tag() == Some(tag),
         Subject::Manifest(digest) | Subject::Blob(digest) => digests.contains(digest),
-        Subject::Name => true,
+        Subject::TrustedRepositoryName => true,
         subject => {
             // Of the remaining facts, only the kinds that members replicate anyway are sent. Of the
             // grants for single images, only those for this image are sent.
-            let pulled = subject.pulled_image();
+            let pulled = subject.granted_image();
             subject.is_replicated() && pulled.is_none_or(|image| digests.contains(&image))
         }
     };
     let mut copies: BTreeMap<Scope, Vec<Subject>> = BTreeMap::new();
     fact_store.read_all(|scopes| {
-        let of_repository = scopes
-            .iter()
-            .filter(|(_, facts)| image_repository(facts) == Some(image.name.repository()));
-        for scope in of_repository.flat_map(|(scope, _)| [scope.clone(), scope.root()]) {
+        let of_repository = scopes.iter().filter(|(_, facts)| {
+            image_repository(facts) == Some(image.name.qualified_repository())
+        });
+        for scope in of_repository.flat_map(|(scope, _)| [scope.clone(), scope.server_scope()]) {
             let facts = scopes.get(&scope).into_iter();
             let subjects = facts.flat_map(BTreeMap::keys).filter(belongs);
-            let subjects = subjects.filter(|subject| subject.password(&scope).is_none());
+            let subjects =
+                subjects.filter(|subject| subject.server_password_grantee(&scope).is_none());
             let subjects = subjects.cloned().collect();
             copies.insert(scope, subjects);
         }

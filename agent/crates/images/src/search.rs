@@ -63,17 +63,17 @@ impl ImageSearch {
     /// if the home does not reply.
     ///
     /// An image is *named* when containerd assigns its name, or when the registry confirms it.
-    pub(crate) async fn latest(&self, name: &ImageName) -> Option<Image> {
+    pub(crate) async fn latest_in_cluster(&self, name: &ImageName) -> Option<Image> {
         match self.query_home(name).await {
             Some(found) => found.filter(|image| image.resolve(name).is_some()),
-            None => self.survey(name).await,
+            None => self.latest_from_all_members(name).await,
         }
     }
 
-    /// Like [`Self::latest`], for a client that is about to pull the image. This also records the
-    /// image's facts, and remembers the image for [`Self::find_recent`].
-    pub(crate) async fn find(&self, name: &ImageName) -> Option<Image> {
-        let image = self.latest(name).await?;
+    /// Like [`Self::latest_in_cluster`], for a client that is about to pull the image. This also
+    /// records the image's facts, and remembers the image for [`Self::recently_found`].
+    pub(crate) async fn find_and_record(&self, name: &ImageName) -> Option<Image> {
+        let image = self.latest_in_cluster(name).await?;
         recorded::record_found(&self.inventory.facts, &image);
         self.found.insert(name.clone(), image.clone());
         Some(image)
@@ -81,23 +81,33 @@ impl ImageSearch {
 
     /// Looks for the manifest or blob with the digest in `name` among the images that were recently
     /// found. A tag always needs a search.
-    pub(crate) fn find_recent(&self, name: &ImageName) -> Option<ImageContent> {
+    pub(crate) fn recently_found(&self, name: &ImageName) -> Option<ImageContent> {
         name.digest()?;
         self.found.find_map(|image| image.resolve(name))
     }
 
     /// Queries all members, unless a recent result is cached.
-    pub(crate) async fn survey(&self, name: &ImageName) -> Option<Image> {
+    pub(crate) async fn latest_from_all_members(&self, name: &ImageName) -> Option<Image> {
         match self.surveyed.get(name) {
             Some(image) => image,
-            None => self.surveying.share(name.clone(), self.ask_all(name)).await,
+            None => {
+                self.surveying
+                    .run_or_join_shared(name.clone(), self.ask_all(name))
+                    .await
+            }
         }
     }
 
     async fn ask_all(&self, name: &ImageName) -> Option<Image> {
-        let ask = |member| request_image(&self.members, member, ImageRequest::Has(name.clone()));
+        let ask = |member| {
+            request_image(
+                &self.members,
+                member,
+                ImageRequest::FindLocally(name.clone()),
+            )
+        };
         let (own, others) = tokio::join!(
-            self.inventory.find(name),
+            self.inventory.find_and_request_import(name),
             self.members.query_all(SURVEY_TIMEOUT, ask)
         );
         let images = others
@@ -113,10 +123,14 @@ impl ImageSearch {
     /// Queries the name's home. Returns `None` if the home does not reply or is this node, and
     /// `Some(None)` if the home has found no such image.
     async fn query_home(&self, name: &ImageName) -> Option<Option<Image>> {
-        let home = (*self.members.homes(&name.to_string()).first()?)?;
+        let home = (*self.members.ranked_as_home_of(&name.to_string()).first()?)?;
         timeout(
             HOME_TIMEOUT,
-            request_image(&self.members, home, ImageRequest::Find(name.clone())),
+            request_image(
+                &self.members,
+                home,
+                ImageRequest::FindInCluster(name.clone()),
+            ),
         )
         .await
         .ok()?

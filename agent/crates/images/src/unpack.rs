@@ -61,7 +61,7 @@ pub(crate) struct Unpacker {
 impl Unpacker {
     pub(crate) fn new(config: &Config, pulls: Arc<Pulls>) -> Self {
         let cache = config.cache.clone();
-        let paths = cache.runtime_socket.zip(cache.runtime_blobs);
+        let paths = cache.runtime_socket.zip(cache.runtime_blobs_dir);
         Self {
             config: config.unpack,
             paths: if config.unpack.enabled { paths } else { None },
@@ -118,7 +118,7 @@ impl Unpacker {
         match job.run(&steps, state).await {
             Ok(()) => UnpackState::Done,
             // The disk has too little free space, or the agent cannot see how much it has.
-            Err(error @ (JobError::Space | JobError::OtherDisk)) => {
+            Err(error @ (JobError::Space | JobError::WrongBlobDirectory)) => {
                 UnpackState::Skipped(error.to_string())
             }
             Err(error) => UnpackState::Failed(error.to_string()),
@@ -156,7 +156,7 @@ impl Unpacker {
     /// they have ended. Never returns.
     pub(crate) async fn run(&self, rollouts: &Rollouts) {
         let unpack_ahead = async {
-            while let Some(plan) = rollouts.next().await {
+            while let Some(plan) = rollouts.next_announced_plan().await {
                 let expected = timeout(RUNTIME_TIMEOUT, self.is_likely_to_run(&plan)).await;
                 match expected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                     Ok(true) => _ = self.unpack(&plan, drop).await,
@@ -172,13 +172,16 @@ impl Unpacker {
     /// pulled the image.
     async fn is_likely_to_run(&self, plan: &UnpackPlan) -> io::Result<bool> {
         let runtime = self.connect().await.map_err(io::Error::other)?.runtime;
-        let images = runtime.container_images(plan.name.path()).await?;
+        let images = runtime
+            .container_images(plan.name.repository_path())
+            .await?;
         let mut names = images
             .iter()
             .filter_map(|image| image.parse::<ImageName>().ok());
-        let runs = names.any(|name| name.repository() == plan.name.repository());
+        let runs =
+            names.any(|name| name.qualified_repository() == plan.name.qualified_repository());
         match plan.chain_id() {
-            Some(top) if runs => Ok(!runtime.pulled_snapshots().await?.contains(&top)),
+            Some(top) if runs => Ok(!runtime.pulled_top_snapshots().await?.contains(&top)),
             _ => Ok(false),
         }
     }
@@ -199,7 +202,7 @@ impl Unpacker {
                 },
             };
             let _job_lock = self.job_lock.lock().await;
-            match timeout(RUNTIME_TIMEOUT, job.sweep()).await {
+            match timeout(RUNTIME_TIMEOUT, job.delete_ended_leases()).await {
                 Ok(Ok(())) => connected = Some(job),
                 error => tracing::debug!(?error, "cannot end the leases of unpacked images"),
             }

@@ -36,13 +36,13 @@ struct UnseenName {
 }
 
 /// The unseen names that containerd still has.
-pub(crate) struct UnseenNames {
+pub(crate) struct UnseenPulls {
     directory: PathBuf,
     names: Mutex<BTreeMap<ImageName, UnseenName>>,
     has_changed: AtomicBool,
 }
 
-impl UnseenNames {
+impl UnseenPulls {
     pub(crate) fn read(directory: PathBuf) -> Self {
         Self {
             names: Mutex::new(saved::read(FILE, &directory)),
@@ -58,7 +58,7 @@ impl UnseenNames {
         let mut names = lock(&self.names);
         let before = std::mem::take(&mut *names);
         for image in images {
-            for (name, target) in targets(image) {
+            for (name, target) in names_with_digests(image) {
                 let asked_at = match before.get(&name) {
                     Some(earlier) if earlier.target == target => earlier.asked_at,
                     _ if confirmed.contains(&name) => continue,
@@ -107,7 +107,7 @@ impl UnseenNames {
 
 /// Returns an image's own name, and a name by digest for each of its manifests, each with its
 /// target.
-pub(crate) fn targets(image: &Image) -> Vec<(ImageName, Digest)> {
+pub(crate) fn names_with_digests(image: &Image) -> Vec<(ImageName, Digest)> {
     let own = image.root().map(|root| (image.name.clone(), root.digest));
     let manifests = image.contents.iter().filter(|item| item.manifest.is_some());
     let manifests = manifests.map(|item| (image.name.with_digest(item.digest), item.digest));

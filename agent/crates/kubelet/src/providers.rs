@@ -27,7 +27,7 @@ pub enum Renewal {
     Renewed(HeaderValue),
     /// The password is only seconds old, or the provider returns it again. So the password has not
     /// expired, and the registry has refused the cloud role behind it.
-    Current,
+    NotExpired,
     /// The provider fails or returns no password, so nothing is known.
     Unavailable,
 }
@@ -74,10 +74,10 @@ impl CredentialProviders {
     pub async fn renew(&self, repository: &str, refused: &HeaderValue) -> Renewal {
         let mut providers = self.matching(repository);
         let renewal = if providers.any(|provider| provider.has_just_issued(refused)) {
-            Renewal::Current
+            Renewal::NotExpired
         } else {
             match self.first_password(repository, Some(refused)).await {
-                Some(password) if password == refused => Renewal::Current,
+                Some(password) if password == refused => Renewal::NotExpired,
                 Some(password) => Renewal::Renewed(password),
                 None => Renewal::Unavailable,
             }

@@ -259,7 +259,7 @@ async fn concurrent_callers_share_a_run_that_is_not_cached() {
             let passwords = join_all(callers.map(|name| providers.password(name))).await;
             assert_eq!(passwords, vec![Some(basic(run)); 20]);
         }
-        assert_eq!(providers.renew(APP, &basic(1)).await, Renewal::Current);
+        assert_eq!(providers.renew(APP, &basic(1)).await, Renewal::NotExpired);
     }
 }
 
@@ -268,7 +268,7 @@ async fn an_old_password_is_renewed_once_for_all_callers() {
     let node = Node::new();
     let providers = node.with_script(&respond(&json!({})));
     let old = providers.password(APP).await.unwrap();
-    assert_eq!(providers.renew(APP, &old).await, Renewal::Current);
+    assert_eq!(providers.renew(APP, &old).await, Renewal::NotExpired);
     for _ in 0..2 {
         advance(RECENT_AGE_MAX).await;
         let renewals = join_all((0..10).map(|_| providers.renew(APP, &old))).await;
@@ -295,7 +295,7 @@ async fn a_lasting_refusal_runs_the_provider_once_in_five_seconds() {
                 assert_ne!(renewed, refused);
                 renewal = providers.renew(APP, renewed).await;
             }
-            assert_eq!(renewal, Renewal::Current);
+            assert_eq!(renewal, Renewal::NotExpired);
             advance(Duration::from_secs(1)).await;
         }
         assert_eq!(node.runs(), 3, "{duration} {password}");

@@ -88,11 +88,11 @@ pub(crate) struct Services {
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) monitor: UpstreamMonitor,
     /// The keys with which the agent signs and seals URLs, tokens and passwords.
-    pub(crate) realm: Arc<RealmKeys>,
+    pub(crate) realm_keys: Arc<RealmKeys>,
     pub(crate) sealed_urls: SealedUrls,
     /// The hashed targets of redirects from files that are served through the swarm. Such a target
     /// is served in the same way, whatever the rules say about its URL.
-    pub(crate) redirects: LruTable<blake3::Hash, (), REDIRECTS_MAX>,
+    pub(crate) swarm_redirect_targets: LruTable<blake3::Hash, (), REDIRECTS_MAX>,
     /// This node's pulls, through which content is read from the swarm.
     pub(crate) blobs: Arc<dyn BlobProvider>,
     pub(crate) metrics: Arc<Metrics>,
@@ -165,8 +165,8 @@ pub(crate) struct Grant {
 /// refuses a request without a validator that would resume within the bytes already sent.
 pub(crate) struct VersionGuard {
     /// The name that all versions of the file have in common (`file::name::for_any_version`).
-    pub(crate) name: TaskId,
+    pub(crate) any_version_name: TaskId,
     /// Returns whether an error counts as such an abort, after which the rest could be of another
     /// version.
-    pub(crate) aborts: fn(&PullError) -> bool,
+    pub(crate) risks_version_change: fn(&PullError) -> bool,
 }

@@ -32,7 +32,7 @@ use darter_common::single_flight::{JoinOutcome, SingleFlight};
 use darter_common::sizes::Sizes;
 use darter_config::Redacted;
 use darter_facts::FactStore;
-use darter_facts::fact::{FactValue, MANIFESTS, SignInScheme, Subject};
+use darter_facts::fact::{FactValue, MANIFESTS_ONLY_CLASS, SignInScheme, Subject};
 use darter_images::manifest::{Descriptor, ImageManifest};
 use darter_swarm::tags::ResolvedTag;
 use darter_tracker::Digest;
@@ -60,9 +60,10 @@ pub(crate) use self::query::{AccessResult, Repository, RepositoryItem};
 /// pull-through caches, such as Nexus, fetch the whole layer before they answer even a HEAD.
 const KNOWN_CONTENT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a client waits to learn whether its manifest is blocked (see `Authorizer::block`). The
-/// agent asks the homes of the repository's facts, which are the members that get a copy of each. A
-/// live home takes milliseconds. After that, this node's own facts decide.
+/// How long a client waits to learn whether its manifest is blocked (see
+/// `Authorizer::record_block`). The agent asks the homes of the repository's facts, which are the
+/// members that get a copy of each. A live home takes milliseconds. After that, this node's own
+/// facts decide.
 const HOMES_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The grant that follows from the registry's response to a GET of a manifest, as opposed to a
@@ -87,7 +88,7 @@ pub(crate) struct Authorizer {
     pub(crate) files: FileChecks,
     /// The access checks of `file::access` that are in flight, by URL and credentials. Each yields
     /// the time at which the upstream sent bytes of the file for those credentials.
-    pub(crate) file_reads: SingleFlight<blake3::Hash, Option<Instant>>,
+    pub(crate) file_checks_in_flight: SingleFlight<blake3::Hash, Option<Instant>>,
     pub(crate) issued_tokens: IssuedTokens,
     pub(crate) outage_grants: OutageGrants,
 }
@@ -108,7 +109,7 @@ impl Authorizer {
             in_flight: SingleFlight::default(),
             blob_grants: BlobGrants::default(),
             files: FileChecks::default(),
-            file_reads: SingleFlight::default(),
+            file_checks_in_flight: SingleFlight::default(),
             issued_tokens: IssuedTokens::default(),
             outage_grants: OutageGrants::new(facts, secrets, credentials_ttl, sizes),
         }
@@ -121,8 +122,8 @@ impl Authorizer {
             .resolve(repository, Principal::of(client));
         if let IdentityProof::Delegated { signed_in_at } = &mut principal.proof {
             let Repository { registry, name, .. } = repository;
-            // Tokens are cached under the repository's name without its `name_suffix`, which begins
-            // with `?`.
+            // Tokens are cached under the repository's name without its `repository_name_suffix`,
+            // which begins with `?`.
             let name = name.split('?').next().unwrap_or_default();
             *signed_in_at = self.upstream.signed_in_at(registry, name, client);
         }
@@ -142,8 +143,10 @@ impl Authorizer {
     ) -> AccessResult {
         let principal = self.principal_with_query(request, repository);
         let query = AccessQuery::new(repository, &principal, item);
-        let needs_blob_check =
-            !item.is_manifest && !self.blob_grants.covers_blobs(repository, &principal);
+        let needs_blob_check = !item.is_manifest
+            && !self
+                .blob_grants
+                .manifest_grants_cover_blobs(repository, &principal);
         // A blob's cached grant may stem from a manifest. If the client has yet to prove that it
         // may read blobs (see `blob_grants`), only the grant's length is used, and the registry is
         // asked.
@@ -164,7 +167,7 @@ impl Authorizer {
                 JoinOutcome::Shared(access_result)
             }
         };
-        match self.in_flight.join(query.clone(), check).await {
+        match self.in_flight.run_or_join(query.clone(), check).await {
             JoinOutcome::Shared(access_result) | JoinOutcome::Private(access_result) => {
                 access_result
             }
@@ -194,7 +197,8 @@ impl Authorizer {
     ) -> AccessResult {
         let requested_at = Instant::now();
         let repository = &query.repository;
-        let has_timeout = !repository.allows_stale() && self.knows(repository, query.item);
+        let has_timeout =
+            !repository.allows_stale() && self.is_known_to_exist(repository, query.item);
         // Only a GET proves access to a blob. A manifest gets a HEAD, because a registry counts its
         // GET as a pull. A blob gets a HEAD too if the client is anonymous and the repository has
         // just proved to be public.
@@ -220,7 +224,11 @@ impl Authorizer {
                 // The client has proved that it may read blobs. Until now, the manifests that it
                 // was served gave it no grant for their images in an outage, and `blob_grants` only
                 // remembered them. Those grants are recorded now.
-                for (image, at) in self.blob_grants.insert(repository, principal, requested_at) {
+                for (image, at) in self.blob_grants.record_read_and_take_deferred(
+                    repository,
+                    principal,
+                    requested_at,
+                ) {
                     self.record_served(repository, principal, Some(image), at);
                 }
             }
@@ -288,7 +296,9 @@ impl Authorizer {
         image: Option<Digest>,
         at: Instant,
     ) {
-        let needs_blob_check = self.blob_grants.defers(repository, client, image, at);
+        let needs_blob_check = self
+            .blob_grants
+            .defer_if_blobs_unproved(repository, client, image, at);
         let outage_grants = &self.outage_grants;
         // A token outlives a revocation, so it proves access only as of its issue, if that is
         // known.
@@ -306,20 +316,20 @@ impl Authorizer {
         let image = image.filter(|_| !matches!(client.proof, IdentityProof::ForeignToken { .. }));
         // Until the client has proved that it may read blobs (see `blob_grants`), its grant covers
         // only manifests.
-        let class = needs_blob_check.then(|| MANIFESTS.to_owned());
+        let class = needs_blob_check.then(|| MANIFESTS_ONLY_CLASS.to_owned());
         let image = image.filter(|_| !needs_blob_check);
         outage_grants.grant(repository, client.identity, class, image, at);
-        if !client.identity.is_anonymous() && scheme != SignInScheme::Open {
+        if !client.identity.is_anonymous() && scheme != SignInScheme::NoSignIn {
             outage_grants.record(repository, Subject::SignIn(scheme), FactValue::Yes, at);
         }
         // The way of signing in is also recorded for the registry as a whole. Only a token that was
         // fetched through the agent shows that agents can reach the token service, so any other
         // token is recorded there as no sign-in.
         let scheme = match client.proof {
-            IdentityProof::ForeignToken { .. } => SignInScheme::Open,
+            IdentityProof::ForeignToken { .. } => SignInScheme::NoSignIn,
             _ => scheme,
         };
-        let root = repository.scope().root();
+        let root = repository.scope().server_scope();
         outage_grants
             .facts
             .record(&root, Subject::SignIn(scheme), FactValue::Yes, at);
@@ -335,7 +345,7 @@ impl Authorizer {
             for &identity in identities {
                 self.cache().revoke(alias, identity, Instant::now());
                 self.blob_grants.remove(alias, identity);
-                refusals.push(self.outage_grants.refuse(alias, identity));
+                refusals.push(self.outage_grants.revoke_grants(alias, identity));
             }
         }
         join_all(refusals).await;
@@ -343,7 +353,7 @@ impl Authorizer {
 
     /// Returns the time of the client's cached grant, even if that grant has expired or the client
     /// has been refused since.
-    pub(crate) fn granted_at(
+    pub(crate) fn granted_at_even_if_ended(
         &self,
         request: &UpstreamRequest,
         repository: &Repository,
@@ -354,7 +364,7 @@ impl Authorizer {
             &self.principal_with_query(request, repository),
             item,
         );
-        self.cache().granted_at(&query)
+        self.cache().granted_at_even_if_ended(&query)
     }
 
     /// Parses a manifest that the registry served to a request sent `at`, and grants the client its
@@ -402,7 +412,7 @@ impl Authorizer {
     }
 
     /// Like [`Self::record_manifest_head`], for a GET. A successful GET also ends any block of the
-    /// manifest (see `Self::block`).
+    /// manifest (see `Self::record_block`).
     pub(crate) fn record_manifest_get(
         &self,
         repository: &Repository,
@@ -442,7 +452,7 @@ impl Authorizer {
         Some(GetGrant {
             length,
             headers,
-            requested_at: cache.granted_at(&query)?,
+            requested_at: cache.granted_at_even_if_ended(&query)?,
         })
     }
 
@@ -451,13 +461,14 @@ impl Authorizer {
     /// node serves the manifest in the registry's place. Other members serve manifests on their
     /// cached grants whatever `when_registry_down` says. So this fact is replicated to them even if
     /// that setting is `deny`.
-    pub(crate) fn block(&self, repository: &Repository, digest: Digest) {
+    pub(crate) fn record_block(&self, repository: &Repository, digest: Digest) {
         let facts = &self.outage_grants.facts;
         let subject = Subject::manifest_get(digest);
         facts.withdraw(&repository.scope(), subject, WallTime::now());
     }
 
-    /// Returns whether the last GET of a manifest, by any member, has led to [`Self::block`].
+    /// Returns whether the last GET of a manifest, by any member, has led to
+    /// [`Self::record_block`].
     pub(crate) async fn is_blocked(&self, repository: &Repository, digest: Digest) -> bool {
         let facts = &self.outage_grants.facts;
         let scope = repository.scope();
@@ -473,7 +484,7 @@ impl Authorizer {
 
     /// Records the grant that the registry gave the same credentials on another node at
     /// `granted_at`, for a GET if `is_for_get`. A later response to this node takes precedence.
-    pub(crate) fn record_shared_grant(
+    pub(crate) fn record_grant_from_peer(
         &self,
         repository: &Repository,
         client: &UpstreamRequest,
@@ -497,7 +508,7 @@ impl Authorizer {
     }
 
     /// Returns whether a grant or a refusal for this client and manifest is cached.
-    pub(crate) fn has_cached_access(
+    pub(crate) fn has_cached_grant_or_refusal(
         &self,
         repository: &Repository,
         client: &UpstreamRequest,
@@ -517,11 +528,11 @@ impl Authorizer {
         let query = self.manifest_query(repository, client, digest);
         let mut cache = self.cache();
         cache.access_result(&query, Instant::now())?;
-        cache.granted_at(&query)
+        cache.granted_at_even_if_ended(&query)
     }
 
     /// Returns whether this node knows that the repository has an item.
-    pub(crate) fn knows(&self, repository: &Repository, item: RepositoryItem) -> bool {
+    pub(crate) fn is_known_to_exist(&self, repository: &Repository, item: RepositoryItem) -> bool {
         self.outage_grants
             .get(repository, &item.subject())
             .value()
@@ -530,9 +541,9 @@ impl Authorizer {
 
     /// Forgets that a repository has a blob or manifest, and all grants for it.
     pub(crate) fn forget(&self, repository: &Repository, item: RepositoryItem) {
-        let was_known = self.knows(repository, item);
+        let was_known = self.is_known_to_exist(repository, item);
         if was_known {
-            self.cache().forget(repository, item);
+            self.cache().revoke_item_grants(repository, item);
         }
         // A manifest is withdrawn even if this node has no fact about it. The withdrawal also ends
         // the facts that other members have.
@@ -575,9 +586,9 @@ impl Authorizer {
         manifest
     }
 
-    /// Grants the blobs of a manifest that the registry granted `at`. Only `checked_blobs` count,
-    /// which are those whose presence the registry has checked on push. It need not check the blobs
-    /// of an artifact that is not an image.
+    /// Grants the blobs of a manifest that the registry granted `at`. Only `blobs_checked_on_push`
+    /// count, which are those whose presence the registry has checked on push. It need not check
+    /// the blobs of an artifact that is not an image.
     fn grant_blobs(
         &self,
         repository: &Repository,
@@ -589,7 +600,7 @@ impl Authorizer {
             self.record_blobs(repository, manifest, WallTime::from_instant(at));
         }
         let mut cache = self.cache();
-        for blob in manifest.checked_blobs().iter().copied() {
+        for blob in manifest.blobs_checked_on_push().iter().copied() {
             let query = AccessQuery::new(repository, principal, RepositoryItem::blob(blob.digest));
             let length = cache.length(repository, blob);
             let headers = default_blob_headers(&blob.digest);
@@ -606,7 +617,7 @@ impl Authorizer {
             |blob: Descriptor| FactValue::Blob(blob.digest, self.cache().length(repository, blob));
         // These facts are not replicated, because other members can derive them from the manifest
         // too.
-        for &blob in manifest.checked_blobs() {
+        for &blob in manifest.blobs_checked_on_push() {
             let subject = Subject::Blob(blob.digest);
             outage_grants
                 .facts

@@ -143,11 +143,11 @@ pub(crate) fn from_swarm(
     let counted = bytes.inspect_ok(move |chunk| {
         sent.inc_by(chunk.len() as u64);
     });
-    from_task(counted, length, task)
+    logging_abort(counted, length, task)
 }
 
 /// Creates the body for bytes of `task`, and logs the error that aborts it.
-pub(crate) fn from_task(
+pub(crate) fn logging_abort(
     chunks: impl Stream<Item = Result<Bytes, PullError>> + Send + 'static,
     length: Option<u64>,
     task: TaskId,
@@ -183,7 +183,7 @@ pub(crate) fn verified(chunks: Chunks, digest: Digest, length: Option<u64>) -> C
 
 /// Wraps a body so that `report` runs, and its future completes, before the client sees an error.
 /// `report` gets the error and the number of bytes sent so far.
-pub(crate) fn reporting(
+pub(crate) fn reporting_errors(
     body: ResponseBody,
     report: impl Fn(&BoxError, u64) -> Option<BoxFuture<'static, ()>> + Send + 'static,
 ) -> ResponseBody {

@@ -15,7 +15,7 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 /// Refuses a request that a web page has caused.
-pub(crate) fn check(request: &HeaderMap) -> Result<(), Refusal> {
+pub(crate) fn refuse_web_page_request(request: &HeaderMap) -> Result<(), Refusal> {
     if request
         .get_all(FETCH_SITE)
         .iter()
@@ -26,10 +26,10 @@ pub(crate) fn check(request: &HeaderMap) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Makes a response run no script and be unreadable to other sites. [`check`] alone is not enough.
-/// Browsers send no `Sec-Fetch-Site` over plain HTTP to another host, and send `none` after a
-/// redirect from an address that the user has typed.
-pub(crate) fn confine(response: &mut HeaderMap) {
+/// Makes a response run no script and be unreadable to other sites. [`refuse_web_page_request`]
+/// alone is not enough. Browsers send no `Sec-Fetch-Site` over plain HTTP to another host, and send
+/// `none` after a redirect from an address that the user has typed.
+pub(crate) fn add_sandbox_headers(response: &mut HeaderMap) {
     retain_headers(response, |name| {
         !name.as_str().starts_with("access-control-")
     });

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The bytes that each request may hold. An image with 127 layers has a manifest of 30 KiB.
-pub(crate) const ALLOWANCE_BYTES: usize = 64 * 1024;
+pub(crate) const UNRESERVED_BYTES_MAX: usize = 64 * 1024;
 
 /// The budget for larger responses, on all ports together: sixteen of the largest manifests.
 const BUDGET_BYTES: usize = 64 << 20;
@@ -26,7 +26,7 @@ pub(crate) struct BufferBudget {
 
 /// The permission to hold one response in memory.
 pub(crate) struct BufferReservation {
-    /// `None` for a response within [`ALLOWANCE_BYTES`].
+    /// `None` for a response within [`UNRESERVED_BYTES_MAX`].
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -45,7 +45,7 @@ impl BufferBudget {
 
     /// Reserves memory for a response, unless the budget is used up.
     pub(crate) fn reserve(&self, bytes: usize) -> Option<BufferReservation> {
-        if bytes <= ALLOWANCE_BYTES {
+        if bytes <= UNRESERVED_BYTES_MAX {
             return Some(BufferReservation { permit: None });
         }
         let count = bytes.try_into().ok()?;
@@ -58,7 +58,7 @@ impl BufferBudget {
 
 impl BufferReservation {
     /// Ties the reservation to `bytes`, until the last client has read them.
-    pub(crate) fn hold(self, bytes: Bytes) -> Bytes {
+    pub(crate) fn attach_to(self, bytes: Bytes) -> Bytes {
         match self.permit {
             Some(_permit) => Bytes::from_owner(HeldBytes { bytes, _permit }),
             None => bytes,
@@ -80,11 +80,11 @@ mod tests {
     #[test]
     fn large_responses_share_the_budget_until_they_are_read() {
         let budget = BufferBudget::new();
-        let held = budget.reserve(BUDGET_BYTES).unwrap().hold("ab".into());
+        let held = budget.reserve(BUDGET_BYTES).unwrap().attach_to("ab".into());
         let unread = held.slice(1..);
         drop(held);
-        assert!(budget.reserve(ALLOWANCE_BYTES + 1).is_none());
-        assert!(budget.reserve(ALLOWANCE_BYTES).is_some());
+        assert!(budget.reserve(UNRESERVED_BYTES_MAX + 1).is_none());
+        assert!(budget.reserve(UNRESERVED_BYTES_MAX).is_some());
         drop(unread);
         assert!(budget.reserve(BUDGET_BYTES).is_some());
     }

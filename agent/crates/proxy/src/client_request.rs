@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use darter_common::cache_control::CacheControl;
-use darter_common::headers::FILE_REQUEST;
+use darter_common::headers::FILE_REQUEST_HEADER;
 use darter_common::lock::lock;
 use darter_common::metrics::{MissReason, RequestedItem};
 use darter_common::quirks::{Quirk, Quirks};
@@ -49,12 +49,12 @@ pub(crate) struct ClientRequest {
     pub(crate) body: Option<Arc<Mutex<Option<ProxyBody>>>>,
     pub(crate) item: Item,
     /// The URL as the client wrote it.
-    pub(crate) requested: Uri,
+    pub(crate) requested_url: Uri,
     /// The server that the client has named.
-    pub(crate) named: Server,
-    /// The server that the agent contacts. It differs from `named` if a pull-through cache (`via`)
-    /// or one of the operator's rules applies.
-    pub(crate) contacted: Server,
+    pub(crate) named_server: Server,
+    /// The server that the agent contacts. It differs from `named_server` if a pull-through cache
+    /// (`via`) or one of the operator's rules applies.
+    pub(crate) contacted_server: Server,
     /// Whether the contacted server is in the configuration. Only then does its claim to have a
     /// digest give access to the cluster's copy of that blob.
     pub(crate) is_trusted: bool,
@@ -70,7 +70,7 @@ pub(crate) struct ClientRequest {
     pub(crate) has_heartbeats: bool,
     /// Whether the client reads in order to fill the cache, and so would rather wait for a slow
     /// disk than have the blob streamed without being stored.
-    pub(crate) keeps_copy: bool,
+    pub(crate) waits_for_slow_disk: bool,
     pub(crate) notes: Arc<RequestNotes>,
     /// The setting that keeps the item out of the swarm, if any.
     pub(crate) bypass: Option<MissReason>,
@@ -110,7 +110,7 @@ pub(crate) struct RequestNotes {
     pub(crate) token_form: OnceLock<Bytes>,
     /// The request with a new password, if the registry has refused an old one of the node
     /// identity.
-    pub(crate) with_new_password: OnceLock<UpstreamRequest>,
+    pub(crate) request_with_new_password: OnceLock<UpstreamRequest>,
 }
 
 /// The kind of thing that a request is for. Each has an adapter.
@@ -128,9 +128,9 @@ pub(crate) enum Item {
     /// Any request to an S3 store.
     S3,
     /// A request for a registry's token, at the agent's realm.
-    Realm(Box<RealmTarget>),
+    TokenAtAgentRealm(Box<RealmTarget>),
     /// A request for a token at the registry's own realm.
-    Token,
+    TokenAtRegistryRealm,
     /// Anything else.
     Other,
 }
@@ -193,11 +193,11 @@ impl ClientRequest {
         Intent {
             is_open_ended: matches!(range, RangeRequest::One(RangeSpec::From(_, None))),
             may_resume: matches!(range, RangeRequest::One(RangeSpec::From(..)))
-                && !self.quirks.has(Quirk::VerifiesContent),
+                && !self.quirks.has(Quirk::NeverMixesFileVersions),
             resumes_closed: self.quirks.has(Quirk::ResumesWithClosedRange),
             // If set, the client gets the upstream's bytes, unless a digest verifies the cluster's.
             is_fresh: self.cache_control.no_cache && !ignores_no_cache,
-            keeps_copy: self.keeps_copy,
+            keeps_copy: self.waits_for_slow_disk,
         }
     }
 
@@ -242,21 +242,21 @@ impl ClientRequest {
     /// is meaningful only for a request to a registry.
     pub(crate) fn is_at_pull_through_cache(&self) -> bool {
         // A request to a registry is anonymized only on its way to a pull-through cache.
-        self.is_anonymized() || self.is_mirrored() && self.named != self.contacted
+        self.is_anonymized() || self.is_mirrored() && self.named_server != self.contacted_server
     }
 
     /// Returns the repository as the client knows it.
     pub(crate) fn named_repository(&self) -> Option<String> {
-        let path = RegistryPath::parse(self.requested.path())?;
-        Some(path.display_repository(&self.named.authority()))
+        let path = RegistryPath::parse(self.requested_url.path())?;
+        Some(path.display_repository(&self.named_server.authority()))
     }
 
     /// Returns the item's human-readable name and its host, for the records of requests that
     /// `darter status` and `darter why` show. The name is empty for a request to the agent's realm,
     /// and for one to a registry that names no blob, manifest or tag.
     pub(crate) fn requested_item(&self, names: &TaskNames) -> RequestedItem {
-        let host = self.contacted.authority();
-        let (name, is_image) = match &self.item {
+        let host = self.contacted_server.authority();
+        let (name, is_registry_request) = match &self.item {
             Item::Registry(path) => {
                 // The client does not know of the pull-through cache, so the name is that of the
                 // registry that it has named.
@@ -265,7 +265,7 @@ impl ClientRequest {
                     .filter(|_| self.is_at_pull_through_cache());
                 let repository = named.unwrap_or_else(|| path.display_repository(&host));
                 let name = match &path.resource {
-                    Resource::Blob(digest) | Resource::Manifest(digest) => {
+                    Resource::Blob(digest) | Resource::ManifestByDigest(digest) => {
                         names.image_of(digest).unwrap_or(repository)
                     }
                     Resource::Tag(tag) => format!("{repository}:{tag}"),
@@ -273,14 +273,14 @@ impl ClientRequest {
                 };
                 (name, true)
             }
-            // `is_image` is also set for requests to the agent's token service.
-            Item::Realm(_) => (String::new(), true),
+            // `is_registry_request` is also set for requests to the agent's token service.
+            Item::TokenAtAgentRealm(_) => (String::new(), true),
             _ => (redact(format_args!("{host}{}", self.url().path())), false),
         };
         RequestedItem {
             host,
             name,
-            is_image,
+            is_registry_request,
             is_unconfigured_host: !self.is_trusted,
         }
     }
@@ -304,10 +304,10 @@ pub(crate) struct FileHints {
 }
 
 impl FileHints {
-    /// Removes and parses the header of `darter get` ([`FILE_REQUEST`]), if present.
+    /// Removes and parses the header of `darter get` ([`FILE_REQUEST_HEADER`]), if present.
     pub(crate) fn take(headers: &mut HeaderMap) -> Result<Self, Refusal> {
         let mut hints = Self::default();
-        let Some(form) = headers.remove(&FILE_REQUEST) else {
+        let Some(form) = headers.remove(&FILE_REQUEST_HEADER) else {
             return Ok(hints);
         };
         hints.is_from_darter_get = true;
@@ -358,7 +358,7 @@ mod tests {
         let form = format!(
             "filter=Expires%26Signature&identifier=a%26b+%C3%A9&digest=sha256%3A{hex}&later=1"
         );
-        let mut headers: HeaderMap = [(FILE_REQUEST, form.parse().unwrap())]
+        let mut headers: HeaderMap = [(FILE_REQUEST_HEADER, form.parse().unwrap())]
             .into_iter()
             .collect();
         let hints = FileHints::take(&mut headers).unwrap();
@@ -377,7 +377,7 @@ mod tests {
         assert!(headers.is_empty() && !FileHints::take(&mut headers).unwrap().is_from_darter_get);
         let file = TaskId::file([1; 32]).digest().to_string();
         for wrong in ["digest=md5%3Aab", "digest=", &format!("digest={file}")] {
-            headers.insert(FILE_REQUEST, wrong.parse().unwrap());
+            headers.insert(FILE_REQUEST_HEADER, wrong.parse().unwrap());
             assert!(
                 matches!(FileHints::take(&mut headers), Err(Refusal::MalformedDigest)),
                 "{wrong}"

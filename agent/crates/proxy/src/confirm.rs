@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use darter_common::cache_control::NO_FALLBACK;
+use darter_common::cache_control::NO_FALLBACK_DIRECTIVE;
 use darter_common::image::accept_any_manifest;
 use darter_config::WhenRegistryDown;
 use darter_images::ImageName;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::client_request::FileHints;
 use crate::identify::inbound::Inbound;
-use crate::links::NAMESPACE;
+use crate::links::NS_PARAMETER_PREFIX;
 use crate::listener::Proxy;
 use crate::outcome::{Failure, Outcome};
 use crate::pipeline::Pipeline;
@@ -46,15 +46,16 @@ impl Registries for Proxy {
     async fn head(&self, name: &ImageName) -> HeadResult {
         let Some(head) = manifest_request(name) else {
             // No request can be built for this name, so a retry would change nothing.
-            return HeadResult::Responded;
+            return HeadResult::Settled;
         };
         match timeout(TIMEOUT, Box::pin(send(&self.pipeline, head))).await {
-            Ok(Ok(_)) => HeadResult::Responded,
+            Ok(Ok(_)) => HeadResult::Settled,
             // The repository needs credentials that the agent lacks.
             Ok(Err(failure)) if failure.challenge().is_some() => HeadResult::Private,
             Ok(Err(failure)) => match failure.error_class() {
-                // `Unsuited` is a response that the agent cannot use. A retry would change nothing.
-                Some(ErrorClass::Refused | ErrorClass::Unsuited) => HeadResult::Responded,
+                // `UnusableByAgent` is a response that the agent cannot use. A retry would change
+                // nothing.
+                Some(ErrorClass::Refused | ErrorClass::UnusableByAgent) => HeadResult::Settled,
                 Some(ErrorClass::Limited(pause) | ErrorClass::Overloaded(pause)) => {
                     HeadResult::Failed(pause)
                 }
@@ -70,7 +71,7 @@ impl Registries for Proxy {
 /// one. After a Bearer challenge, repeats it with an anonymous token.
 async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
     let (_, outcome) = pipeline
-        .run(head.clone(), None, &confirmation_inbound())
+        .produce_outcome(head.clone(), None, &confirmation_inbound())
         .await?;
     if !outcome.as_ref().is_err_and(Failure::asks_for_token) {
         return outcome;
@@ -79,21 +80,21 @@ async fn send(pipeline: &Pipeline, head: Parts) -> Outcome {
         agent_signs_in: true,
         ..confirmation_inbound()
     };
-    let (_, outcome) = pipeline.run(head, None, &delegating).await?;
+    let (_, outcome) = pipeline.produce_outcome(head, None, &delegating).await?;
     outcome
 }
 
 /// Builds the HEAD that containerd would send to its mirror. `no-cache` keeps the agent from
-/// answering it from its own caches. If a pull-through cache fails, `NO_FALLBACK` keeps the agent
-/// from probing the registry behind it, because the operator may have ruled out requests to that
-/// registry.
+/// answering it from its own caches. If a pull-through cache fails, `NO_FALLBACK_DIRECTIVE` keeps
+/// the agent from probing the registry behind it, because the operator may have ruled out requests
+/// to that registry.
 fn manifest_request(name: &ImageName) -> Option<Parts> {
     let digest = name.digest().map(|digest| digest.to_string());
     let reference = name.tag().or(digest.as_deref())?;
-    let path = format!("/v2/{}/manifests/{reference}", name.path());
-    let request = Request::head(format!("{path}?{NAMESPACE}{}", name.registry()))
+    let path = format!("/v2/{}/manifests/{reference}", name.repository_path());
+    let request = Request::head(format!("{path}?{NS_PARAMETER_PREFIX}{}", name.registry()))
         .header(ACCEPT, accept_any_manifest())
-        .header(CACHE_CONTROL, format!("no-cache, {NO_FALLBACK}"))
+        .header(CACHE_CONTROL, format!("no-cache, {NO_FALLBACK_DIRECTIVE}"))
         .header(USER_AGENT, concat!("darter/", env!("CARGO_PKG_VERSION")));
     let (head, ()) = request.body(()).ok()?.into_parts();
     Some(head)
@@ -101,7 +102,7 @@ fn manifest_request(name: &ImageName) -> Option<Parts> {
 
 fn confirmation_inbound() -> Inbound {
     Inbound {
-        is_confirmation: true,
+        is_image_confirmation: true,
         ..Inbound::default()
     }
 }

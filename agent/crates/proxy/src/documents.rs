@@ -22,14 +22,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use crate::adapter::Services;
 use crate::authorize::Repository;
 use crate::body::{self, ResponseBody};
-use crate::buffers::{ALLOWANCE_BYTES, BufferBudget, BufferReservation};
+use crate::buffers::{BufferBudget, BufferReservation, UNRESERVED_BYTES_MAX};
 use crate::provider::BlobProvider;
 
 /// The longest document: the listing of a repository with about 100,000 files.
 pub(crate) const DOCUMENT_BYTES_MAX: usize = 8 << 20;
 
 /// The copy of a body reserves its memory from the budget in steps of this size.
-const STEP_BYTES: usize = 4 * ALLOWANCE_BYTES;
+const STEP_BYTES: usize = 4 * UNRESERVED_BYTES_MAX;
 
 /// The domain separator for the task names of documents.
 const CONTEXT: &str = "darter: a document of a repository";
@@ -183,14 +183,14 @@ pub(crate) async fn read(
     let chunks = open(&services.blobs, repository, saved).await?;
     let reservation = services.forwarder.buffers.reserve(saved.length as usize)?;
     let chunks: Vec<Bytes> = chunks.try_collect().await.ok()?;
-    Some(reservation.hold(chunks.concat().into()))
+    Some(reservation.attach_to(chunks.concat().into()))
 }
 
 /// A copy of a body that is streaming to a client.
 struct BodyCopy<F> {
     bytes: BytesMut,
-    /// Whether there was room for all bytes so far. If not, only the first [`ALLOWANCE_BYTES`] are
-    /// kept.
+    /// Whether there was room for all bytes so far. If not, only the first [`UNRESERVED_BYTES_MAX`]
+    /// are kept.
     is_whole: bool,
     /// The number of bytes still to come, if the length is known. hyper stops polling a body after
     /// the last of them, so the end of the stream is never seen.
@@ -206,7 +206,7 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
         if self.is_whole {
             self.bytes.extend_from_slice(chunk);
             if !self.reserve() {
-                self.bytes = self.bytes[..ALLOWANCE_BYTES].into();
+                self.bytes = self.bytes[..UNRESERVED_BYTES_MAX].into();
                 self.is_whole = false;
                 self.reservations.clear();
             }
@@ -222,7 +222,7 @@ impl<F: FnOnce(Bytes, bool)> BodyCopy<F> {
     /// Reserves memory for the bytes copied so far. Returns `false` if they exceed the budget or
     /// the limit for a document.
     fn reserve(&mut self) -> bool {
-        while self.bytes.len() > ALLOWANCE_BYTES + self.reservations.len() * STEP_BYTES {
+        while self.bytes.len() > UNRESERVED_BYTES_MAX + self.reservations.len() * STEP_BYTES {
             let Some(reservation) = self.budget.reserve(STEP_BYTES) else {
                 return false;
             };

@@ -21,7 +21,7 @@ pub struct EndpointSettings {
     /// Whether the operator has set the URL. If not, the registry mirror (`identify::mirror`) takes
     /// precedence: a request below the prefix goes to the mirror if the request, its port or the
     /// operator names a server to mirror.
-    pub is_explicit: bool,
+    pub is_url_configured: bool,
 }
 
 /// An upstream that the agent mirrors below a path prefix.
@@ -32,8 +32,8 @@ pub(crate) struct Endpoint {
     /// The upstream's URL, including any base path.
     pub(crate) url: Uri,
     pub(crate) server: Server,
-    /// See [`EndpointSettings::is_explicit`].
-    pub(crate) is_explicit: bool,
+    /// See [`EndpointSettings::is_url_configured`].
+    pub(crate) is_url_configured: bool,
 }
 
 impl Endpoint {
@@ -45,7 +45,7 @@ impl Endpoint {
             prefix,
             url: settings.url.clone(),
             server: Server::from_url(&settings.url)?,
-            is_explicit: settings.is_explicit,
+            is_url_configured: settings.is_url_configured,
         })
     }
 

@@ -62,12 +62,13 @@ impl Adapter for FileAdapter<'_> {
                     .await?;
                 Ok(reply.into())
             };
-            let redirect_key =
-                |path: &str| blake3::hash(format!("{}{path}", client_request.contacted).as_bytes());
+            let redirect_key = |path: &str| {
+                blake3::hash(format!("{}{path}", client_request.contacted_server).as_bytes())
+            };
             // A path to which the agent has redirected a client is shared like the file that it
             // came from, even if no rule matches it (`MissReason::Unruled`).
             let is_redirect_target = services
-                .redirects
+                .swarm_redirect_targets
                 .get(&redirect_key(client_request.url().path()))
                 .is_some();
             if let Some(reason) = client_request.bypass
@@ -122,7 +123,9 @@ impl Adapter for FileAdapter<'_> {
             let destinations = Vec::from_iter(destinations.iter().map(without_filtered));
             if let Some(location) = redirect_path(client_request, headers.remove(CONTENT_LOCATION))
             {
-                services.redirects.insert(redirect_key(&location), ());
+                services
+                    .swarm_redirect_targets
+                    .insert(redirect_key(&location), ());
                 return Ok(Reply::redirect(location).into());
             }
             if is_html(&headers) || !if_match_holds(client, &headers) {
@@ -137,8 +140,9 @@ impl Adapter for FileAdapter<'_> {
             }
             let mut upstream_request = client_request.upstream_request.clone();
             upstream_request.version = FileVersion::from_response(&headers);
-            let earlier =
-                length.and_then(|length| earlier::name(&upstream_request, hints, &headers, length));
+            let earlier = length.and_then(|length| {
+                earlier::task_in_earlier_release(&upstream_request, hints, &headers, length)
+            });
             // Without a task, the file may not be shared, and `open` reads it from the upstream.
             let mut task = name::for_version(&upstream_request, hints, &headers, length);
             let digest = task.and_then(|task| task.content());
@@ -157,10 +161,11 @@ impl Adapter for FileAdapter<'_> {
                 upstream_request.version = None;
             }
             // A client that does not verify the file might resume an aborted download, and join two
-            // versions of the file. `aborts` selects the errors after which the guard refuses that.
+            // versions of the file. `risks_version_change` selects the errors after which the guard
+            // refuses that.
             let guard = VersionGuard {
-                name: name::for_any_version(&upstream_request),
-                aborts: if client_verifies {
+                any_version_name: name::for_any_version(&upstream_request),
+                risks_version_change: if client_verifies {
                     |_| false
                 } else {
                     |error| matches!(error, PullError::Replaced { .. })
@@ -168,7 +173,7 @@ impl Adapter for FileAdapter<'_> {
             };
             // In both of these cases the task's name leaves out the client's credentials, so
             // `access::describe` has already made a GET for this client. Otherwise it may only have
-            // made a HEAD, and `access::is_granted` must prove the access.
+            // made a HEAD, and `access::confirm_read_access` must prove the access.
             let is_access_proven =
                 needs_get || name::is_shared_as_public(&upstream_request, &headers);
             let content = Content {
@@ -185,7 +190,7 @@ impl Adapter for FileAdapter<'_> {
             let is_shared = matches!(reply.served_from, ServedFrom::Swarm(_));
             if is_shared
                 && !is_access_proven
-                && !access::is_granted(services, &content, opened_at).await
+                && !access::confirm_read_access(services, &content, opened_at).await
             {
                 drop(reply);
                 return bypass(MissReason::Unusual).await;
@@ -204,7 +209,7 @@ fn redirect_path(client_request: &ClientRequest, target: Option<HeaderValue>) ->
     // The target's path is valid on the agent only if the agent uses the same paths as the
     // upstream.
     let has_same_paths =
-        client_request.requested.path_and_query() == client_request.url().path_and_query();
+        client_request.requested_url.path_and_query() == client_request.url().path_and_query();
     // A client would take a path that begins with two slashes for another host.
     (resumes_at_target && has_same_paths && !path.starts_with("//")).then_some(path)
 }

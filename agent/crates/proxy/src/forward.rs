@@ -17,7 +17,7 @@ use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 
 use crate::body::{self, ResponseBody};
-use crate::buffers::{ALLOWANCE_BYTES, BufferBudget};
+use crate::buffers::{BufferBudget, UNRESERVED_BYTES_MAX};
 use crate::client_request::ClientRequest;
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
 
@@ -30,7 +30,7 @@ pub(crate) struct UpstreamResponse<B = Incoming> {
     pub(crate) url: Uri,
     /// The error class and the status at the end of any redirects. `None` if there is no error. If
     /// a redirect has led to a failure at another server, `response` is the first redirect (see
-    /// `Forwarder::read`).
+    /// `Forwarder::send_without_body`).
     pub(crate) error: Option<(ErrorClass, StatusCode)>,
 }
 
@@ -98,7 +98,7 @@ impl Forwarder {
             &client_request.upstream_request,
             client_request.take_body(),
         );
-        let served_from = miss.map_or(ServedFrom::Other, |reason| {
+        let served_from = miss.map_or(ServedFrom::NotSwarmContent, |reason| {
             ServedFrom::Missed(reason, String::new())
         });
         Ok(Reply::new(
@@ -133,7 +133,7 @@ impl Forwarder {
     /// With `follows_redirects`, the result is the final response, so that the agent sees the
     /// content. If the agent fails at another server, the result is still the first redirect,
     /// because the client may have credentials for that server.
-    pub(crate) async fn read(
+    pub(crate) async fn send_without_body(
         &self,
         method: &Method,
         request: &UpstreamRequest,
@@ -178,7 +178,7 @@ impl Forwarder {
             .map(|length| length as usize);
         // A body of unknown length first gets a small reservation, and a large one only if it needs
         // that.
-        for limit in [ALLOWANCE_BYTES, bytes_max].map(|guess| length.unwrap_or(guess)) {
+        for limit in [UNRESERVED_BYTES_MAX, bytes_max].map(|guess| length.unwrap_or(guess)) {
             if limit > bytes_max {
                 break;
             }
@@ -187,7 +187,7 @@ impl Forwarder {
             };
             while buffer.len() <= limit {
                 let Some(frame) = upstream_response.response.body_mut().frame().await else {
-                    let bytes = reservation.hold(buffer.freeze());
+                    let bytes = reservation.attach_to(buffer.freeze());
                     let whole = upstream_response.map(|_| body::full(bytes.clone()));
                     return Ok((self.require_success(whole)?, Some(bytes)));
                 };
@@ -198,7 +198,7 @@ impl Forwarder {
             held = Some(reservation);
         }
         let first = match held {
-            Some(reservation) => reservation.hold(buffer.freeze()),
+            Some(reservation) => reservation.attach_to(buffer.freeze()),
             None => buffer.freeze(),
         };
         let first = stream::once(future::ready(Ok(first)));
@@ -234,7 +234,7 @@ impl Forwarder {
 }
 
 /// Adapts the failure of the agent's own HEAD to a client that has sent `method`.
-pub(crate) fn failure_of_head(mut failure: Failure, method: &Method) -> Failure {
+pub(crate) fn adapt_head_failure(mut failure: Failure, method: &Method) -> Failure {
     if method != Method::HEAD
         && let Failure::Answered { response, .. } = &mut failure
     {

@@ -61,7 +61,7 @@ pub(crate) struct TlsInterceptor {
     /// The validity period of each certificate in the operator's chain.
     validities: Vec<Validity>,
     /// Limits the warnings about clients that do not trust the certificate.
-    distrust: DistrustWarnings,
+    distrust_warnings: DistrustWarnings,
 }
 
 enum CertificateSource {
@@ -88,7 +88,7 @@ impl TlsInterceptor {
                 .collect(),
             hosts: settings.hosts.clone(),
             certificates,
-            distrust: DistrustWarnings::new(),
+            distrust_warnings: DistrustWarnings::new(),
         })
     }
 
@@ -124,7 +124,7 @@ impl TlsInterceptor {
             .as_ref()
             .is_err_and(TlsError::is_certificate_rejected)
         {
-            self.distrust.warn_once(host);
+            self.distrust_warnings.warn_once(host);
         }
         Ok(accepted?)
     }

@@ -34,7 +34,7 @@ use darter_common::headers::list_elements;
 use darter_common::metrics::MissReason;
 use darter_config::WhenRegistryDown;
 use darter_exchange::pull::PullError;
-use darter_facts::possession::claimed_task;
+use darter_facts::possession::per_upstream_task;
 use darter_swarm::verdict::Verdict;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{ProxyBody, UpstreamRequest, content_range};
@@ -47,7 +47,7 @@ use tokio::time::timeout;
 pub(crate) use self::grants::HubGrants;
 use self::metadata::{ERROR_CODE, HubFile};
 use self::outage::HubFacts;
-use self::prepare::Preparation;
+use self::prepare::OutagePreparation;
 pub(crate) use self::resource::HubResource;
 use self::stale::{FileBody, StaleContent, StaleHubResponse, StaleSearch};
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant, Services, VersionGuard};
@@ -55,11 +55,11 @@ use crate::client_request::{CONDITIONS, ClientRequest, FileHints};
 use crate::endpoint::{Endpoint, has_dot_segments};
 use crate::file::name;
 use crate::forward::UpstreamResponse;
-use crate::open::{self, FILE_BYTES_MIN};
+use crate::open::{self, SWARM_FILE_BYTES_MIN};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
 use crate::outage::{RouteInfo, StaleResponse};
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
-use crate::respond::HUB_MESSAGE;
+use crate::respond::HUB_ERROR_MESSAGE_HEADER;
 use crate::rewrite::{self, EntryScanner};
 use crate::{body, documents};
 
@@ -134,12 +134,12 @@ impl Adapter for HubRequest<'_> {
                 }
                 file.is_granted = true;
                 if let Some(hub_facts) = &self.hub_facts {
-                    hub_facts.record_read(&file);
+                    hub_facts.record_read_grant(&file);
                 }
                 self.grants.insert(&client_request.upstream_request, &file);
             }
             if client_request.is_get() {
-                self.prepare(&file);
+                self.prepare_for_outage(&file);
             }
             if let Some(location) = file_url::commit_location(client_request, &file.headers) {
                 return Ok(Reply::redirect(location).into());
@@ -147,7 +147,7 @@ impl Adapter for HubRequest<'_> {
             if !client_request.is_get() {
                 return Ok(Reply::head(file.headers, file.length).into());
             }
-            if file.length < FILE_BYTES_MIN || file.digest.is_none() {
+            if file.length < SWARM_FILE_BYTES_MIN || file.digest.is_none() {
                 return Ok(self.serve_and_save_file(client_request, file).await?.into());
             }
             let content = self.content(client_request, file.clone());
@@ -193,7 +193,7 @@ impl Adapter for HubRequest<'_> {
             // The swarm does not serve a short file, so a GET needs its saved body.
             if let StaleContent::File(file, None) = &stale.content
                 && client_request.is_get()
-                && file.length < FILE_BYTES_MIN
+                && file.length < SWARM_FILE_BYTES_MIN
             {
                 return None;
             }
@@ -209,7 +209,7 @@ impl Adapter for HubRequest<'_> {
             let Some(hub_facts) = &self.hub_facts else {
                 return;
             };
-            if failure.refusal().is_none() {
+            if failure.upstream_refusal_status().is_none() {
                 return;
             }
             let Failure::Answered { response, .. } = failure else {
@@ -244,14 +244,16 @@ impl Adapter for HubRequest<'_> {
                 return;
             }
             // A token that the hub does not know loses its grants in all of the hub's repositories.
-            if list_elements(&headers, &HUB_MESSAGE).any(|message| message == BAD_TOKEN) {
+            if list_elements(&headers, &HUB_ERROR_MESSAGE_HEADER)
+                .any(|message| message == BAD_TOKEN)
+            {
                 let outage_grants = &self.services.authorizer.outage_grants;
                 outage_grants
-                    .refuse(&hub_facts.repository.root(), hub_facts.identity)
+                    .revoke_grants(&hub_facts.repository.registry_root(), hub_facts.identity)
                     .await;
             }
             let mut hub_facts = hub_facts.clone();
-            hub_facts.at = refusal.asked_at;
+            hub_facts.requested_at = refusal.asked_at;
             // This asks whether this very client has had access, so it searches with the policy
             // `seen`, which needs a grant for this client or for anonymous ones, even if
             // `when_registry_down` is `allow`. A 404 for a client that never had access says
@@ -260,8 +262,10 @@ impl Adapter for HubRequest<'_> {
                 let stale = self.find_stale(WhenRegistryDown::Seen).await;
                 stale.is_some_and(|stale| !matches!(stale.content, StaleContent::Absent(_)))
             };
-            // `learn` updates the facts, and returns whether the hub has refused this client.
-            if hub_facts.learn(status, &headers, was_served).await {
+            if hub_facts
+                .learn_whether_refused(status, &headers, was_served)
+                .await
+            {
                 self.grants.revoke(
                     &hub_facts.resource.repository,
                     &client_request.upstream_request,
@@ -286,8 +290,8 @@ impl Adapter for HubRequest<'_> {
                 response,
                 ..
             } = &mut failure
-                && (paths::is_file(self.hub, url) || paths::is_repository_call(self.hub, url))
-                && !list_elements(response.headers(), &HUB_MESSAGE)
+                && (paths::is_file(self.hub, url) || paths::is_repository_api_url(self.hub, url))
+                && !list_elements(response.headers(), &HUB_ERROR_MESSAGE_HEADER)
                     .any(|message| message == BAD_TOKEN)
             {
                 let code = HeaderValue::from_static("RepoNotFound");
@@ -325,7 +329,7 @@ impl<'a> HubRequest<'a> {
                 *response.headers_mut() = headers;
                 Err(Failure::refused_by_upstream(response))
             }
-            StaleContent::Json(text) => Ok(Reply::json(StatusCode::OK, text)),
+            StaleContent::ComposedJson(text) => Ok(Reply::json(StatusCode::OK, text)),
             StaleContent::Saved(saved) => {
                 let chunks = documents::open(&self.services.blobs, repository, &saved).await?;
                 let mut reply = Reply::head(documents::headers(&saved), saved.length);
@@ -341,7 +345,7 @@ impl<'a> HubRequest<'a> {
             services: self.services,
             hub: self.hub,
             client_request: self.client_request,
-            read_slots: &self.grants.read_slots,
+            listing_permits: &self.grants.listing_permits,
             hub_facts: self.hub_facts.as_ref()?,
             policy,
         };
@@ -370,7 +374,7 @@ impl<'a> HubRequest<'a> {
                 }
                 let outcome = open::open(self.services, &content).await;
                 // The swarm asks the hub only if no node has the file, and the hub is down.
-                if outcome.as_ref().is_err_and(Failure::is_upstream_fault) {
+                if outcome.as_ref().is_err_and(Failure::stems_from_upstream) {
                     return None;
                 }
                 return Some(outcome);
@@ -384,7 +388,7 @@ impl<'a> HubRequest<'a> {
     }
 
     /// Records the commit that a successful response names. Only the hub itself names a commit, so
-    /// such a response also ends any outage. Failures are left to `learn`.
+    /// such a response also ends any outage. Failures are left to `learn_whether_refused`.
     fn record_commit(&self, upstream_response: &UpstreamResponse) {
         let Some(hub_facts) = &self.hub_facts else {
             return;
@@ -402,7 +406,7 @@ impl<'a> HubRequest<'a> {
     /// Returns the head of a response that refuses the client. Returns `None` for any other
     /// response, and for any request without `hub_facts`.
     fn refusal(&self, upstream_response: &UpstreamResponse) -> Option<HubRefusal> {
-        let asked_at = self.hub_facts.as_ref()?.at;
+        let asked_at = self.hub_facts.as_ref()?.requested_at;
         let status = upstream_response.response.status();
         matches!(status.as_u16(), 401 | 403 | 404 | 410 | 451).then(|| HubRefusal {
             status,
@@ -434,7 +438,7 @@ impl<'a> HubRequest<'a> {
             _ => return false,
         };
         if paths::is_file(self.hub, &plain.url) {
-            response.headers().contains_key(file_url::COMMIT)
+            response.headers().contains_key(file_url::COMMIT_HEADER)
         } else {
             response.status() == StatusCode::OK && is_json(response.headers())
         }
@@ -442,20 +446,23 @@ impl<'a> HubRequest<'a> {
 
     /// Saves the list of files and the hub's description of the file's commit for an outage, in the
     /// background.
-    fn prepare(&self, file: &HubFile) {
+    fn prepare_for_outage(&self, file: &HubFile) {
         if let Some(hub_facts) = self
             .hub_facts
             .as_ref()
             .filter(|hub_facts| hub_facts.may_save())
             && let Some(commit) = file_url::named_commit(&file.headers)
         {
-            self.grants.prepare(Preparation {
+            self.grants.spawn_outage_preparation(OutagePreparation {
                 hub: self.hub.clone(),
                 services: self.services.clone(),
                 hub_facts: hub_facts.clone(),
                 commit: commit.to_owned(),
-                headers: agent_request(&self.client_request.upstream_request, file.url.clone())
-                    .headers,
+                headers: whole_unconditional_request(
+                    &self.client_request.upstream_request,
+                    file.url.clone(),
+                )
+                .headers,
             });
         }
     }
@@ -472,7 +479,7 @@ impl<'a> HubRequest<'a> {
             .clone()
             .filter(|hub_facts| hub_facts.may_save() && is_whole)
         {
-            if file.length < FILE_BYTES_MIN {
+            if file.length < SWARM_FILE_BYTES_MIN {
                 reply.response =
                     hub_facts.save_file_while_streaming(self.services, &file, reply.response);
             } else if let ServedFrom::Swarm(Some(task)) = reply.served_from {
@@ -501,7 +508,7 @@ impl<'a> HubRequest<'a> {
                 && client_request.is_whole_and_unconditional()
         });
         if is_listing || names_result || hub_facts.is_some() {
-            rewrite::request_rewritable(&mut upstream_request.headers);
+            rewrite::ask_for_rewritable_response(&mut upstream_request.headers);
         }
         let forwarder = &self.services.forwarder;
         let mut upstream_response = forwarder
@@ -549,7 +556,7 @@ impl<'a> HubRequest<'a> {
         let served_from = if client_request.is_get() && !is_api {
             ServedFrom::Missed(MissReason::Unusual, String::new())
         } else {
-            ServedFrom::Other
+            ServedFrom::NotSwarmContent
         };
         Ok(Reply::new(response, served_from))
     }
@@ -565,10 +572,12 @@ impl<'a> HubRequest<'a> {
             let task = self.task(&file.url, *digest);
             task.is_some_and(|task| blobs.choose_task_id(unused_name, task) == task)
         };
-        file.digest = file.digest.or_else(|| file.tag_as_digest().filter(is_held));
+        file.digest = file
+            .digest
+            .or_else(|| file.etag_as_digest().filter(is_held));
         let mut upstream_request =
             raw_file_request(&client_request.upstream_request, file.url.clone());
-        upstream_request.redirects_to_storage = file.is_in_storage;
+        upstream_request.redirects_to_storage = file.redirects_to_storage;
         // With a digest, the bytes are verified against that, so the requests need no validator.
         upstream_request.version = match file.digest {
             Some(_) => None,
@@ -604,9 +613,11 @@ impl<'a> HubRequest<'a> {
                 headers: file.headers,
             }),
             guard: is_requested_by_branch.then(|| VersionGuard {
-                name: name::for_any_version(&client_request.upstream_request),
+                any_version_name: name::for_any_version(&client_request.upstream_request),
                 // These are the errors for wrong bytes.
-                aborts: |error| matches!(error, PullError::Poisoned | PullError::Damaged),
+                risks_version_change: |error| {
+                    matches!(error, PullError::Poisoned | PullError::Damaged)
+                },
             }),
         }
     }
@@ -622,7 +633,7 @@ impl<'a> HubRequest<'a> {
         scope
             .update(self.hub.url.to_string().as_bytes())
             .update(file_url::repository(file.path()).as_bytes());
-        claimed_task(digest, &scope)
+        per_upstream_task(digest, &scope)
     }
 }
 
@@ -639,7 +650,7 @@ fn raw_file_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
 }
 
 /// Returns a request to the hub that the agent makes with the client's credentials.
-fn agent_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
+fn whole_unconditional_request(client: &UpstreamRequest, url: Uri) -> UpstreamRequest {
     let mut request = raw_file_request(client, url);
     for name in CONDITIONS.into_iter().chain([RANGE]) {
         request.headers.remove(name);

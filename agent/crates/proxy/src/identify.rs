@@ -16,7 +16,7 @@ use std::iter;
 use std::sync::{Arc, Mutex};
 
 use darter_common::cache_control::CacheControl;
-use darter_common::headers::detach;
+use darter_common::headers::detach_from_read_buffer;
 use darter_common::metrics::MissReason;
 use darter_common::quirks::Quirks;
 use darter_common::registry::{RegistryPath, Resource};
@@ -38,7 +38,7 @@ use crate::endpoint::list::Endpoints;
 use crate::endpoint::parser::{EndpointRequest, Parser, Target};
 use crate::endpoint::{Endpoint, query_suffix};
 use crate::hub::{HubResource, paths as hub};
-use crate::links::{LinkMap, has_namespace};
+use crate::links::{LinkMap, has_ns_parameter};
 use crate::outcome::Refusal;
 use crate::per_registry::PerRegistry;
 use crate::realm::{REALM_PATH, RealmKeys};
@@ -49,13 +49,13 @@ use crate::{browsers, cookies};
 const INVALID_PATH: Refusal = Refusal::Malformed("the path is invalid");
 
 /// The settings that decide where a request goes.
-pub(crate) struct Identifier {
+pub(crate) struct RequestIdentifier {
     pub(crate) mirror: Mirror,
     /// Whether the blobs that clients request from the agent as a registry mirror stay out of the
     /// swarm.
     is_mirror_direct: bool,
     /// The host names that loopback clients may use for this machine.
-    names: HostNames,
+    own_host_names: HostNames,
     rules: Rules,
     /// The endpoint for the model hub (`/hf`), if there is one.
     pub(crate) hub: Option<Arc<Endpoint>>,
@@ -63,29 +63,29 @@ pub(crate) struct Identifier {
     s3: S3Stores,
     /// The trusted registries: those that are listed or mirrored, those whose TLS is intercepted,
     /// and the hosts to which rules redirect.
-    registries: Vec<HostPattern>,
+    trusted_registries: Vec<HostPattern>,
     /// The upstreams that have a mirror port of their own.
     mirror_port_upstreams: Vec<HostPattern>,
     /// Decrypts the credentials that the agent has encrypted (*sealed*) into a URL for a client.
     sealed_urls: SealedUrls,
     /// The keys of the agent's own token service (its *realm*), and of the node's sealed passwords.
-    realm: Arc<RealmKeys>,
+    realm_keys: Arc<RealmKeys>,
     outage_policies: PerRegistry<WhenRegistryDown>,
     pub(crate) credential_providers: Option<Arc<CredentialProviders>>,
     upstream: Arc<Upstream>,
 }
 
-impl Identifier {
+impl RequestIdentifier {
     pub(crate) fn new(
         settings: &ProxySettings,
         upstream: Arc<Upstream>,
-        realm: Arc<RealmKeys>,
+        realm_keys: Arc<RealmKeys>,
     ) -> Result<Self, ProxyError> {
         let mirror = Mirror::new(&settings.mirror)?;
         let rules = Rules::new(&settings.rules);
-        let mut registries = settings.registries.clone();
-        registries.extend(mirror.patterns().chain(rules.redirect_hosts()));
-        registries.extend(
+        let mut trusted_registries = settings.trusted_registries.clone();
+        trusted_registries.extend(mirror.trusted_host_patterns().chain(rules.redirect_hosts()));
+        trusted_registries.extend(
             settings
                 .hijack
                 .iter()
@@ -95,15 +95,15 @@ impl Identifier {
         Ok(Self {
             mirror,
             is_mirror_direct: settings.mirror.direct,
-            names: settings.mirror.names.clone(),
+            own_host_names: settings.mirror.accepted_host_names.clone(),
             rules,
             hub: endpoints.find(hub::PREFIX).map(|(hub, _)| hub.clone()),
             endpoints,
             s3: settings.s3.clone(),
-            registries,
+            trusted_registries,
             mirror_port_upstreams: settings.mirror_port_upstreams.clone(),
             sealed_urls: SealedUrls::new(settings.sealed_url_key),
-            realm,
+            realm_keys,
             outage_policies: settings.when_registry_down.clone(),
             credential_providers: settings.credential_providers.clone(),
             upstream,
@@ -112,7 +112,10 @@ impl Identifier {
 
     /// Returns whether the server is in the configuration. Clients may reach it from anywhere.
     pub(crate) fn is_configured(&self, server: &Server) -> bool {
-        let mut patterns = self.registries.iter().chain(&self.mirror_port_upstreams);
+        let mut patterns = self
+            .trusted_registries
+            .iter()
+            .chain(&self.mirror_port_upstreams);
         patterns.any(|pattern| server.is_allowed_by(pattern))
     }
 
@@ -122,7 +125,7 @@ impl Identifier {
     fn is_trusted_registry(&self, server: &Server, path: &RegistryPath) -> bool {
         match path.prefix.as_str() {
             "" => self
-                .registries
+                .trusted_registries
                 .iter()
                 .any(|pattern| server.is_allowed_by(pattern)),
             prefix => self.mirror.has_via_under(server, prefix),
@@ -136,7 +139,7 @@ impl Identifier {
     /// if the agent is both its proxy and its endpoint, and AWS's C library does so even without a
     /// proxy.
     pub(crate) fn normalize(&self, head: &mut Parts, inbound: &Inbound) {
-        detach(&mut head.headers);
+        detach_from_read_buffer(&mut head.headers);
         let path = head.uri.path_and_query().map_or("", |path| path.as_str());
         let mut host = head.uri.authority().map(|authority| authority.as_str());
         // In HTTP/2 and inside a tunnel, credentials in the URL are an error. They stay, so that
@@ -170,7 +173,7 @@ impl Identifier {
     ) -> Result<(ClientRequest, Option<ClientRequest>), Refusal> {
         // Sealed credentials are meant for the agent alone, so they leave the request before
         // anything reads it.
-        let url_credentials = sealed_urls::take(&mut head.uri);
+        let url_credentials = sealed_urls::take_credentials(&mut head.uri);
         let sealed_password = node_credentials::take_sealed(&mut head.headers);
         let url = match (&inbound.intercepted_host, head.uri.scheme_str()) {
             (Some(tunnel), _) => Some(tunnel_url(&head, tunnel)?),
@@ -185,7 +188,7 @@ impl Identifier {
         };
         let quirks = Quirks::from_headers(&head.headers);
         let realm_origin = inbound.realm_origin(&head, quirks, url.as_ref());
-        let has_gateway = inbound::has_gateway(head.version, &head.headers);
+        let has_gateway = inbound::came_through_gateway(head.version, &head.headers);
         // Heartbeats are interim responses that a client gets while it waits for an S3 store.
         let has_heartbeats = needs_heartbeats(head.version, &head.headers);
         let client_scheme = inbound.client_scheme(&head.headers);
@@ -204,7 +207,7 @@ impl Identifier {
             client_request.has_heartbeats = has_heartbeats;
             cookies::select_for_upstream(
                 &mut client_request.upstream_request.headers,
-                &client_request.contacted,
+                &client_request.contacted_server,
             );
             return Ok((client_request, None));
         }
@@ -218,22 +221,22 @@ impl Identifier {
         };
         for request in iter::once(&mut client_request).chain(&mut via) {
             // A preheat that fills the cache waits for a slow disk, so that its copy is stored.
-            request.keeps_copy = inbound.keeps_copy;
+            request.waits_for_slow_disk = inbound.keeps_copy;
             request.outage_policy = self
                 .outage_policies
-                .for_registry(&request.named, &request.contacted);
+                .for_registry(&request.named_server, &request.contacted_server);
         }
         cookies::select_for_upstream(
             &mut client_request.upstream_request.headers,
-            &client_request.contacted,
+            &client_request.contacted_server,
         );
         // Two kinds of client fetch their tokens from the registry's token service (its *realm*),
         // and not from the agent's. The first kind uses the agent as an HTTP proxy, so the URLs in
         // its responses are not rewritten to the agent's paths (`links` is `None`), and one of the
         // operator's `rules` has sent this request to another registry. That rule may not cover the
         // client's other requests. The second kind never gets a stale response.
-        let is_rewritten =
-            client_request.links.is_none() && client_request.named != client_request.contacted;
+        let is_rewritten = client_request.links.is_none()
+            && client_request.named_server != client_request.contacted_server;
         let is_never_served_stale = client_request.outage_policy == WhenRegistryDown::Deny
             || client_request.bypass == Some(MissReason::Direct);
         client_request.realm_origin =
@@ -287,14 +290,14 @@ impl Identifier {
         }
         // A substitute token has the client's sealed credentials for the registry.
         if matches!(client_request.item, Item::Registry(_)) && client_request.is_read() {
-            self.realm.redeem(
-                &client_request.contacted,
+            self.realm_keys.use_substitute_token(
+                &client_request.contacted_server,
                 &mut client_request.upstream_request,
             );
         }
         // The node's password comes last, because a client's own credentials take precedence.
         if let Some(sealed) = sealed_password {
-            node_credentials::redeem(&self.realm, &sealed, client_request);
+            node_credentials::use_sealed_password(&self.realm_keys, &sealed, client_request);
         }
         Ok(())
     }
@@ -313,7 +316,7 @@ impl Identifier {
         let prefers_mirror = !inbound.endpoints_only
             && (inbound.port_registry.is_some() || self.mirror.is_server_specified(uri));
         let endpoint = self.endpoints.find(uri.path());
-        match endpoint.filter(|(endpoint, _)| endpoint.is_explicit || !prefers_mirror) {
+        match endpoint.filter(|(endpoint, _)| endpoint.is_url_configured || !prefers_mirror) {
             Some((endpoint, parse)) if inbound.may_use_endpoints() => {
                 self.at_endpoint(request, endpoint, parse, inbound)
             }
@@ -324,7 +327,7 @@ impl Identifier {
                 // The client may use endpoints, and neither its port nor `ns` names a server.
                 let could_mean_endpoint = inbound.may_use_endpoints()
                     && inbound.port_registry.is_none()
-                    && !has_namespace(uri);
+                    && !has_ns_parameter(uri);
                 let has_hub_prefix = self
                     .hub
                     .as_ref()
@@ -335,8 +338,8 @@ impl Identifier {
                 // to a registry's API keeps them. An endpoint counts if the operator has set its
                 // URL, and every endpoint counts if the path begins with `/hf`.
                 let is_on_other_server = |endpoint: &Arc<Endpoint>| {
-                    (endpoint.is_explicit || has_hub_prefix)
-                        && endpoint.server != client_request.contacted
+                    (endpoint.is_url_configured || has_hub_prefix)
+                        && endpoint.server != client_request.contacted_server
                 };
                 let has_endpoint_elsewhere = self.endpoints.iter().any(is_on_other_server);
                 if could_mean_endpoint
@@ -352,11 +355,14 @@ impl Identifier {
 
     /// Refuses a request for the agent's own origin that a web page may have caused.
     fn check_browser(&self, headers: &HeaderMap, inbound: &Inbound) -> Result<(), Refusal> {
-        browsers::check(headers)?;
+        browsers::refuse_web_page_request(headers)?;
         // An unknown name in `Host` may be that of a web page which has pointed its name at
         // loopback (DNS rebinding). With TLS, the certificate prevents that. Remote clients are
         // exempt: they get nothing here that they could not get from the upstream.
-        if inbound.is_local && !inbound.is_tls && !self.names.accept_host_header(headers) {
+        if inbound.is_loopback_client
+            && !inbound.is_tls
+            && !self.own_host_names.is_host_header_allowed(headers)
+        {
             return Err(Refusal::UnknownHostName);
         }
         Ok(())
@@ -369,13 +375,17 @@ impl Identifier {
         request: RawRequest,
         inbound: &Inbound,
     ) -> Result<ClientRequest, Refusal> {
-        let target = self.realm.target(request.head.uri.path());
+        let target = self.realm_keys.target(request.head.uri.path());
         let target = target.ok_or(Refusal::UnknownRealm)?;
         let registry = target.registry.clone();
         let root = format!("{}/v2/", target.prefix);
         let url = registry.url(&root).ok_or(INVALID_PATH)?;
-        let mut client_request =
-            request.into_client_request(Item::Realm(target.into()), registry, url, None)?;
+        let mut client_request = request.into_client_request(
+            Item::TokenAtAgentRealm(target.into()),
+            registry,
+            url,
+            None,
+        )?;
         self.check_may_reach(&mut client_request, inbound)?;
         Ok(client_request)
     }
@@ -387,12 +397,12 @@ impl Identifier {
         client_request: &mut ClientRequest,
         inbound: &Inbound,
     ) -> Result<(), Refusal> {
-        let address = client_request.contacted.address();
+        let address = client_request.contacted_server.address();
         let is_tunnelled = inbound
             .intercepted_host
             .as_ref()
             .is_some_and(|tunnel| tunnel.address() == address);
-        client_request.is_trusted = self.is_configured(&client_request.contacted);
+        client_request.is_trusted = self.is_configured(&client_request.contacted_server);
         // A *trusted client* is known to be on this machine, and may reach any server.
         if !inbound.is_trusted_client && !is_tunnelled && !client_request.is_trusted {
             let host = address.to_string();
@@ -477,8 +487,9 @@ impl Identifier {
                 .auth
                 .may_use_credentials_file = true;
             if client_request.resource().is_some() {
-                client_request.upstream_request.namespace =
-                    self.mirror.namespace(&client_request.named);
+                client_request.upstream_request.namespace = self
+                    .mirror
+                    .pull_through_namespace(&client_request.named_server);
             }
         }
         Ok(client_request)
@@ -494,14 +505,18 @@ impl Identifier {
         let named = server_of(url)?;
         // This is the URL at the pull-through cache, if the registry has one, with the map that
         // rewrites the URLs in that cache's responses.
-        let cache = self.mirror.via(&named, url);
+        let cache = self.mirror.pull_through_url(&named, url);
         let mut decision = self.rules.decide_proxied(url);
         if inbound.is_preheat {
             // A preheat downloads content ahead of the mirror's clients, so the rules are applied
             // as for those clients.
             let contacted = cache.as_ref().map_or(url, |(url, _)| url);
-            let RuleDecision { blobs, direct, .. } = self.rules.decide_mirrored([url, contacted]);
-            decision.blobs = blobs;
+            let RuleDecision {
+                shares_blobs,
+                direct,
+                ..
+            } = self.rules.decide_mirrored([url, contacted]);
+            decision.shares_blobs = shares_blobs;
             decision.direct = direct;
         }
         // A rule's decision on sharing applies to any request, but its rewrite only to those of a
@@ -534,7 +549,7 @@ impl Identifier {
             request.into_client_request(Item::Other, named.clone(), rewritten, None)?;
         self.classify(&mut client_request, &decision, inbound)?;
         let cache = cache.filter(|_| decision.redirect.is_none());
-        let namespace = self.mirror.namespace(&named);
+        let namespace = self.mirror.pull_through_namespace(&named);
         client_request.pull_through_cache = cache.as_ref().map(|(url, _)| UpstreamRequest {
             namespace: namespace.clone(),
             ..UpstreamRequest::new(url.clone(), HeaderMap::new())
@@ -571,14 +586,16 @@ impl Identifier {
     ) -> Result<(), Refusal> {
         self.check_may_reach(client_request, inbound)?;
         // A rule's `filter` lists the query parameters that do not identify a file.
-        client_request.hints.apply_rule(decision.filter);
+        client_request
+            .hints
+            .apply_rule(decision.ignored_query_parameters);
         let url = client_request.url();
         let path = RegistryPath::parse(client_request.url().path());
         let may_use_swarm = client_request.hints.is_from_darter_get
             || if path.is_some() {
-                decision.blobs
+                decision.shares_blobs
             } else {
-                decision.files
+                decision.shares_files
             };
         let is_manifest = path.as_ref().is_some_and(RegistryPath::is_manifest);
         let hub = self.hub.as_ref().filter(|hub| {
@@ -589,12 +606,12 @@ impl Identifier {
         let is_token_request = client_request.is_get()
             && client_request.is_whole_and_unconditional()
             && !client_request.hints.is_from_darter_get
-            && asks_for_token(url, decision.files);
+            && asks_for_token(url, decision.shares_files);
         client_request.item = match (path, hub) {
             (Some(path), _) if path.resource != Resource::Other || !is_token_request => {
                 Item::Registry(path)
             }
-            _ if is_token_request => Item::Token,
+            _ if is_token_request => Item::TokenAtRegistryRealm,
             // A preheat resolves a branch with a HEAD, whose response is saved too.
             (_, Some(hub)) if inbound.is_preheat => Item::Hub(hub.clone()),
             _ if !client_request.is_get() => Item::Other,
@@ -602,7 +619,8 @@ impl Identifier {
             _ => Item::File,
         };
         if let Item::Registry(path) = &client_request.item {
-            client_request.is_trusted = self.is_trusted_registry(&client_request.contacted, path);
+            client_request.is_trusted =
+                self.is_trusted_registry(&client_request.contacted_server, path);
         }
         // `Direct` means that the operator has excluded the swarm, and `Unruled` that no rule
         // matches.
@@ -656,26 +674,26 @@ impl RawRequest {
     fn into_client_request(
         self,
         item: Item,
-        named: Server,
+        named_server: Server,
         url: Uri,
         links: Option<LinkMap>,
     ) -> Result<ClientRequest, Refusal> {
         Ok(ClientRequest {
             method: self.head.method,
-            contacted: server_of(&url)?,
+            contacted_server: server_of(&url)?,
             quirks: self.quirks,
             cache_control: CacheControl::from_headers(&self.head.headers),
             upstream_request: UpstreamRequest::new(url, self.head.headers),
             body: self.body.map(|body| Arc::new(Mutex::new(Some(body)))),
             item,
-            requested: self.head.uri,
-            named,
+            requested_url: self.head.uri,
+            named_server,
             is_trusted: false,
             pull_through_cache: None,
             is_at_endpoint: false,
             is_last_resort: false,
             has_heartbeats: false,
-            keeps_copy: false,
+            waits_for_slow_disk: false,
             notes: Arc::default(),
             bypass: None,
             hints: self.hints,

@@ -99,7 +99,7 @@ impl Adapter for IndexRequest<'_> {
     ) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
             let may_need_credentials = failure
-                .refusal()
+                .upstream_refusal_status()
                 .is_some_and(|status| matches!(status.as_u16(), 401 | 403 | 404));
             if may_need_credentials
                 && client_request.is_anonymized()
@@ -132,9 +132,9 @@ impl<'a> IndexRequest<'a> {
         headers.insert(ACCEPT, HeaderValue::from_static(PAGE_TYPES));
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
         // No client gets this page, so its links need no origin of the agent. Only a page that is
-        // being rewritten has `ServedFrom::Other`.
+        // being rewritten has `ServedFrom::NotSwarmContent`.
         match self.page(request, "").await {
-            Ok(reply) if reply.served_from == ServedFrom::Other => {
+            Ok(reply) if reply.served_from == ServedFrom::NotSwarmContent => {
                 let mut page = Limited::new(reply.response, SEARCHED_BYTES_MAX);
                 // Rewriting the page records the servers that it links to. Its bytes are discarded.
                 while self.link_to_check().is_some() && matches!(page.frame().await, Some(Ok(_))) {}
@@ -158,16 +158,20 @@ impl<'a> IndexRequest<'a> {
     /// Fetches a page, and points its links at the agent. The agent follows redirects itself,
     /// because a client that followed them would get the links unchanged.
     async fn page(&self, mut request: UpstreamRequest, agent_origin: &str) -> Outcome {
-        rewrite::request_rewritable(&mut request.headers);
+        rewrite::ask_for_rewritable_response(&mut request.headers);
         let forwarder = &self.services.forwarder;
         let upstream = &self.services.upstream;
-        // The last argument of `read` says whether it follows redirects.
-        let upstream_response = forwarder.read(&Method::GET, &request, true).await?;
+        // The last argument of `send_without_body` says whether it follows redirects.
+        let upstream_response = forwarder
+            .send_without_body(&Method::GET, &request, true)
+            .await?;
         // The agent lacks any credentials that the client has for another server, and that server
         // may list other packages for those credentials. So the client gets the redirect after all.
         let is_other_server = !upstream.is_same_server(&upstream_response.url, &request.url);
         if is_other_server && depends_on_credentials(upstream_response.response.headers()) {
-            let redirect = forwarder.read(&Method::GET, &request, false).await?;
+            let redirect = forwarder
+                .send_without_body(&Method::GET, &request, false)
+                .await?;
             return Ok(Reply::new(
                 forwarder.require_success(redirect)?,
                 redirect_bypass(),
@@ -202,7 +206,7 @@ impl<'a> IndexRequest<'a> {
             }
             _ => return Ok(Reply::bypassed(response, MissReason::Unusual)),
         };
-        Ok(Reply::new(response, ServedFrom::Other))
+        Ok(Reply::new(response, ServedFrom::NotSwarmContent))
     }
 }
 

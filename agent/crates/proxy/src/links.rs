@@ -12,12 +12,12 @@ use http::header::{HeaderMap, HeaderName, HeaderValue, LINK, LOCATION};
 
 /// The query parameter in which containerd tells a mirror the registry that it means.
 /// <https://github.com/containerd/containerd/blob/v2.2.0/docs/hosts.md>
-pub(crate) const NAMESPACE: &str = "ns=";
+pub(crate) const NS_PARAMETER_PREFIX: &str = "ns=";
 
 /// Returns whether a URL names its registry in a parameter.
-pub(crate) fn has_namespace(url: &Uri) -> bool {
+pub(crate) fn has_ns_parameter(url: &Uri) -> bool {
     let mut parameters = url.query().unwrap_or_default().split('&');
-    parameters.any(|parameter| parameter.starts_with(NAMESPACE))
+    parameters.any(|parameter| parameter.starts_with(NS_PARAMETER_PREFIX))
 }
 
 /// Maps a server's paths to those that its client uses.
@@ -38,13 +38,13 @@ impl LinkMap {
     /// parameter cannot be mapped, because the agent would read it as another registry.
     pub(crate) fn to_agent_path(&self, url: &Uri) -> Option<String> {
         let rest = url.path().strip_prefix(&self.base_path)?;
-        if has_namespace(url) || !(rest.is_empty() || rest.starts_with('/')) {
+        if has_ns_parameter(url) || !(rest.is_empty() || rest.starts_with('/')) {
             return None;
         }
         let namespace = self
             .namespace
             .as_ref()
-            .map(|registry| format!("{NAMESPACE}{registry}"));
+            .map(|registry| format!("{NS_PARAMETER_PREFIX}{registry}"));
         let query: Vec<&str> = url
             .query()
             .into_iter()

@@ -52,7 +52,7 @@ use crate::hijack::TlsInterceptor;
 use crate::hub::saved::HubDocuments;
 use crate::identify::inbound::Inbound;
 use crate::identify::mirror::api_server;
-use crate::open::FILE_BYTES_MIN;
+use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Refusal, Reply};
 use crate::pipeline::{Pipeline, unidentified_item};
 use crate::provider::BlobProvider;
@@ -164,7 +164,7 @@ impl Proxy {
     /// Shares tag lookups with other members, and reuses them across clients for the times in
     /// `ttls`.
     #[must_use]
-    pub fn with_tags(mut self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
+    pub fn with_shared_tag_lookups(mut self, ttls: TagTtls, homes: Arc<dyn TagHomes>) -> Self {
         self.pipeline.configure_registries(|registries| {
             registries.tags.ttls = ttls;
             registries.tags.homes = homes;
@@ -191,8 +191,11 @@ impl Proxy {
 
     /// Lets requests during an outage wait for members that are in a hot restart, according to
     /// `reports`.
-    pub fn await_successors(&self, reports: Arc<MemberReports>) {
-        self.pipeline.resolver.members.get_or_init(|| reports);
+    pub fn enable_waiting_for_successors(&self, reports: Arc<MemberReports>) {
+        self.pipeline
+            .resolver
+            .member_reports
+            .get_or_init(|| reports);
     }
 
     /// Returns why the node's credential providers do not work, and what to do about it.
@@ -214,7 +217,7 @@ impl Proxy {
     ///
     /// # Errors
     /// See [`Failure`].
-    pub async fn fetch(
+    pub async fn fetch_for_preheat(
         &self,
         method: http::Method,
         url: Uri,
@@ -227,7 +230,7 @@ impl Proxy {
         inbound.keeps_copy = keeps_copy;
         inbound.agent_signs_in = agent_signs_in;
         let span = span::for_request(&head.method);
-        let handled = self.pipeline.run(head, None, &inbound);
+        let handled = self.pipeline.produce_outcome(head, None, &inbound);
         let (_, outcome) = handled.instrument(span.clone()).await?;
         let mut reply = outcome?;
         reply.response = reply
@@ -240,9 +243,9 @@ impl Proxy {
     /// the repository that a preheat's request to the hub is for. Returns `None` if the cluster
     /// does not save them.
     #[must_use]
-    pub fn hub_documents(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
+    pub fn hub_document_names(&self, url: Uri, headers: HeaderMap) -> Option<HubDocuments> {
         let (head, inbound) = preheat_request(url, headers);
-        self.pipeline.hub_documents(head, &inbound)
+        self.pipeline.hub_document_names(head, &inbound)
     }
 
     /// Returns the cluster's copy of the listing or description of a commit, for a preheat whose
@@ -286,7 +289,7 @@ impl Proxy {
             let listener_inbound = Inbound {
                 is_tls: self.tls.is_some(),
                 endpoints_only: matches!(kind, ListenerKind::Endpoints),
-                passes_through: matches!(kind, ListenerKind::PassThrough),
+                is_pass_through_mode: matches!(kind, ListenerKind::PassThrough),
                 port_registry: match kind {
                     // `api_server` replaces `docker.io` with the host of Docker Hub's API.
                     ListenerKind::Mirror(remote) => api_server(remote).ok(),
@@ -309,13 +312,13 @@ impl Proxy {
                         // listener that is not on loopback trusts no client, except the local ones
                         // in pass-through mode.
                         is_trusted_client: local
-                            && (on_loopback || listener_inbound.passes_through),
-                        is_local: local,
+                            && (on_loopback || listener_inbound.is_pass_through_mode),
+                        is_loopback_client: local,
                         // The client is on this host, and has connected to the address that
                         // `darter node configure` gives a runtime: loopback, or the listener's
                         // only address.
                         is_at_runtime_address: local || listen_ip == Some(client.ip()),
-                        address: stream.get_ref().local_addr().ok(),
+                        agent_address: stream.get_ref().local_addr().ok(),
                         ..listener_inbound.clone()
                     };
                     let proxy = Arc::clone(&self);
@@ -355,7 +358,7 @@ impl Proxy {
     ) {
         // Nagle's algorithm would delay the first byte of a blob.
         let _ = stream.get_ref().set_nodelay(true);
-        if inbound.is_local {
+        if inbound.is_loopback_client {
             _ = SockRef::from(stream.get_ref()).set_send_buffer_size(LOCAL_SEND_BUFFER_BYTES);
         }
         // With a linger time of zero, closing the socket sends a TCP reset.
@@ -384,12 +387,12 @@ impl Proxy {
                 },
             ) => {
                 let mut transfer = self.transfers.begin(purpose);
-                let _in_use = connection.activity.begin_use();
+                let _in_use = connection.activity.track_request_or_tunnel();
                 let relayed = tunnel::relay(client, server, &guard, &self.transfers.stopping);
                 let bytes = relayed.instrument(span).await;
                 // The agent cannot see into the tunnel, so only its volume tells whether it carried
                 // content.
-                transfer.is_content = bytes >= FILE_BYTES_MIN;
+                transfer.is_content = bytes >= SWARM_FILE_BYTES_MIN;
             }
             (Ok(client), Upgrade::Hijack(host)) => {
                 self.serve_intercepted(client, host, &connection, stop)
@@ -413,7 +416,7 @@ impl Proxy {
         let handled = async move {
             let purpose = TransferPurpose::for_request(connection.client, &request);
             let mut transfer = self.transfers.begin(purpose);
-            let in_use = connection.activity.begin_use();
+            let in_use = connection.activity.track_request_or_tunnel();
             let is_blob = request.uri().path().contains("/blobs/");
             let is_get = request.method() == Method::GET;
             let can_close =
@@ -428,10 +431,10 @@ impl Proxy {
             }
             // A stopping agent waits for the next request of a client that is transferring content.
             // Every request of a blob's push counts as content, and so does any response that is
-            // long enough for the swarm (`FILE_BYTES_MIN`).
+            // long enough for the swarm (`SWARM_FILE_BYTES_MIN`).
             transfer.is_content = is_blob && (!is_get || response.status().is_success())
                 || response.status() == StatusCode::PARTIAL_CONTENT
-                || response.size_hint().lower() >= FILE_BYTES_MIN;
+                || response.size_hint().lower() >= SWARM_FILE_BYTES_MIN;
             // The body owns this closure, which keeps both guards alive until the body is dropped.
             let hold_guards = move |error| {
                 let _guards = (&transfer, &in_use);
@@ -456,13 +459,13 @@ impl Proxy {
         connection: &Connection,
     ) -> Response<ResponseBody> {
         let metrics = &self.pipeline.services().metrics;
-        metrics.misses.record_request();
+        metrics.misses.record_client_seen();
         let is_connect = request.method() == Method::CONNECT && !connection.inbound.endpoints_only;
         let is_local_proxy_request =
-            connection.inbound.is_local && request.uri().authority().is_some();
+            connection.inbound.is_loopback_client && request.uri().authority().is_some();
         let failure = match framing::check(&request) {
             Err(refusal) => refusal.into(),
-            Ok(()) if connection.inbound.passes_through && !is_local_proxy_request => {
+            Ok(()) if connection.inbound.is_pass_through_mode && !is_local_proxy_request => {
                 Refusal::Unconfigured.into()
             }
             Ok(()) if is_connect => match self.connect(&mut request, connection).await {
@@ -507,7 +510,7 @@ impl Proxy {
             Upgrade::Hijack(server)
         } else if may_reach_any_host || self.pipeline.identifier.is_configured(&server) {
             let stream = tunnel::dial(&services.upstream, &server).await?;
-            let guard = services.metrics.record_tunnel(&server.authority());
+            let guard = services.metrics.record_blind_tunnel(&server.authority());
             Upgrade::Tunnel {
                 server: stream,
                 guard,
@@ -546,7 +549,7 @@ impl Proxy {
                         name: String::new(),
                         // The agent has seen no request, and counts a failed handshake as the
                         // failure of a pull of an image.
-                        is_image: true,
+                        is_registry_request: true,
                         is_unconfigured_host: false,
                     };
                     metrics
@@ -592,7 +595,9 @@ impl Proxy {
 
     /// Wraps a client's stream to inspect its request heads. The closure returns whether a head had
     /// both a length and a transfer coding.
-    pub fn watch(io: impl tokio::io::AsyncRead) -> (impl tokio::io::AsyncRead, impl Fn() -> bool) {
+    pub fn detect_ambiguous_framing(
+        io: impl tokio::io::AsyncRead,
+    ) -> (impl tokio::io::AsyncRead, impl Fn() -> bool) {
         let (io, ambiguous) = framing::heads::inspect_heads(io);
         (io, move || ambiguous.was_seen())
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use darter_kubelet::{CredentialProviders, Renewal};
-use darter_upstream::{Delegation, Owner, UpstreamRequest, keep_credentials};
+use darter_upstream::{Delegation, Owner, UpstreamRequest, retain_only_credentials};
 use http::header::AUTHORIZATION;
 use tokio::time::timeout;
 
@@ -54,7 +54,7 @@ impl NodeIdentity {
     /// if the request has credentials of its own or the provider yields no password in time.
     pub(crate) async fn sign_in(&self, request: &mut UpstreamRequest) -> bool {
         let mut own_credentials = request.headers.clone();
-        keep_credentials(&mut own_credentials);
+        retain_only_credentials(&mut own_credentials);
         let delegation = request.auth.delegation();
         let has_password = delegation.is_some_and(|delegation| delegation.password.is_some());
         if has_password || !own_credentials.is_empty() {
@@ -86,7 +86,7 @@ impl NodeIdentity {
                 request.delegate(Delegation::new(Owner::CredentialProvider, Some(password)));
                 RefusalCause::OldPassword(Box::new(request))
             }
-            Renewal::Current => RefusalCause::Identity,
+            Renewal::NotExpired => RefusalCause::Identity,
             Renewal::Unavailable => RefusalCause::Unknown,
         }
     }

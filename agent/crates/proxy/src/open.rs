@@ -16,7 +16,7 @@ use darter_common::http::BoxError;
 use darter_common::metrics::{FallbackReason, MissReason};
 use darter_common::readable::error_chain;
 use darter_exchange::pull::{BlobRequest, Evidence, PullError, Takeover};
-use darter_swarm::retry::FIRST_BYTES_TIMEOUT;
+use darter_swarm::retry::HEADERS_DELAY_MAX;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{Credentials, UpstreamError, content_range, is_encoded};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -25,14 +25,14 @@ use http::{HeaderMap, Method, Response, StatusCode};
 use tokio::time::timeout;
 
 use crate::adapter::{Content, ContentKind, Grant, Services, VersionGuard};
-use crate::authorize::headers::{DIGEST, is_web_page};
+use crate::authorize::headers::{DIGEST, is_html_or_xml};
 use crate::body::{self, AbortError, ResponseBody};
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 use crate::range::{self, RangeRequest, ranged_response};
 
 /// Shorter files come from their upstream. The swarm would save nothing, because checking access at
 /// the upstream costs about as much as the download.
-pub(crate) const FILE_BYTES_MIN: u64 = 64 * 1024;
+pub(crate) const SWARM_FILE_BYTES_MIN: u64 = 64 * 1024;
 
 /// The reason that the swarm does not serve content.
 enum NotServed {
@@ -116,8 +116,8 @@ async fn from_swarm(
     // Both are `Unsuited`.
     let Some(length) = *length else {
         return match (requested, content.task) {
-            (RangeRequest::Whole, Some(name)) => {
-                open_file_of_unknown_length(services, content, name, headers).await
+            (RangeRequest::Whole, Some(any_version_name)) => {
+                open_file_of_unknown_length(services, content, any_version_name, headers).await
             }
             _ => Err(MissReason::Unsuited.into()),
         };
@@ -136,7 +136,7 @@ async fn from_swarm(
     }
     let (is_file, client) = match &content.kind {
         ContentKind::Blob { client, .. } => (false, client.clone()),
-        _ if length < FILE_BYTES_MIN => return Err(MissReason::Small.into()),
+        _ if length < SWARM_FILE_BYTES_MIN => return Err(MissReason::Small.into()),
         _ if requested.is_supported() => (true, None),
         _ => return Err(MissReason::Unusual.into()),
     };
@@ -160,21 +160,26 @@ async fn from_swarm(
     } else {
         ranged_response(body, headers.clone(), ranges.first(), length)
     };
-    if let Some(VersionGuard { name, aborts }) = content.guard {
+    if let Some(VersionGuard {
+        any_version_name,
+        risks_version_change,
+    }) = content.guard
+    {
         let authorizer = services.authorizer.clone();
         let upstream_request = content.upstream_request.clone();
         let blobs = services.blobs.clone();
-        // The guard's `name` is common to all versions of the file. If `aborts` accepts the error
-        // that ends this response, `found_wrong` records the response's position under that name.
-        // `check_resumption` then keeps clients from resuming the download with another version.
+        // The guard's `any_version_name` is common to all versions of the file. If
+        // `risks_version_change` accepts the error that ends this response, `found_wrong` records
+        // the response's position under that name. `check_resumption` then keeps clients from
+        // resuming the download with another version.
         let report = move |error: &BoxError, sent_bytes| {
             // The file may have changed, which the client's retry must find out.
             authorizer.files.forget(&upstream_request);
-            let evidence = Evidence::sent_before(start + sent_bytes);
-            let is_aborted = error.downcast_ref().is_some_and(aborts);
-            is_aborted.then(|| blobs.clone().found_wrong(name, evidence))
+            let evidence = Evidence::wrong_bytes_sent_up_to(start + sent_bytes);
+            let is_aborted = error.downcast_ref().is_some_and(risks_version_change);
+            is_aborted.then(|| blobs.clone().found_wrong(any_version_name, evidence))
         };
-        response = response.map(|body| body::reporting(body, report));
+        response = response.map(|body| body::reporting_errors(body, report));
     }
     Ok(Reply::new(response, ServedFrom::Swarm(Some(task))))
 }
@@ -209,13 +214,13 @@ pub(crate) async fn open_ranges(
         Ok(())
     };
     // After a timeout the headers are sent, and the body keeps waiting.
-    if let Ok(Err(error)) = timeout(FIRST_BYTES_TIMEOUT, read_first).await {
+    if let Ok(Err(error)) = timeout(HEADERS_DELAY_MAX, read_first).await {
         return Err(error);
     }
     // The caller can no longer forward the request, so from now on the upstream takes over after a
     // failure.
     if let Some(takeover) = &takeover {
-        takeover.follow_failures();
+        takeover.allow_after_failure();
     }
     let sent = services.metrics.client_bytes.clone();
     let chunks = stream::iter(first).chain(rest).inspect_ok(move |chunk| {
@@ -224,7 +229,7 @@ pub(crate) async fn open_ranges(
             sent.inc_by(chunk.len() as u64);
         }
     });
-    Ok(body::from_task(chunks, Some(length), task))
+    Ok(body::logging_abort(chunks, Some(length), task))
 }
 
 /// Serves a file that is in memory, or the ranges of it that `request_headers` ask for.
@@ -248,8 +253,8 @@ pub(crate) fn from_memory(
         [range] => ranged_response(body::full(selected), headers, Some(range), length),
         _ => multipart::response(body::full(selected), headers, ranges, length),
     };
-    // `Other` counts neither as served by the swarm nor as a miss.
-    Ok(Reply::new(response, ServedFrom::Other))
+    // `NotSwarmContent` counts neither as served by the swarm nor as a miss.
+    Ok(Reply::new(response, ServedFrom::NotSwarmContent))
 }
 
 /// Serves a file of unknown length.
@@ -321,7 +326,7 @@ async fn from_upstream(
         ContentKind::HubFile => (true, true),
     };
     let response = forwarder
-        .read(&Method::GET, upstream_request, follows_redirects)
+        .send_without_body(&Method::GET, upstream_request, follows_redirects)
         .await?;
     let mut response = forwarder.require_success(response)?;
     let headers = response.headers();
@@ -329,9 +334,9 @@ async fn from_upstream(
     // taken for a web page, for example one for signing in.
     if is_pull_through_cache
         && !headers.contains_key(DIGEST)
-        && (is_web_page(headers) || is_encoded(headers))
+        && (is_html_or_xml(headers) || is_encoded(headers))
     {
-        return Err(UpstreamError::Broken("it is no blob").into());
+        return Err(UpstreamError::InvalidResponse("it is no blob").into());
     }
     match (&content.grant, content_range(response.headers())) {
         (Ok(grant), _) if matches!(content.kind, ContentKind::HubFile) => {
@@ -382,24 +387,24 @@ async fn verify_response(
     let guard = content.guard.as_ref();
     // A guard that counts a digest mismatch (`Poisoned`) as an abort gets a record under its name
     // too, so that the client cannot resume this download.
-    let guard = guard.filter(|guard| (guard.aborts)(&PullError::Poisoned));
+    let guard = guard.filter(|guard| (guard.risks_version_change)(&PullError::Poisoned));
     let (head, whole) = response.into_parts();
     let (chunks, length) = body::into_chunks(whole);
     let mut chunks = body::verified(chunks, digest, length);
     // An early mismatch gets an error response. After a timeout, the body keeps waiting.
-    let first = match timeout(FIRST_BYTES_TIMEOUT, chunks.next()).await {
+    let first = match timeout(HEADERS_DELAY_MAX, chunks.next()).await {
         Ok(Some(Err(error))) if is_wrong(&error) => {
             return Err(Refusal::DigestMismatch(error).into());
         }
-        Ok(Some(Err(_))) => return Err(UpstreamError::Broken("it broke off").into()),
+        Ok(Some(Err(_))) => return Err(UpstreamError::InvalidResponse("it broke off").into()),
         first => first.ok().flatten(),
     };
     let mut whole = body::streamed(stream::iter(first).chain(chunks), length);
-    let guard_name = guard.map(|guard| guard.name);
+    let guard_name = guard.map(|guard| guard.any_version_name);
     for name in task_to_discard.into_iter().chain(guard_name) {
         let blobs = services.blobs.clone();
-        whole = body::reporting(whole, move |error, sent_bytes| {
-            let evidence = Evidence::sent_before(sent_bytes);
+        whole = body::reporting_errors(whole, move |error, sent_bytes| {
+            let evidence = Evidence::wrong_bytes_sent_up_to(sent_bytes);
             is_wrong(error).then(|| blobs.clone().found_wrong(name, evidence))
         });
     }
@@ -421,7 +426,7 @@ async fn check_resumption(
     // A client that sends `If-Range` checks the version itself.
     let checks_version = content.upstream_request.headers.contains_key(IF_RANGE);
     let guard = content.guard.as_ref().filter(|_| !checks_version);
-    let guard = guard.map(|guard| guard.name);
+    let guard = guard.map(|guard| guard.any_version_name);
     for name in guard.into_iter().chain(content.task) {
         let checked = services
             .blobs

@@ -20,7 +20,8 @@ impl Adapter for OtherAdapter<'_> {
         Box::pin(async move {
             // Only a download is recorded as a bypass of the swarm. The swarm could never serve a
             // write or a token.
-            let is_content = client_request.is_get() && !matches!(client_request.item, Item::Token);
+            let is_content = client_request.is_get()
+                && !matches!(client_request.item, Item::TokenAtRegistryRealm);
             let miss = is_content.then_some(MissReason::Unusual);
             let outcome = self.services.forwarder.forward(client_request, miss).await;
             // The agent briefly caches its check of a file's URL, with the version that the

@@ -47,7 +47,7 @@ pub(crate) struct RouteInfo {
     /// have to wait for two verdicts in a row.
     pub(crate) token_service: Option<ProbeTarget>,
     /// Whether the agent fetches a token for this request, which then needs the token service.
-    pub(crate) signs_in: bool,
+    pub(crate) needs_token_service: bool,
     /// The registry behind a pull-through cache, to which the client turns by itself after an
     /// error.
     pub(crate) fallback: Option<ProbeTarget>,
@@ -76,7 +76,7 @@ impl RouteInfo {
         Self {
             upstream: probe_target,
             token_service: None,
-            signs_in: false,
+            needs_token_service: false,
             fallback: None,
             fallback_tag: None,
             is_trusted: true,
@@ -89,17 +89,20 @@ impl RouteInfo {
 
     /// Returns the upstreams without which an attempt cannot succeed.
     fn needed_upstreams(&self) -> impl Iterator<Item = &ProbeTarget> {
-        let token_service = self.token_service.as_ref().filter(|_| self.signs_in);
+        let token_service = self
+            .token_service
+            .as_ref()
+            .filter(|_| self.needs_token_service);
         std::iter::once(&self.upstream).chain(token_service)
     }
 
     /// Returns the upstreams that are probed when an attempt fails.
-    fn probed(&self) -> impl Iterator<Item = &ProbeTarget> {
+    fn upstreams_to_probe(&self) -> impl Iterator<Item = &ProbeTarget> {
         std::iter::once(&self.upstream).chain(&self.token_service)
     }
 
     /// Returns the fallback's root (`/v2/`) and then the tag there, if the request has both.
-    fn tag_fallbacks(&self) -> impl Iterator<Item = &ProbeTarget> {
+    fn fallback_root_and_tag(&self) -> impl Iterator<Item = &ProbeTarget> {
         let both = self.fallback.as_ref().zip(self.fallback_tag.as_ref());
         both.into_iter().flat_map(<[&ProbeTarget; 2]>::from)
     }

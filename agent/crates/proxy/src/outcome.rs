@@ -24,7 +24,7 @@ pub struct Reply {
     pub served_from: ServedFrom,
     /// A `Location` that the agent itself has chosen. The client can use it as it is, so it is not
     /// rewritten. An upstream's `Location` is among the headers of `response` instead.
-    pub(crate) location: Option<String>,
+    pub(crate) agent_location: Option<String>,
 }
 
 /// Where the body of a reply comes from.
@@ -36,7 +36,7 @@ pub enum ServedFrom {
     Missed(MissReason, String),
     /// The body is not content that the swarm could serve, such as a token, a page or the response
     /// to a HEAD. A manifest has this value too, even if it comes from the swarm.
-    Other,
+    NotSwarmContent,
 }
 
 impl Reply {
@@ -44,7 +44,7 @@ impl Reply {
         Self {
             response,
             served_from,
-            location: None,
+            agent_location: None,
         }
     }
 
@@ -62,7 +62,7 @@ impl Reply {
         let mut response = Response::new(body::full(body));
         *response.status_mut() = status;
         *response.headers_mut() = headers;
-        Self::new(response, ServedFrom::Other)
+        Self::new(response, ServedFrom::NotSwarmContent)
     }
 
     pub(crate) fn json(status: StatusCode, body: impl Into<Bytes>) -> Self {
@@ -79,7 +79,7 @@ impl Reply {
     /// Creates a temporary redirect. The client gets `location` exactly as it is given here.
     pub(crate) fn redirect(location: String) -> Self {
         Self {
-            location: Some(location),
+            agent_location: Some(location),
             ..Self::in_memory(StatusCode::TEMPORARY_REDIRECT, HeaderMap::new(), "")
         }
     }
@@ -100,9 +100,9 @@ pub enum Failure {
         response: Box<Response<ResponseBody>>,
     },
     /// The upstream has sent no response that the client could be given.
-    Upstream(Arc<UpstreamError>),
+    NoUsableResponse(Arc<UpstreamError>),
     /// The agent refuses the request.
-    Refused(Refusal),
+    RefusedByAgent(Refusal),
 }
 
 impl Failure {
@@ -120,22 +120,23 @@ impl Failure {
     pub(crate) fn error_class(&self) -> Option<ErrorClass> {
         match self {
             Self::Answered { error_class, .. } => Some(*error_class),
-            Self::Upstream(error) => Some(error.error_class()),
-            Self::Refused(_) => None,
+            Self::NoUsableResponse(error) => Some(error.error_class()),
+            Self::RefusedByAgent(_) => None,
         }
     }
 
     /// Returns whether the failure stems from the upstream, so that another upstream might succeed.
     /// The upstream's refusals count too.
-    pub(crate) fn is_upstream_fault(&self) -> bool {
-        self.error_class().is_some() || matches!(self, Self::Refused(Refusal::DigestMismatch(_)))
+    pub(crate) fn stems_from_upstream(&self) -> bool {
+        self.error_class().is_some()
+            || matches!(self, Self::RefusedByAgent(Refusal::DigestMismatch(_)))
     }
 
     /// Returns whether the failure suggests that the upstream is down, overloaded or limiting the
     /// rate of requests.
     pub(crate) fn is_outage(&self) -> bool {
         match self {
-            Self::Upstream(error) => error.is_outage(),
+            Self::NoUsableResponse(error) => error.is_outage(),
             _ => self.error_class().is_some_and(ErrorClass::is_outage),
         }
     }
@@ -149,14 +150,14 @@ impl Failure {
     pub(crate) fn status(&self) -> Option<StatusCode> {
         match self {
             Self::Answered { status, .. } => Some(*status),
-            Self::Upstream(error) => Some(error.status()),
-            Self::Refused(_) => None,
+            Self::NoUsableResponse(error) => Some(error.status()),
+            Self::RefusedByAgent(_) => None,
         }
     }
 
     /// Returns the status with which the upstream has refused the client.
     #[must_use]
-    pub fn refusal(&self) -> Option<StatusCode> {
+    pub fn upstream_refusal_status(&self) -> Option<StatusCode> {
         match self {
             Self::Answered {
                 error_class: ErrorClass::Refused,
@@ -189,7 +190,7 @@ impl Failure {
 
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
+        Self::RefusedByAgent(refusal)
     }
 }
 
@@ -198,9 +199,9 @@ impl From<Arc<UpstreamError>> for Failure {
         // A client that stalls in its request body also fails the request to the upstream, which is
         // not at fault.
         if StalledRequest::is_cause_of(&*error) {
-            Self::Refused(Refusal::ClientStalled(StalledRequest))
+            Self::RefusedByAgent(Refusal::ClientStalled(StalledRequest))
         } else {
-            Self::Upstream(error)
+            Self::NoUsableResponse(error)
         }
     }
 }
@@ -237,7 +238,7 @@ pub enum Refusal {
     /// The request would write to a host that the agent knows only from a link in a page of a
     /// package index.
     #[error("packages can only be read")]
-    ReadOnly,
+    WriteToLinkedHost,
     /// The port serves only the endpoints (`/hf` and `/pypi`) and S3, and the request is for
     /// something else.
     #[error(

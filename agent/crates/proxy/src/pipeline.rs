@@ -6,7 +6,7 @@ mod answer;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darter_common::headers::{FILE_REQUEST, HUB_URL};
+use darter_common::headers::{FILE_REQUEST_HEADER, HUB_URL_HEADER};
 use darter_common::metrics::{Metrics, RequestedItem};
 use darter_common::registry::RegistryPath;
 use darter_common::runtime::Runtime;
@@ -25,8 +25,8 @@ use crate::body::{self, ResponseBody};
 use crate::client_request::{ClientRequest, FileHints};
 use crate::forward::Forwarder;
 use crate::hub::saved::HubDocuments;
-use crate::identify::Identifier;
-use crate::identify::forget::tags_of;
+use crate::identify::RequestIdentifier;
+use crate::identify::forget::repositories_with_tag;
 use crate::identify::inbound::Inbound;
 use crate::identify::sealed_urls::SealedUrls;
 use crate::outage::monitor::UpstreamMonitor;
@@ -44,7 +44,7 @@ const UNNAMED: &str = "a registry without a name";
 
 /// The state that all requests share.
 pub(crate) struct Pipeline {
-    pub(crate) identifier: Identifier,
+    pub(crate) identifier: RequestIdentifier,
     pub(crate) resolver: OutcomeResolver,
     /// The admin address, where `darter get` can follow a file's progress.
     admin: Option<SocketAddr>,
@@ -63,7 +63,7 @@ impl Pipeline {
             .iter()
             .map(|secret| secret.expose().as_slice());
         // These keys sign the URLs of the agent's own token service, and seal clients' passwords.
-        let realm = Arc::new(RealmKeys::with_node_key(secrets, facts.clone()));
+        let realm_keys = Arc::new(RealmKeys::with_node_key(secrets, facts.clone()));
         let authorizer = Authorizer::new(
             upstream.clone(),
             facts.clone(),
@@ -71,20 +71,20 @@ impl Pipeline {
             settings.credentials_ttl,
             &settings.sizes,
         );
-        let identifier = Identifier::new(settings, upstream.clone(), realm.clone())?;
+        let identifier = RequestIdentifier::new(settings, upstream.clone(), realm_keys.clone())?;
         let services = Arc::new(Services {
             forwarder: Arc::new(Forwarder::new(upstream.clone(), metrics.clone())),
             authorizer: Arc::new(authorizer),
             monitor: UpstreamMonitor::new(upstream.clone(), facts, metrics.clone()),
-            realm,
+            realm_keys,
             sealed_urls: SealedUrls::new(settings.sealed_url_key),
-            redirects: Default::default(),
+            swarm_redirect_targets: Default::default(),
             upstream,
             blobs,
             metrics,
         });
         token_refresh::revoke_on_refused_refresh(&services, settings.when_registry_down.clone());
-        let registries = RegistryState::new(settings.grants.clone());
+        let registries = RegistryState::new(settings.grant_sharing.clone());
         Ok(Self {
             identifier,
             resolver: OutcomeResolver::new(Adapters::new(services, registries, &settings.sizes)),
@@ -123,12 +123,12 @@ impl Pipeline {
         let Services {
             upstream, metrics, ..
         } = self.services();
-        let mut response = match self.run(head, body, inbound).await {
+        let mut response = match self.produce_outcome(head, body, inbound).await {
             Ok((client_request, outcome)) => {
                 let mut response =
                     respond::response(&client_request, outcome, upstream, self.admin, metrics);
                 if is_addressed_to_agent {
-                    cookies::add_prefixes(response.headers_mut(), &client_request.contacted);
+                    cookies::add_prefixes(response.headers_mut(), &client_request.contacted_server);
                 }
                 response
             }
@@ -140,14 +140,14 @@ impl Pipeline {
             *response.body_mut() = body::full("");
         }
         if is_addressed_to_agent {
-            browsers::confine(response.headers_mut());
+            browsers::add_sandbox_headers(response.headers_mut());
         }
         response
     }
 
     /// Returns the outcome of a request, and the request that has produced it. That may be the
     /// variant for a pull-through cache. Fails if the request is refused while it is identified.
-    pub(crate) async fn run(
+    pub(crate) async fn produce_outcome(
         &self,
         mut head: Parts,
         body: Option<ProxyBody>,
@@ -155,7 +155,7 @@ impl Pipeline {
     ) -> Result<(Arc<ClientRequest>, Outcome), Failure> {
         let metrics = &self.services().metrics;
         let unidentified = unidentified_item(&head);
-        let is_from_agent = inbound.is_preheat || inbound.is_confirmation;
+        let is_from_agent = inbound.is_preheat || inbound.is_image_confirmation;
         // This is `None` unless the request can come from this host's own container runtime.
         let runtime = runtime_requests::host_runtime(&head, inbound);
         // CRI-O's credentials for a mirror let every pod pull private images, so a health check
@@ -163,7 +163,7 @@ impl Pipeline {
         if runtime == Some(Runtime::Crio) {
             runtime_requests::record_mirror_credentials(&head, inbound, metrics);
         }
-        let is_darter_get = head.headers.contains_key(FILE_REQUEST);
+        let is_darter_get = head.headers.contains_key(FILE_REQUEST_HEADER);
         let download = is_darter_get.then(|| DownloadMetrics::begin(metrics));
         let identified = FileHints::take(&mut head.headers)
             .and_then(|hints| self.identifier.identify(head, body, hints, inbound));
@@ -181,7 +181,7 @@ impl Pipeline {
             runtime_requests::record(runtime, &own, metrics);
         }
         // `darter node configure` has the runtime pull a test image, which reaches no registry.
-        if let Some(reply) = runtime_requests::answer_test(&own, metrics) {
+        if let Some(reply) = runtime_requests::reply_for_test_image(&own, metrics) {
             return Ok((Arc::new(own), Ok(reply)));
         }
         if let Some(identity) = &own.node_identity
@@ -199,14 +199,14 @@ impl Pipeline {
         let will_be_repeated = inbound.is_preheat
             && !inbound.agent_signs_in
             && outcome.as_ref().is_err_and(Failure::asks_for_token);
-        if inbound.is_confirmation || will_be_repeated {
+        if inbound.is_image_confirmation || will_be_repeated {
             return Ok((client_request, outcome));
         }
         let requested = client_request.requested_item(self.services().blobs.names());
         outcome = respond::record(&client_request, &requested, outcome, metrics);
         // The cluster has the content, but this client was not allowed a stale response. For that
         // case, `darter status` tells whether the upstream is down for other members too.
-        if matches!(outcome, Err(Failure::Upstream(_)))
+        if matches!(outcome, Err(Failure::NoUsableResponse(_)))
             && client_request.notes.why_stale_was_denied.get().is_some()
             && let Some(route) = self
                 .resolver
@@ -225,7 +225,11 @@ impl Pipeline {
 
     /// Returns the names of the tasks for the documents (API responses and small files) of the
     /// model hub's repository that a request is for.
-    pub(crate) fn hub_documents(&self, head: Parts, inbound: &Inbound) -> Option<HubDocuments> {
+    pub(crate) fn hub_document_names(
+        &self,
+        head: Parts,
+        inbound: &Inbound,
+    ) -> Option<HubDocuments> {
         let client_request = self.identify_read(head, inbound)?;
         self.resolver.adapters.for_hub(&client_request)?.documents()
     }
@@ -246,7 +250,7 @@ impl Pipeline {
 
     /// Makes the cluster forget an image's tag. Returns `false` if `image` names no tag.
     pub(crate) async fn forget_tag(&self, image: &str) -> bool {
-        let tags = tags_of(&self.identifier.mirror, image).unwrap_or_default();
+        let tags = repositories_with_tag(&self.identifier.mirror, image).unwrap_or_default();
         let registries = &self.resolver.adapters.registries;
         let forgotten = tags
             .iter()
@@ -259,13 +263,14 @@ impl Pipeline {
     /// the hub's URL to avoid sending a token to the wrong hub. Returns `None` for any other
     /// request.
     fn hub_url_reply(&self, head: &Parts, inbound: &Inbound) -> Option<Reply> {
-        let is_asked =
-            head.method == Method::OPTIONS && head.uri == "*" && head.headers.contains_key(HUB_URL);
+        let is_asked = head.method == Method::OPTIONS
+            && head.uri == "*"
+            && head.headers.contains_key(HUB_URL_HEADER);
         if !is_asked || !inbound.may_use_endpoints() {
             return None;
         }
         let hub = self.identifier.hub.as_ref()?;
-        let headers = HeaderMap::from_iter([(HUB_URL, redact(&hub.url).try_into().ok()?)]);
+        let headers = HeaderMap::from_iter([(HUB_URL_HEADER, redact(&hub.url).try_into().ok()?)]);
         Some(Reply::in_memory(StatusCode::OK, headers, ""))
     }
 }
@@ -280,7 +285,7 @@ pub(crate) fn unidentified_item(head: &Parts) -> RequestedItem {
     RequestedItem {
         host: host.unwrap_or(UNNAMED).to_owned(),
         name: String::new(),
-        is_image: RegistryPath::parse(head.uri.path()).is_some(),
+        is_registry_request: RegistryPath::parse(head.uri.path()).is_some(),
         // The host has not been looked up in the configuration, so it is not known to be missing.
         is_unconfigured_host: false,
     }

@@ -56,7 +56,8 @@ pub trait BlobProvider: Send + Sync {
     fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId;
 
     /// Returns a short text that the home of `name` keeps, after replacing it if there is a `text`.
-    /// `name` is only a key, and need not be the ID of any content. See [`Pulls::note`].
+    /// `name` is only a key, and need not be the ID of any content. See
+    /// [`Pulls::read_or_write_note`].
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note;
 
     /// Returns the map from blobs to the names of their images. See [`Pulls::names`].
@@ -104,7 +105,7 @@ impl BlobProvider for Pulls {
     }
 
     async fn found_wrong(self: Arc<Self>, task: TaskId, evidence: Evidence) {
-        pull::found_wrong(&self, task, evidence).await
+        pull::report_wrong_bytes(&self, task, evidence).await
     }
 
     fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId {
@@ -112,7 +113,7 @@ impl BlobProvider for Pulls {
     }
 
     async fn note(self: Arc<Self>, name: TaskId, text: Option<Vec<u8>>) -> Note {
-        Self::note(&self, name, text).await
+        Self::read_or_write_note(&self, name, text).await
     }
 
     fn names(&self) -> &TaskNames {

@@ -49,16 +49,16 @@ pub(crate) struct RealmTarget {
     /// The path before the registry's `/v2/`.
     pub(crate) prefix: String,
     /// The registry's path that the client's `/v2` is mapped to, followed by any
-    /// [`UpstreamRequest::name_suffix`], which tells apart two registries behind one pull-through
-    /// cache. The field is empty if the client uses the registry's own URLs.
+    /// [`UpstreamRequest::repository_name_suffix`], which tells apart two registries behind one
+    /// pull-through cache. The field is empty if the client uses the registry's own URLs.
     pub(crate) base_path: String,
     /// The repository that the client had asked for. It is empty for a request for `/v2/`.
-    pub(crate) name: String,
+    pub(crate) repository_name: String,
     /// The realm of that challenge, or `None` if the agent has generated the challenge itself.
     pub(crate) realm: Option<Uri>,
     /// The signature of the client's credentials other than `Authorization`, or empty if it has
     /// none. See [`RealmKeys::client_signature`].
-    pub(crate) client: String,
+    pub(crate) client_signature: String,
 }
 
 /// The keys for URLs, tokens and node passwords. A *node password* is a registry's password from
@@ -85,7 +85,7 @@ impl RealmKeys {
     /// Returns the keys for a command that runs outside an agent, and thus lacks the node's own
     /// key.
     pub(crate) fn new<'a>(secrets: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        Self::with_node_key(secrets, FactStore::alone().into())
+        Self::with_node_key(secrets, FactStore::without_peers_or_disk().into())
     }
 
     /// Returns the keys of an agent. `facts` has the node's own key.
@@ -97,7 +97,7 @@ impl RealmKeys {
         Self {
             current: DerivedKeys::derive(secrets.next().unwrap_or_default()),
             accepted: secrets.map(DerivedKeys::derive).collect(),
-            own: DerivedKeys::derive(facts.keys().own()),
+            own: DerivedKeys::derive(facts.keys().own_key()),
             facts,
         }
     }
@@ -113,11 +113,15 @@ impl RealmKeys {
     }
 
     /// Returns whether `target` has the [`Self::client_signature`] of this client.
-    pub(crate) fn is_for(&self, target: &RealmTarget, client: &UpstreamRequest) -> bool {
+    pub(crate) fn matches_client_signature(
+        &self,
+        target: &RealmTarget,
+        client: &UpstreamRequest,
+    ) -> bool {
         let Some(text) = other_credentials(client) else {
-            return target.client.is_empty();
+            return target.client_signature.is_empty();
         };
-        let mut signatures = target.client.split('.');
+        let mut signatures = target.client_signature.split('.');
         signatures.any(|signature| self.is_signature(signature, &text))
     }
 
@@ -127,9 +131,9 @@ impl RealmKeys {
             registry,
             prefix,
             base_path,
-            name,
+            repository_name: name,
             realm,
-            client,
+            client_signature: client,
         } = target;
         let realm = realm.as_ref().map(Uri::to_string).unwrap_or_default();
         let fields = format!("{registry} {prefix} {base_path} {name} {realm}");
@@ -162,9 +166,9 @@ impl RealmKeys {
             registry: registry.parse().ok()?,
             prefix: prefix.to_owned(),
             base_path: base_path.to_owned(),
-            name: name.to_owned(),
+            repository_name: name.to_owned(),
             realm: realm.parse().ok(),
-            client: client.to_owned(),
+            client_signature: client.to_owned(),
         })
     }
 
@@ -202,7 +206,7 @@ impl RealmKeys {
     }
 
     /// If the request has a substitute token for `registry`, makes the agent sign in for it.
-    pub(crate) fn redeem(&self, registry: &Server, request: &mut UpstreamRequest) {
+    pub(crate) fn use_substitute_token(&self, registry: &Server, request: &mut UpstreamRequest) {
         if let Some(token) = bearer_token(&request.headers)
             && let Some(delegation) = self.open_substitute(registry, token)
         {
@@ -313,9 +317,9 @@ mod tests {
             registry: "https://r.example".parse().unwrap(),
             prefix: String::new(),
             base_path: String::new(),
-            name: "team/app".into(),
+            repository_name: "team/app".into(),
             realm: realm.parse().ok(),
-            client: String::new(),
+            client_signature: String::new(),
         }
     }
 
@@ -347,13 +351,16 @@ mod tests {
         let after = RealmKeys::with_node_key([&b"new"[..]], before.facts.clone());
         let [tenant, other] = ["a", "b"].map(|it| origin("https://r/", &[("x-tenant", it)]));
         let real = RealmTarget {
-            client: before.client_signature(&tenant),
+            client_signature: before.client_signature(&tenant),
             ..target("https://auth.example/")
         };
         let path = before.path(&real);
         assert_eq!(after.target(&path).as_ref(), Some(&real));
-        assert!(after.is_for(&real, &tenant));
-        assert!(!after.is_for(&real, &other) && !after.is_for(&real, &origin("https://r/", &[])));
+        assert!(after.matches_client_signature(&real, &tenant));
+        assert!(
+            !after.matches_client_signature(&real, &other)
+                && !after.matches_client_signature(&real, &origin("https://r/", &[]))
+        );
 
         let text = URL_SAFE_NO_PAD.decode(path.rsplit_once('/').unwrap().1);
         let text = String::from_utf8(text.unwrap())
@@ -373,7 +380,7 @@ mod tests {
         let redeemed = |registry| {
             let bearer = format!("Bearer {token}");
             let mut request = origin("https://r/", &[("authorization", &bearer)]);
-            keys_of(&["next", "secret"]).redeem(registry, &mut request);
+            keys_of(&["next", "secret"]).use_substitute_token(registry, &mut request);
             Some(request.undelegated()?.headers[AUTHORIZATION].clone())
         };
         assert_eq!((redeemed(&real), redeemed(&other)), (Some(password), None));

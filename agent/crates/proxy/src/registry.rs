@@ -49,7 +49,7 @@ use http::{HeaderMap, Method, StatusCode};
 use self::request::RegistryRequest;
 use self::withdraw::Denial;
 use crate::adapter::{Adapter, Content, ContentKind, Description, Grant};
-use crate::authorize::headers::{API_VERSION, DIGEST, is_web_page, known_manifest_type};
+use crate::authorize::headers::{API_VERSION, DIGEST, is_html_or_xml, known_manifest_type};
 use crate::authorize::{AccessResult, IdentityProof, RepositoryItem, StaleTerms};
 use crate::client_request::{CONDITIONS, ClientRequest};
 use crate::outage::probe::{ProbeRole, ProbeTarget};
@@ -88,20 +88,23 @@ impl Adapter for RegistryRequest<'_> {
                 }
                 // The client may have this digest from a stale response, and the tag may have moved
                 // since. The client would then delete another image than the one that it means.
-                (Resource::Manifest(digest), &Method::DELETE) if self.was_served_stale(*digest) => {
+                (Resource::ManifestByDigest(digest), &Method::DELETE)
+                    if self.was_served_stale(*digest) =>
+                {
                     return Err(Refusal::DeleteAfterStaleTag.into());
                 }
                 // The cluster forgets a deleted or overwritten item only if the registry accepts
                 // the write. Otherwise any client could erase what the cluster knows of a
                 // repository.
-                (_, &Method::DELETE) | (Resource::Tag(_) | Resource::Manifest(_), &Method::PUT) => {
+                (_, &Method::DELETE)
+                | (Resource::Tag(_) | Resource::ManifestByDigest(_), &Method::PUT) => {
                     let reply = forward(None).await?;
                     if reply.response.status().is_success() {
                         withdraw::after_write(self).await;
                     }
                     reply
                 }
-                (Resource::Referrers(digest), _) => match referrers::subject(self, *digest) {
+                (Resource::Referrers(digest), _) => match referrers::fact_subject(self, *digest) {
                     Some(subject) => referrers::fetch(self, subject).await?,
                     None => forward(None).await?,
                 },
@@ -173,24 +176,28 @@ impl Adapter for RegistryRequest<'_> {
         // registry fails, unless it says otherwise with the directive `darter-no-fallback`.
         let falls_back = client_request.is_mirrored()
             && client_request.is_at_pull_through_cache()
-            && !client_request.cache_control.has_no_fallback;
+            && !client_request.cache_control.forbids_registry_fallback;
         let fallback = |path, role| {
             if !falls_back {
                 return None;
             }
-            ProbeTarget::new(&client_request.named, path, role)
+            ProbeTarget::new(&client_request.named_server, path, role)
         };
         Some(RouteInfo {
-            upstream: ProbeTarget::new(&client_request.contacted, &root, ProbeRole::Content)?,
+            upstream: ProbeTarget::new(
+                &client_request.contacted_server,
+                &root,
+                ProbeRole::Content,
+            )?,
             token_service: self
                 .state
                 .challenges
-                .token_service(&client_request.contacted),
-            signs_in: matches!(principal.proof, IdentityProof::Delegated { .. }),
+                .token_service(&client_request.contacted_server),
+            needs_token_service: matches!(principal.proof, IdentityProof::Delegated { .. }),
             fallback: fallback("/v2/", ProbeRole::Fallback),
-            fallback_tag: self
-                .tag()
-                .and_then(|_| fallback(client_request.requested.path(), ProbeRole::FallbackTag)),
+            fallback_tag: self.tag().and_then(|_| {
+                fallback(client_request.requested_url.path(), ProbeRole::FallbackTag)
+            }),
             is_trusted: client_request.is_trusted,
             repository: self.repository.clone(),
             identity: principal.identity,
@@ -242,8 +249,8 @@ impl Adapter for RegistryRequest<'_> {
     /// Searches the nodes for an image of a `shared` repository that the registry does not serve.
     fn recover<'a>(&'a self, _: &'a ClientRequest, failure: Failure) -> BoxFuture<'a, Outcome> {
         Box::pin(async move {
-            let is_missing = shared::is_missing(self, &failure);
-            if is_missing && let Some(reply) = shared::search(self).await? {
+            let is_missing = shared::is_missing_at_registry(self, &failure);
+            if is_missing && let Some(reply) = shared::search_and_serve(self).await? {
                 return Ok(reply);
             }
             if failure.is_outage() {
@@ -259,7 +266,7 @@ impl Adapter for RegistryRequest<'_> {
     /// runtime's configuration (`Owner::Node`), repeats the request without that password. The
     /// result is usually a challenge, and only that makes the runtime send a pod's own secret.
     fn alternative_request(&self, failure: &Failure) -> Option<ClientRequest> {
-        if let Some(renewed) = self.client_request.notes.with_new_password.get() {
+        if let Some(renewed) = self.client_request.notes.request_with_new_password.get() {
             return Some(ClientRequest {
                 upstream_request: renewed.clone(),
                 ..self.client_request.clone()
@@ -291,7 +298,7 @@ impl Adapter for RegistryRequest<'_> {
             match outcome {
                 Ok(reply) if matches!(reply.served_from, ServedFrom::Swarm(_)) => {
                     // Some clients need a `Location` for each blob (`Quirk::NeedsLocation`).
-                    reply.location = self.services.sealed_urls.location(client_request);
+                    reply.agent_location = self.services.sealed_urls.location(client_request);
                 }
                 Ok(_) => {}
                 Err(failure) => sign_in::point_challenge_at_agent(self, failure).await,
@@ -303,7 +310,7 @@ impl Adapter for RegistryRequest<'_> {
 /// Returns whether a response for `/v2/` is a registry's. Other servers may have a folder or a
 /// package feed at that path too.
 fn is_api_root(client_request: &ClientRequest, headers: &HeaderMap) -> bool {
-    headers.contains_key(API_VERSION) || client_request.is_trusted && !is_web_page(headers)
+    headers.contains_key(API_VERSION) || client_request.is_trusted && !is_html_or_xml(headers)
 }
 
 /// Authorizes the client for a blob, and describes that blob. With a `MissReason` in place of its
@@ -330,7 +337,7 @@ async fn blob(request: &RegistryRequest<'_>, digest: Digest) -> Result<Content, 
             AccessResult::Unavailable(error) => return Err(error.into()),
         },
     };
-    let mut content = request.blob(digest, grant);
+    let mut content = request.describe_blob(digest, grant);
     // The download may outlast the client's token. If the registry has granted the blob, the agent
     // may refresh that token.
     if matches!(
@@ -359,21 +366,29 @@ async fn manifest(request: &RegistryRequest<'_>) -> Outcome {
     if request.client_request.is_anonymized()
         && (is_redirect(status) || status.is_success() && !is_manifest)
     {
-        return Err(UpstreamError::Broken("it is no manifest").into());
+        return Err(UpstreamError::InvalidResponse("it is no manifest").into());
     }
-    // `resolved_tag` describes the served manifest, even if it was requested by digest. `item` is
-    // `None` for a tag, which any digest may answer.
-    let is_requested = |digest| request.item().is_none_or(|item| item.digest == digest);
+    // `resolved_tag` describes the served manifest, even if it was requested by digest.
+    // `item_by_digest` is `None` for a tag, which any digest may answer.
+    let is_requested = |digest| {
+        request
+            .item_by_digest()
+            .is_none_or(|item| item.digest == digest)
+    };
     if let Some(resolved_tag) = served
         .resolved_tag
         .filter(|resolved_tag| is_requested(resolved_tag.digest))
     {
-        request.record_name(resolved_tag.digest);
-        request.record_repository();
-        background_checks::check_blob(request, resolved_tag);
+        request.record_image_name(resolved_tag.digest);
+        request.record_repository_name();
+        background_checks::check_blob_access(request, resolved_tag);
         identity_grants::check_after_pull(request, resolved_tag.digest);
         possession::prove_skipped_layers(request, resolved_tag);
-        Box::pin(background_checks::check_platforms(request, resolved_tag)).await;
+        Box::pin(background_checks::check_platform_access(
+            request,
+            resolved_tag,
+        ))
+        .await;
     }
     Ok(served.reply)
 }

@@ -7,9 +7,9 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use darter_common::clock::WallTime;
-use darter_common::headers::{FILE_PROGRESS, STALE_RESPONSE};
+use darter_common::headers::{PROGRESS_URL_HEADER, STALE_RESPONSE_HEADER};
 use darter_common::metrics::{Metrics, MissReason, RequestedItem};
-use darter_common::proxy_status::{PROXY_STATUS, for_own_error};
+use darter_common::proxy_status::{PROXY_STATUS, value_for_agent_error};
 use darter_common::quirks::{self, Quirk};
 use darter_common::readable::error_chain;
 use darter_common::registry::Resource;
@@ -31,7 +31,7 @@ use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 
 /// huggingface_hub 2.8.0 prints this header of an error:
 /// <https://github.com/huggingface/huggingface_hub/blob/v2.8.0/src/huggingface_hub/utils/_http.py>
-pub(crate) const HUB_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");
+pub(crate) const HUB_ERROR_MESSAGE_HEADER: HeaderName = HeaderName::from_static("x-error-message");
 
 /// Whether a request that names no registry, or one that calls the agent by an unknown host name,
 /// has been logged. Each is logged once, because such clients retry constantly.
@@ -74,10 +74,10 @@ pub(crate) fn record(
         && reply.response.status().is_success()
         && let Some(repository) = client_request.named_repository()
     {
-        metrics.misses.record_push(&repository);
+        metrics.misses.forget_denials_before_push(&repository);
     }
     // The name is empty if the request is for no particular image, as with `/v2/`.
-    if client_request.is_read() && requested.is_image && !requested.name.is_empty() {
+    if client_request.is_read() && requested.is_registry_request && !requested.name.is_empty() {
         let mut is_layer_from_swarm = false;
         if client_request.method == Method::GET
             && let Some(Resource::Blob(digest)) = client_request.resource()
@@ -114,7 +114,7 @@ fn record_stale_refused(
         // The cause is recorded too. A registry that sends no response may be out of reach for this
         // node alone, and the operator must then fix that.
         Some((reason, cause)) => {
-            misses.record_stale_refused(requested, reason, &format!("{why}. {cause}"));
+            misses.record_stale_response_withheld(requested, reason, &format!("{why}. {cause}"));
         }
         None => _ = misses.record_miss(requested, MissReason::Denied, why),
     }
@@ -134,9 +134,9 @@ fn record_error_response(
     // `darter node configure`, just check that the registry responds.
     let is_ping = client_request.resource() == Some(&Resource::Root)
         && quirks::runtime(client_request.headers()).is_none();
-    if status == StatusCode::UNAUTHORIZED && requested.is_image && !is_ping {
+    if status == StatusCode::UNAUTHORIZED && requested.is_registry_request && !is_ping {
         challenges.record(&requested.host, &requested.name);
-    } else if status == StatusCode::NOT_FOUND && requested.is_image {
+    } else if status == StatusCode::NOT_FOUND && requested.is_registry_request {
         // A 404 shows that the client has got past the challenge.
         challenges.record_accepted(&requested.host, &requested.name);
     }
@@ -148,7 +148,7 @@ fn record_error_response(
         return;
     }
     let is_image_read =
-        client_request.is_read() && requested.is_image && !requested.name.is_empty();
+        client_request.is_read() && requested.is_registry_request && !requested.name.is_empty();
     if !is_image_read || is_routine_error(client_request, status) {
         return;
     }
@@ -203,7 +203,7 @@ fn is_routine_error(client_request: &ClientRequest, status: StatusCode) -> bool 
 ///
 /// Such a client signs in after `/v2/`, and silently turns to the registry if the mirror then
 /// refuses the manifest. A recorded challenge counts as a failed sign-in once it is refused or
-/// overdue, unless `close` forgets it.
+/// overdue, unless `forget_challenge` forgets it.
 fn record_mirror_sign_in(
     client_request: &ClientRequest,
     requested: &RequestedItem,
@@ -219,19 +219,26 @@ fn record_mirror_sign_in(
         return;
     }
     let challenges = &metrics.misses.mirror_challenges;
-    let refusal = outcome.as_ref().err().and_then(Failure::refusal);
+    let refusal = outcome
+        .as_ref()
+        .err()
+        .and_then(Failure::upstream_refusal_status);
     let is_refused = matches!(
         refusal,
         Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
     );
     match &client_request.item {
-        Item::Realm(_) if is_refused => challenges.record_refusal(&requested.host),
-        Item::Realm(_) if outcome.is_err() => challenges.close(&requested.host),
+        Item::TokenAtAgentRealm(_) if is_refused => challenges.record_refusal(&requested.host),
+        Item::TokenAtAgentRealm(_) if outcome.is_err() => {
+            challenges.forget_challenge(&requested.host)
+        }
         // Without `links`, the client uses the registry's own URLs. It has thus turned to the
         // registry through the agent's proxy, so it bypasses nothing.
-        Item::Registry(_) if client_request.links.is_none() => challenges.close(&requested.host),
+        Item::Registry(_) if client_request.links.is_none() => {
+            challenges.forget_challenge(&requested.host)
+        }
         _ if !client_request.is_mirrored() => {}
-        _ if !is_refused => challenges.close(&requested.host),
+        _ if !is_refused => challenges.forget_challenge(&requested.host),
         Item::Registry(path) if path.resource == Resource::Root => {
             challenges.record_challenge(&requested.host)
         }
@@ -267,7 +274,7 @@ pub(crate) fn record_stale_response(
         None => verdict.to_owned(),
     };
     if let Ok(value) = HeaderValue::try_from(value) {
-        headers.append(STALE_RESPONSE, value);
+        headers.append(STALE_RESPONSE_HEADER, value);
     }
     metrics
         .outages
@@ -298,22 +305,22 @@ pub(crate) fn record_failure(requested: &RequestedItem, failure: &Failure, metri
 /// Returns the reason and the text of a failure in the agent, unless only its client can fix it.
 fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(MissReason, String)> {
     let description = match failure {
-        Failure::Refused(
+        Failure::RefusedByAgent(
             refusal @ (Refusal::NoRegistry
             | Refusal::UnknownHostName
             | Refusal::UnlistedStore { .. }),
         ) => (MissReason::Refused, refusal.to_string()),
-        Failure::Refused(refusal @ Refusal::Forbidden { .. }) => (
+        Failure::RefusedByAgent(refusal @ Refusal::Forbidden { .. }) => (
             MissReason::Refused,
             format!(
                 "{refusal} for clients of other hosts, unless `registries` or `hijack.hosts` \
                  names it"
             ),
         ),
-        Failure::Refused(refusal @ (Refusal::DigestMismatch(_) | Refusal::UnsafeResume)) => {
+        Failure::RefusedByAgent(refusal @ (Refusal::DigestMismatch(_) | Refusal::UnsafeResume)) => {
             (MissReason::Failed, error_chain(refusal))
         }
-        Failure::Upstream(error) => {
+        Failure::NoUsableResponse(error) => {
             // A client may have made up a host that the configuration lacks. If the agent denies
             // the address of a configured host, that is a failure for the operator to fix.
             let reason = if is_address_denied(error) && requested.is_unconfigured_host {
@@ -330,7 +337,7 @@ fn describe_failure(requested: &RequestedItem, failure: &Failure) -> Option<(Mis
             };
             (reason, detail)
         }
-        Failure::Refused(_) | Failure::Answered { .. } => return None,
+        Failure::RefusedByAgent(_) | Failure::Answered { .. } => return None,
     };
     Some(description)
 }
@@ -346,13 +353,17 @@ pub(crate) fn response(
     let Reply {
         mut response,
         served_from,
-        location,
+        agent_location: location,
     } = outcome.unwrap_or_else(|failure| {
         if let Some(reply) = redirect_to_registry(client_request, &failure) {
             return reply;
         }
-        let response = failed(&client_request.contacted.authority(), failure, metrics);
-        Reply::new(response, ServedFrom::Other)
+        let response = failed(
+            &client_request.contacted_server.authority(),
+            failure,
+            metrics,
+        );
+        Reply::new(response, ServedFrom::NotSwarmContent)
     });
     let headers = response.headers_mut();
     if let Some(links) = &client_request.links {
@@ -372,7 +383,7 @@ pub(crate) fn response(
         && let Some(admin) = admin
         && let Some(url) = progress_url(admin, task)
     {
-        headers.append(FILE_PROGRESS, url);
+        headers.append(PROGRESS_URL_HEADER, url);
     }
     response
 }
@@ -390,7 +401,7 @@ fn is_address_denied(error: &UpstreamError) -> bool {
 /// error for all hosts of a lookup:
 /// <https://github.com/containerd/containerd/blob/v2.2.0/core/remotes/docker/resolver.go>
 fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Option<Reply> {
-    let is_denied = matches!(failure, Failure::Upstream(error) if is_address_denied(error));
+    let is_denied = matches!(failure, Failure::NoUsableResponse(error) if is_address_denied(error));
     let is_lookup =
         client_request.method == Method::HEAD && client_request.quirks.has(Quirk::ResolvesByHead);
     if !is_denied || !is_lookup || !client_request.is_mirrored() {
@@ -402,16 +413,16 @@ fn redirect_to_registry(client_request: &ClientRequest, failure: &Failure) -> Op
 /// Logs and counts a failed request for `host`, and writes its response.
 pub(crate) fn failed(host: &str, failure: Failure, metrics: &Metrics) -> Response<ResponseBody> {
     // These responses repeat the upstream's status, or are the ones that it would send. All others
-    // are marked as the agent's own with `Proxy-Status`. `UpstreamError::Failed` is a server error
-    // that the upstream has sent.
+    // are marked as the agent's own with `Proxy-Status`. `UpstreamError::ServerErrorStatus` is a
+    // server error that the upstream has sent.
     let speaks_for_upstream = match &failure {
-        Failure::Upstream(error) => {
+        Failure::NoUsableResponse(error) => {
             matches!(
                 **error,
-                UpstreamError::Busy { .. } | UpstreamError::Failed(_)
+                UpstreamError::Busy { .. } | UpstreamError::ServerErrorStatus(_)
             )
         }
-        Failure::Refused(refusal) => matches!(
+        Failure::RefusedByAgent(refusal) => matches!(
             refusal,
             Refusal::MalformedDigest | Refusal::RangeSyntax | Refusal::RangePastEnd { .. }
         ),
@@ -419,17 +430,17 @@ pub(crate) fn failed(host: &str, failure: Failure, metrics: &Metrics) -> Respons
     };
     let (mut response, reason) = match failure {
         Failure::Answered { response, .. } => return *response,
-        Failure::Upstream(error) => {
+        Failure::NoUsableResponse(error) => {
             let reason = format!("{}: {}", summary(host, &error), error_chain(&*error));
             (upstream_error_response(host, &error), reason)
         }
-        Failure::Refused(refusal) => (refusal_response(&refusal), error_chain(&refusal)),
+        Failure::RefusedByAgent(refusal) => (refusal_response(&refusal), error_chain(&refusal)),
     };
     let status = response.status();
     if !speaks_for_upstream {
         response
             .headers_mut()
-            .insert(PROXY_STATUS, for_own_error(status));
+            .insert(PROXY_STATUS, value_for_agent_error(status));
     }
     if status.is_client_error() {
         metrics.client_refusals.inc();
@@ -446,9 +457,9 @@ fn summary(host: &str, error: &UpstreamError) -> String {
         (UpstreamError::CredentialsFile { .. }, _) => {
             "does not accept the agent's login for this repository"
         }
-        (UpstreamError::Failed(_), _) => "is unavailable",
+        (UpstreamError::ServerErrorStatus(_), _) => "is unavailable",
         // `darter get` 0.2.0 recognises the agent's own errors by the ending "did not answer".
-        (UpstreamError::Dial(_), ErrorClass::Unsuited) => {
+        (UpstreamError::Dial(_), ErrorClass::UnusableByAgent) => {
             "is blocked by darter, so it did not answer"
         }
         (_, ErrorClass::Limited(_) | ErrorClass::Overloaded(_)) => "asked to retry later",
@@ -469,7 +480,7 @@ fn upstream_error_response(host: &str, error: &UpstreamError) -> Response<Respon
     let status = error.status();
     let mut response = text_error(status, &summary(host, error));
     if let UpstreamError::Dial(error) = error {
-        let cause = format!("{host}: {}", error.cause());
+        let cause = format!("{host}: {}", error.cause_for_client());
         if !error.is_refused_by_agent() {
             response = registry_error(status, "UNAVAILABLE", &cause);
         }
@@ -512,7 +523,7 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
         Refusal::ClientStalled(_) => (StatusCode::REQUEST_TIMEOUT, close()),
         Refusal::NoRegistry | Refusal::UnservableRanges => (StatusCode::BAD_REQUEST, None),
         Refusal::TooManyHeaders => (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, None),
-        Refusal::ReadOnly => (
+        Refusal::WriteToLinkedHost => (
             StatusCode::METHOD_NOT_ALLOWED,
             Some((ALLOW, "GET, HEAD".to_owned())),
         ),
@@ -537,7 +548,7 @@ fn refusal_response(refusal: &Refusal) -> Response<ResponseBody> {
         Refusal::DigestMismatch(_) => (StatusCode::BAD_GATEWAY, None),
         Refusal::UnsafeResume => (
             StatusCode::BAD_GATEWAY,
-            Some((HUB_MESSAGE, refusal.to_string())),
+            Some((HUB_ERROR_MESSAGE_HEADER, refusal.to_string())),
         ),
     };
     let mut response = text_error(status, &refusal.to_string());

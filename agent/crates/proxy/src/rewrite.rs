@@ -128,7 +128,7 @@ impl<E: FnMut(&[u8]) -> Option<Vec<u8>>> PageRewriter<E> {
 
 /// Makes a request ask for a response that [`entries`] can rewrite: whole, and either plain or
 /// gzip. Traffic to the upstream is the most expensive, so gzip is kept if the client accepts it.
-pub(crate) fn request_rewritable(headers: &mut HeaderMap) {
+pub(crate) fn ask_for_rewritable_response(headers: &mut HeaderMap) {
     let accepts_gzip = list_elements(headers, &ACCEPT_ENCODING).any(|coding| coding == "gzip");
     let coding = if accepts_gzip { "gzip" } else { "identity" };
     headers.insert(ACCEPT_ENCODING, HeaderValue::from_static(coding));

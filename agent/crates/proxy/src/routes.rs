@@ -13,7 +13,7 @@ use http::header::USER_AGENT;
 use crate::authorize::Repository;
 use crate::client_request::{ClientRequest, FileHints};
 use crate::identify::inbound::Inbound;
-use crate::links::NAMESPACE;
+use crate::links::NS_PARAMETER_PREFIX;
 use crate::listener::Proxy;
 
 /// The starts of the runtimes' `User-Agent`, on which a request's treatment depends.
@@ -23,8 +23,8 @@ const DOCKER: &str = "docker/";
 impl PullRoutes for Proxy {
     fn routes(&self, name: &ImageName) -> Vec<PullRoute> {
         // Only the repository is taken from the result, so any tag will do.
-        let path = format!("/v2/{}/manifests/latest", name.path());
-        let mirrored = format!("{path}?{NAMESPACE}{}", name.registry());
+        let path = format!("/v2/{}/manifests/latest", name.repository_path());
+        let mirrored = format!("{path}?{NS_PARAMETER_PREFIX}{}", name.registry());
         let mut requests = vec![(CONTAINERD, mirrored.clone()), (DOCKER, mirrored)];
         for host in host_aliases(name.registry()) {
             requests.extend(
@@ -41,8 +41,8 @@ impl PullRoutes for Proxy {
             let is_intercepted = self
                 .hijack
                 .iter()
-                .any(|interception| interception.intercepts(&client_request.named));
-            let can_use_proxy = is_intercepted || !client_request.named.is_https();
+                .any(|interception| interception.intercepts(&client_request.named_server));
+            let can_use_proxy = is_intercepted || !client_request.named_server.is_https();
             let reaches_registry = via.is_none() || can_use_proxy;
             let direct = reaches_registry.then_some(client_request);
             for route in via
@@ -86,7 +86,7 @@ fn pull_route(proxy: &Proxy, client_request: ClientRequest) -> Option<PullRoute>
     let grants = &proxy.pipeline.services().authorizer.outage_grants;
     Some(PullRoute {
         has_node_identity: client_request.node_identity.is_some(),
-        node_identity: grants.node_identity_names(&repository),
+        node_identity_grantees: grants.node_identity_names(&repository),
         scope: repository.scope(),
         policy: repository.policy,
         is_trusted: client_request.is_trusted,

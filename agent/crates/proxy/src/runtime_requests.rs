@@ -4,7 +4,7 @@
 use darter_common::host::HostPort;
 use darter_common::metrics::Metrics;
 use darter_common::quirks;
-use darter_common::runtime::{Runtime, is_test_path};
+use darter_common::runtime::{Runtime, is_connection_test_path};
 use http::header::AUTHORIZATION;
 use http::request::Parts;
 use http::{Method, StatusCode};
@@ -40,7 +40,7 @@ pub(crate) fn host_runtime(head: &Parts, inbound: &Inbound) -> Option<Runtime> {
 /// CRI-O sends a mirror no pull secret, so such credentials are the node's, and serve every pod.
 pub(crate) fn record_mirror_credentials(head: &Parts, inbound: &Inbound, metrics: &Metrics) {
     let Some(mirror) = inbound
-        .address
+        .agent_address
         .filter(|_| inbound.is_addressed_to_agent(head))
     else {
         return;
@@ -61,7 +61,7 @@ pub(crate) fn record_mirror_credentials(head: &Parts, inbound: &Inbound, metrics
 /// Records a runtime's request, if it is for a registry.
 pub(crate) fn record(runtime: Runtime, client_request: &ClientRequest, metrics: &Metrics) {
     if client_request.resource().is_some()
-        && let Ok(registry) = client_request.named.authority().parse::<HostPort>()
+        && let Ok(registry) = client_request.named_server.authority().parse::<HostPort>()
     {
         let registry = registry.image_name_host();
         metrics.runtime_requests.record(runtime, registry);
@@ -71,18 +71,24 @@ pub(crate) fn record(runtime: Runtime, client_request: &ClientRequest, metrics: 
 /// Returns the reply to a request for the test image, or `None` for any other request. The test
 /// thus reaches no registry through the agent, and `darter status` does not count it as a failed
 /// request.
-pub(crate) fn answer_test(client_request: &ClientRequest, metrics: &Metrics) -> Option<Reply> {
-    if !client_request.is_read() || !is_test_path(client_request.requested.path()) {
+pub(crate) fn reply_for_test_image(
+    client_request: &ClientRequest,
+    metrics: &Metrics,
+) -> Option<Reply> {
+    if !client_request.is_read() || !is_connection_test_path(client_request.requested_url.path()) {
         return None;
     }
     // docker and CRI-O begin the test with `/v2/`. The registry's challenge to that request, which
     // names no image, is forgotten here, or it would count as the refusal of a private image.
-    let host = client_request.contacted.authority();
-    metrics.misses.mirror_challenges.close(&host);
-    metrics.misses.challenges.close_nameless(&host);
+    let host = client_request.contacted_server.authority();
+    metrics.misses.mirror_challenges.forget_challenge(&host);
+    metrics
+        .misses
+        .challenges
+        .forget_challenge_without_image(&host);
     let message = "this image only tests the connection to darter";
     let response = registry_error(StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN", message);
-    Some(Reply::new(response, ServedFrom::Other))
+    Some(Reply::new(response, ServedFrom::NotSwarmContent))
 }
 
 #[cfg(test)]
@@ -124,7 +130,7 @@ mod tests {
     fn credentials_for_a_mirror_count_until_crio_signs_in_without_any() {
         let metrics = Metrics::default();
         let inbound = Inbound {
-            address: "127.0.0.1:65002".parse().ok(),
+            agent_address: "127.0.0.1:65002".parse().ok(),
             ..Inbound::default()
         };
         let realm = format!("{REALM_PATH}a/b");

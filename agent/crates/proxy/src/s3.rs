@@ -45,7 +45,7 @@ use crate::body::{self, ResponseBody};
 use crate::client_request::{CONDITIONS, ClientRequest};
 use crate::documents;
 use crate::file::if_match_holds;
-use crate::open::{self, FILE_BYTES_MIN};
+use crate::open::{self, SWARM_FILE_BYTES_MIN};
 use crate::outcome::{Failure, Outcome, Refusal, Reply, ServedFrom};
 use crate::range::{self, RangeRequest, RangeSpec};
 
@@ -133,7 +133,7 @@ impl Adapter for S3Request<'_> {
                 let signature = Signature::parse(client_request.url(), client_request.headers());
                 // After a refusal, the object's description must not be used for this signer again.
                 // So this node forgets it, and erases the note that other nodes read.
-                if failure.refusal().is_some()
+                if failure.upstream_refusal_status().is_some()
                     && let Some(signature) = signature
                 {
                     self.state
@@ -236,13 +236,13 @@ impl S3Request<'_> {
         // whether a 304 implies that `If-Match` holds, so the agent checks that header too.
         let known = known.filter(|object| {
             let range = spec.within(object.length);
-            range.is_some_and(|range| (FILE_BYTES_MIN..=bytes_max).contains(&length_of(&range)))
-                && if_match_holds(&upstream_request.headers, &object.headers)
+            range.is_some_and(|range| {
+                (SWARM_FILE_BYTES_MIN..=bytes_max).contains(&length_of(&range))
+            }) && if_match_holds(&upstream_request.headers, &object.headers)
         });
         let mut request = upstream_request.clone();
         if let Some(object) = &known {
-            // An object's `tag` is its ETag.
-            request.headers.insert(IF_NONE_MATCH, object.tag.clone());
+            request.headers.insert(IF_NONE_MATCH, object.etag.clone());
         }
         let mut response = self.get(&request).await?;
         if response.status() == StatusCode::NOT_MODIFIED {
@@ -272,7 +272,7 @@ impl S3Request<'_> {
             // A range with a checksum is not cached, because only this client would notice a
             // mismatch.
             let has_checksum = response.headers().keys().any(object::is_checksum);
-            if is_long && length_of(&range) >= FILE_BYTES_MIN && !has_checksum {
+            if is_long && length_of(&range) >= SWARM_FILE_BYTES_MIN && !has_checksum {
                 let task = object.task(self.client_request.url(), Some(&range));
                 let blobs = self.services.blobs.clone();
                 let cache_copy = move |bytes, is_whole| {
@@ -311,11 +311,11 @@ impl S3Request<'_> {
     /// Returns whether the store refuses an unsigned request that names the current version of
     /// `object`. If it does not, a 304 could hide that it would refuse this node.
     async fn is_strict(&self, object: &ObjectVersion) -> bool {
-        let condition = HeaderMap::from_iter([(IF_NONE_MATCH, object.tag.clone())]);
+        let condition = HeaderMap::from_iter([(IF_NONE_MATCH, object.etag.clone())]);
         let unsigned = UpstreamRequest::new(self.client_request.url().clone(), condition);
         let ask = async || {
             let response = timeout(STRICTNESS_TIMEOUT, self.get(&unsigned)).await;
-            matches!(response, Ok(Err(failure)) if failure.refusal() == Some(StatusCode::FORBIDDEN))
+            matches!(response, Ok(Err(failure)) if failure.upstream_refusal_status() == Some(StatusCode::FORBIDDEN))
         };
         let buckets = &self.state.strict;
         let bucket = bucket(self.client_request);
@@ -362,7 +362,7 @@ impl S3Request<'_> {
         // The task is only this range of the object. The signature covers `Range`, so the pull must
         // send the client's headers unchanged, and can fetch the range only as a whole.
         let upstream_request = UpstreamRequest {
-            version: Some(FileVersion::Tag(object.tag)),
+            version: Some(FileVersion::Tag(object.etag)),
             part: Some(FilePart {
                 start: range.start,
                 of: object.length,
@@ -432,7 +432,7 @@ impl S3Request<'_> {
             .state
             .objects
             .get(&client_request.upstream_request, signature.signer);
-        if known.is_some_and(|object| object.length < FILE_BYTES_MIN) {
+        if known.is_some_and(|object| object.length < SWARM_FILE_BYTES_MIN) {
             return self.bypass(MissReason::Small).await;
         }
         let mut access_check = client_request.upstream_request.clone();
@@ -452,7 +452,7 @@ impl S3Request<'_> {
             return if client_request.has_any(&[RANGE]) {
                 self.bypass(MissReason::Unsuited).await
             } else {
-                Ok(Reply::new(response, ServedFrom::Other))
+                Ok(Reply::new(response, ServedFrom::NotSwarmContent))
             };
         }
         let object = ObjectVersion::from_response(&response);
@@ -493,8 +493,8 @@ impl S3Request<'_> {
         let task = object.task(client_request.url(), None);
         let length = object.length;
         let mut upstream_request = client_request.upstream_request.clone();
-        upstream_request.version = Some(FileVersion::Tag(object.tag));
-        let must_not_abort = (FILE_BYTES_MIN..=SINGLE_REQUEST_BYTES_MAX).contains(&length)
+        upstream_request.version = Some(FileVersion::Tag(object.etag));
+        let must_not_abort = (SWARM_FILE_BYTES_MIN..=SINGLE_REQUEST_BYTES_MAX).contains(&length)
             && !client_request.has_any(&[RANGE])
             && client_request.quirks.has(Quirk::AppendsOnRetry);
         if must_not_abort {
@@ -513,10 +513,10 @@ impl S3Request<'_> {
                 headers: object.headers,
             }),
             // If the response is aborted because the object has been replaced, the guard refuses a
-            // request that would resume it. `aborts` selects that error.
+            // request that would resume it. `risks_version_change` selects that error.
             guard: may_resume(client_request).then(|| VersionGuard {
-                name: versionless_id(&upstream_request, signer),
-                aborts: |error| matches!(error, PullError::Replaced { .. }),
+                any_version_name: versionless_id(&upstream_request, signer),
+                risks_version_change: |error| matches!(error, PullError::Replaced { .. }),
             }),
             upstream_request,
         };
@@ -545,7 +545,7 @@ fn may_resume(client_request: &ClientRequest) -> bool {
 fn bucket(client_request: &ClientRequest) -> blake3::Hash {
     let path = client_request.url().path().trim_start_matches('/');
     let (folder, _) = path.split_once('/').unwrap_or_default();
-    blake3::hash(format!("{}/{folder}", client_request.contacted).as_bytes())
+    blake3::hash(format!("{}/{folder}", client_request.contacted_server).as_bytes())
 }
 
 /// Returns whether a URL can name the content of an object. Any other parameter selects another

@@ -45,7 +45,7 @@ pub struct ProxySettings {
     pub hijack: Option<HijackSettings>,
     /// The trusted registries. A client that is not known to be on this machine may name only
     /// these, the mirrored and intercepted hosts, and the hosts to which rules redirect.
-    pub registries: Vec<HostPattern>,
+    pub trusted_registries: Vec<HostPattern>,
     /// The upstreams that the agent mirrors on a port of their own (`registry_mirror.listeners`).
     /// They may be plain file servers, so they are not trusted as registries.
     pub mirror_port_upstreams: Vec<HostPattern>,
@@ -67,7 +67,7 @@ pub struct ProxySettings {
     /// The key that encrypts the credentials which clients carry in URLs (`identify::sealed_urls`).
     pub sealed_url_key: [u8; 32],
     /// Shares the registry's grants for manifests among nodes. `None` if `manifest_ttl` is zero.
-    pub grants: Option<GrantSharing>,
+    pub grant_sharing: Option<GrantSharing>,
     /// The admin address, where clients can follow a file's progress.
     pub admin: Option<SocketAddr>,
     /// How long clients have to finish at shutdown.
@@ -117,16 +117,17 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         // A host's own entry comes first, and an alias fills in only if that entry has set nothing.
         if *policy == ConnectionPolicy::default() {
             policy.insecure_http = registry.insecure_http;
-            policy.authorities.clone_from(&registry.authorities);
-            let client = registry.client.as_ref();
-            policy.client = client.and_then(|identity| {
+            policy.authorities.clone_from(&registry.ca_certificates);
+            let client = registry.client_tls_identity.as_ref();
+            policy.client_certificate = client.and_then(|identity| {
                 ClientCertificate::new(&identity.chain, identity.key.expose())
             });
         }
     }
     // These hosts are in the configuration, so `darter_upstream::dial` connects to them even if
     // they have local addresses.
-    let mut local_hosts: BTreeSet<HostPattern> = config.hijack.hosts.iter().cloned().collect();
+    let mut hosts_allowed_local_addresses: BTreeSet<HostPattern> =
+        config.hijack.hosts.iter().cloned().collect();
     let endpoints = endpoint_list::configured(config);
     let mirror = &config.registry_mirror;
     let configured_hosts = mirror
@@ -139,14 +140,17 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
                 .values()
                 .flat_map(|registry| &registry.via),
         )
-        .chain(&config.traces)
+        .chain(&config.trace_collector_url)
         .chain(endpoints.iter().map(|(_, settings)| &settings.url))
         .chain(&config.endpoints.s3)
         .filter_map(|url| url.authority()?.as_str().parse().ok());
-    local_hosts.extend(configured_hosts);
-    local_hosts.extend(config.endpoints.s3_hosts.iter().cloned());
-    let redirects = config.rules.iter().filter_map(|rule| rule.redirect.clone());
-    local_hosts.extend(redirects.map(HostPattern::from));
+    hosts_allowed_local_addresses.extend(configured_hosts);
+    hosts_allowed_local_addresses.extend(config.endpoints.s3_hosts.iter().cloned());
+    let redirects = config
+        .rules
+        .iter()
+        .filter_map(|rule| rule.replacement_host.clone());
+    hosts_allowed_local_addresses.extend(redirects.map(HostPattern::from));
     // `darter_upstream::dial` never connects to the agent's own listeners.
     let main_listeners = [
         config.proxy.listen,
@@ -154,7 +158,7 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
         config.peer.listen,
         config.gossip.listen,
     ];
-    let listeners = main_listeners
+    let own_listen_addresses = main_listeners
         .into_iter()
         .chain(mirror.listeners.iter().map(|listener| listener.listen))
         .chain(config.endpoints.listen)
@@ -162,8 +166,8 @@ pub fn upstream(config: &Config) -> UpstreamSettings {
     UpstreamSettings {
         policies,
         extra_authorities: config.imported_cas.by_server(),
-        listeners,
-        local_hosts,
+        own_listen_addresses,
+        hosts_allowed_local_addresses,
         cluster_resolv_conf: config.node.cluster_resolv_conf.clone(),
     }
 }
@@ -216,10 +220,10 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         tls: config.proxy.tls.as_deref().map(pair),
         mirror: MirrorSettings {
             remote: mirror.remote.as_ref().map(ToString::to_string),
-            is_explicit: config.is_set_explicitly("registry_mirror.remote"),
+            is_remote_explicit: config.is_set_explicitly("registry_mirror.remote"),
             // `direct` keeps mirrored blobs out of the swarm.
             direct: mirror.direct,
-            names: HostNames::new(&config.node.name, &config.node.host_names),
+            accepted_host_names: HostNames::new(&config.node.name, &config.node.host_names),
             via: registries(config)
                 .into_iter()
                 .filter_map(|(host, registry)| Some((host.into(), registry.via.clone()?)))
@@ -254,15 +258,15 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
         },
         // The secret keys the hashes of credentials under which grants are shared. An agent without
         // a secret has no peers, so its hashes stay in the process, and an empty secret will do.
-        grants: GrantSharing::new(
+        grant_sharing: GrantSharing::new(
             config.manifest_ttl,
             config.secrets.first().map_or(&[], |secret| secret.expose()),
         ),
         // The agent replaces this key with one that survives a hot restart, in `app::start`.
         sealed_url_key: rand::random(),
         admin: Some(config.admin.listen),
-        drain: config.drain,
-        registries: registries(config)
+        drain: config.drain_timeout,
+        trusted_registries: registries(config)
             .into_iter()
             .map(|(host, _)| host.into())
             .collect(),
@@ -275,7 +279,7 @@ pub fn proxy(config: &Config) -> anyhow::Result<ProxySettings> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use darter_common::host::DOCKER_HUB;
+    use darter_common::host::DOCKER_HUB_HOSTS;
     use darter_config::{defaults, dfdaemon};
 
     use super::*;
@@ -297,7 +301,7 @@ mod tests {
         ] {
             let mirror = proxy(&parse(text).unwrap()).unwrap().mirror;
             assert_eq!(
-                (mirror.is_explicit, mirror.remote.as_deref()),
+                (mirror.is_remote_explicit, mirror.remote.as_deref()),
                 (is_explicit, Some("https://index.docker.io/")),
                 "{text}"
             );
@@ -319,14 +323,14 @@ mod tests {
         assert_eq!(ttl("cache.example.org:5000"), Duration::ZERO);
     }
 
-    /// Image references use the first name in `DOCKER_HUB`, and requests use the others.
+    /// Image references use the first name in `DOCKER_HUB_HOSTS`, and requests use the others.
     #[test]
     fn docker_hub_settings_apply_to_all_its_names() {
-        for configured in DOCKER_HUB {
-            let other = if configured == DOCKER_HUB[0] {
-                DOCKER_HUB[1]
+        for configured in DOCKER_HUB_HOSTS {
+            let other = if configured == DOCKER_HUB_HOSTS[0] {
+                DOCKER_HUB_HOSTS[1]
             } else {
-                DOCKER_HUB[0]
+                DOCKER_HUB_HOSTS[0]
             };
             let text = format!(
                 "registries: {{{configured}: {{tag_ttl: 1h, insecure_http: true}}, {other}: {{via: \
@@ -336,7 +340,7 @@ mod tests {
             let ttls = tag_ttls(&config);
             let settings = proxy(&config).unwrap();
             let policies = upstream(&config).policies;
-            for name in DOCKER_HUB {
+            for name in DOCKER_HUB_HOSTS {
                 let endpoint = Server::https(name).unwrap();
                 let ttl = ttls
                     .registries
@@ -349,7 +353,7 @@ mod tests {
                 );
                 assert!(
                     settings
-                        .registries
+                        .trusted_registries
                         .iter()
                         .any(|host| endpoint.is_allowed_by(host)),
                     "{configured} {name}"
@@ -415,7 +419,7 @@ mod tests {
         let rules = rules_of(text);
         let blob = format!("blobs/sha256:{}", "ab".repeat(32));
         let swarm = RuleDecision {
-            files: true,
+            shares_files: true,
             use_https: true,
             ..RuleDecision::SWARM
         };

@@ -55,7 +55,10 @@ const SCHEMES: [SigningScheme; 5] = [
 
 /// Returns whether the parameter `name` belongs to the signature of a URL that has the parameters
 /// `all`.
-pub(crate) fn is_signature<'a>(all: impl Iterator<Item = &'a str> + Clone, name: &str) -> bool {
+pub(crate) fn is_signature_parameter<'a>(
+    all: impl Iterator<Item = &'a str> + Clone,
+    name: &str,
+) -> bool {
     let has = |parameter: &&str| all.clone().any(|name| name.eq_ignore_ascii_case(parameter));
     let name = name.to_ascii_lowercase();
     SCHEMES
@@ -71,7 +74,9 @@ pub(crate) fn is_signature<'a>(all: impl Iterator<Item = &'a str> + Clone, name:
 #[must_use]
 pub fn has_signature(query: &str) -> bool {
     let names = query.split('&').filter_map(|pair| pair.split('=').next());
-    names.clone().any(|name| is_signature(names.clone(), name))
+    names
+        .clone()
+        .any(|name| is_signature_parameter(names.clone(), name))
 }
 
 #[cfg(test)]
@@ -105,7 +110,7 @@ mod tests {
                 .map(|pair| pair.split('=').next().unwrap_or_default());
             let kept: Vec<&str> = names
                 .clone()
-                .filter(|name| !is_signature(names.clone(), name))
+                .filter(|name| !is_signature_parameter(names.clone(), name))
                 .collect();
             assert_eq!(kept.join(" "), left, "{query}");
         }

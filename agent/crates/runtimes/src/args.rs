@@ -6,7 +6,7 @@ use std::str::FromStr;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Subcommand, ValueEnum};
 use darter_common::runtime::Runtime;
-use darter_config::{CONFIG_FILE, HostPort};
+use darter_config::{DEFAULT_CONFIG_FILE, HostPort};
 
 /// The subcommands of `darter node`.
 #[derive(Clone, Debug, Subcommand)]
@@ -22,7 +22,7 @@ pub struct NodeConfigureArgs {
     #[arg(long, default_value = AUTO, value_parser = runtime_parser())]
     pub runtime: RuntimeKind,
     /// The agent's configuration file.
-    #[arg(long, value_name = "FILE", env = "DARTER_CONFIG", default_value = CONFIG_FILE)]
+    #[arg(long, value_name = "FILE", env = "DARTER_CONFIG", default_value = DEFAULT_CONFIG_FILE)]
     pub config: PathBuf,
     /// A registry to configure, or * for all (containerd only); can be repeated. Defaults to those
     /// in the agent's configuration, and to all if that names none.

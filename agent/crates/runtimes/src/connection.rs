@@ -26,7 +26,7 @@ use super::problem::{
     Condition, ConnectionEvidence, LikelyCause, Problem, UNNAMED_TEST_REGISTRY, registry_label,
     unnamed_test_host,
 };
-use super::setup::{ALL_REGISTRIES, RuntimePlan, RuntimeSetup};
+use super::setup::{ALL_REGISTRIES_LABEL, RuntimePlan, RuntimeSetup};
 use super::{containerd, docker, restart};
 
 /// How long the runtime's requests may take to arrive. The test ends earlier once all have arrived,
@@ -36,12 +36,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of the test.
 #[derive(Debug, Default)]
-pub(super) struct Connection {
+pub(super) struct ConnectionTestResult {
     /// Whether the test has run. If so, the remedies in `problems` are all that the operator still
     /// has to do to connect the runtime.
     pub(super) is_tested: bool,
     /// Whether the test was left out, because nothing could report the runtime's requests.
-    pub(super) is_unobserved: bool,
+    pub(super) lacks_observer: bool,
     /// A line for the operator. It names the connected registries, or says why nothing could report
     /// the runtime's requests.
     pub(super) summary: Option<String>,
@@ -50,14 +50,14 @@ pub(super) struct Connection {
 }
 
 /// Tests each registry of `setup`, after the files of `plan` were written.
-pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connection {
+pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> ConnectionTestResult {
     let runtime = setup.runtime();
     let hosts = hosts_to_test(setup, plan);
     let mut unconnected: Vec<_> = hosts.iter().map(HostPort::image_name_host).collect();
     // Each registry gets the first cause that explains it. `plan.preceded` has the registries for
     // which the runtime asks another host before the agent.
-    let mut causes = [&plan.preceded[..], &plan.likely_causes].concat();
-    let mut connection = Connection::default();
+    let mut causes = [&plan.hosts_before_agent[..], &plan.likely_causes].concat();
+    let mut connection = ConnectionTestResult::default();
     match run(setup, &hosts).await {
         Ok(Tested {
             mut seen,
@@ -65,7 +65,12 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
         }) => {
             // Such a registry is not connected even if its request has arrived. The other host
             // lacks the test image, but would serve real ones.
-            seen.retain(|name| !plan.preceded.iter().any(|cause| cause.explains(name)));
+            seen.retain(|name| {
+                !plan
+                    .hosts_before_agent
+                    .iter()
+                    .any(|cause| cause.explains(name))
+            });
             let connected: Vec<_> = unconnected
                 .extract_if(.., |name| seen.contains(name))
                 .collect();
@@ -79,7 +84,7 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
         }
         Err(Untested::Failed(error)) => causes.push(LikelyCause::for_all(untested(setup, &error))),
         Err(Untested::Unobservable(error)) => {
-            connection.is_unobserved = true;
+            connection.lacks_observer = true;
             connection.summary = Some(format!(
                 "{runtime} was not tested, because no agent reports its requests: {error:#}"
             ));
@@ -105,7 +110,7 @@ pub(super) async fn test(setup: &RuntimeSetup<'_>, plan: &RuntimePlan) -> Connec
                     registries,
                     // If the runtime asks another host first, the agent still gets the requests
                     // that fail there. So only a new test can show that this is fixed.
-                    proof: if index < plan.preceded.len() {
+                    proof: if index < plan.hosts_before_agent.len() {
                         ConnectionEvidence::Test
                     } else {
                         evidence.clone()
@@ -180,7 +185,7 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
             Untested::Failed(error)
         }
     };
-    let docker_info = api.check().await.map_err(Untested::Failed)?;
+    let docker_info = api.check_accepts_pulls().await.map_err(Untested::Failed)?;
     let observer = Observer::start(setup).await.map_err(observer_error)?;
     let mut pulls = JoinSet::new();
     for host in hosts {
@@ -191,7 +196,10 @@ async fn run(setup: &RuntimeSetup<'_>, hosts: &[HostPort]) -> Result<Tested, Unt
     let seen = loop {
         sleep(POLL_INTERVAL).await;
         while pulls.try_join_next().is_some() {}
-        let seen = observer.registries().await.map_err(observer_error)?;
+        let seen = observer
+            .requested_registries()
+            .await
+            .map_err(observer_error)?;
         let has_all = hosts
             .iter()
             .all(|host| seen.contains(&host.image_name_host()));
@@ -215,7 +223,7 @@ fn summary(setup: &RuntimeSetup<'_>, connected: &[String]) -> Option<String> {
     let names = match connected {
         [] => return None,
         [last] if last == UNNAMED_TEST_REGISTRY && setup.registries.is_empty() => {
-            ALL_REGISTRIES.to_owned()
+            ALL_REGISTRIES_LABEL.to_owned()
         }
         [named @ .., last] if last == UNNAMED_TEST_REGISTRY && !named.is_empty() => {
             format!("{} and {}", abbreviated_list(named), registry_label(last))
@@ -243,7 +251,7 @@ fn usual_cause(setup: &RuntimeSetup<'_>) -> Problem {
              or its CA since they changed",
             "run `systemctl reload darter`".to_owned(),
         ),
-        Runtime::Crio if setup.uses_proxy() => (
+        Runtime::Crio if setup.uses_agent_as_proxy() => (
             "CRI-O or the agent has not read its settings since they changed",
             format!("reload the agent, and {}", restart::CRIO_RESTART_STEP),
         ),

@@ -22,7 +22,7 @@ use darter_config::HostPort;
 use super::args::{ContainerdFlavour, name};
 use super::problem::{LikelyCause, Problem};
 use super::rancher;
-use super::setup::{ALL_REGISTRIES, RuntimePlan, RuntimeSetup, UNNAMED_REGISTRIES};
+use super::setup::{ALL_REGISTRIES_LABEL, RuntimePlan, RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 use credentials::NodeCredentials;
 use lookup::HostsLookup;
 use mirror_entry::add;
@@ -71,7 +71,7 @@ pub(super) fn socket(setup: &RuntimeSetup<'_>) -> PathBuf {
     let kind = flavour(setup);
     let settings = ContainerdSettings::read(root, &[CONFIG.into()]).ok();
     let settings = settings.filter(|_| kind == ContainerdFlavour::System);
-    let address = settings.as_ref().and_then(ContainerdSettings::address);
+    let address = settings.as_ref().and_then(ContainerdSettings::socket_path);
     let address = address.unwrap_or(kind.layout().socket);
     root.locate(&root.resolved(Path::new(address)))
 }
@@ -130,9 +130,9 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
         }
         if setup.includes_unnamed_registries {
             let label = if setup.registries.is_empty() {
-                ALL_REGISTRIES
+                ALL_REGISTRIES_LABEL
             } else {
-                UNNAMED_REGISTRIES
+                UNNAMED_REGISTRIES_LABEL
             };
             plan.add_or_refuse(setup, label, |plan| unnamed::plan(setup, &lookup, plan));
         }
@@ -142,7 +142,8 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
     // Some snapshotters fetch layers themselves, and ignore the mirrors.
     snapshotter::check(root, &settings, &mut plan);
     // The plan also notes the certificates that containerd has for registries.
-    plan.tls.add_hosts(root, &lookup.folders, &setup.registries);
+    plan.tls
+        .add_from_hosts_folders(root, &lookup.folders, &setup.registries);
     for (host, tls) in settings.tls() {
         plan.tls.add_settings(host, |key| tls.get(key)?.as_str());
     }
@@ -160,15 +161,20 @@ fn plan_hosts(setup: &RuntimeSetup<'_>, kind: ContainerdFlavour) -> anyhow::Resu
 fn k0s_lookup(setup: &RuntimeSetup<'_>) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     // k0s merges the drop-ins in the order of their names, so the last one takes precedence.
     let mut files = vec![K0S.into()];
-    files.extend(setup.root.list(Path::new(K0S_DROP_INS), "toml")?);
+    files.extend(
+        setup
+            .root
+            .files_with_extension(Path::new(K0S_DROP_INS), "toml")?,
+    );
     let settings = ContainerdSettings::read(&setup.root, &files)?;
     if settings.config_path().is_some() {
         return Ok((HostsLookup::from_settings(&settings)?, settings));
     }
     let config_path_to_be_set = true;
     settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
-    // `setup.version` is containerd's release, and `version` is that of its configuration's format.
-    let (version, plugin) = match setup.version {
+    // `setup.version` is containerd's release, and `containerd_version` is that of its
+    // configuration's format.
+    let (version, plugin) = match setup.containerd_version {
         Some((..=1, ..)) => (2, PLUGIN_V2),
         _ => (3, PLUGIN_V3),
     };

@@ -24,7 +24,7 @@ use http::Uri;
 use toml_edit::DocumentMut;
 
 use super::desired::DesiredFile;
-use super::hosts::CERT_FILE;
+use super::hosts::AGENT_CERT_FILE;
 use super::names::{local_address, registry_name, same_registry};
 use super::problem::Problem;
 use super::read::{certificate, toml};
@@ -119,7 +119,10 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             .iter()
             .find(|mirror| same_registry(&mirror.registry, host));
         // A registry that reaches the agent through the proxy needs no mirror port.
-        if mirror.is_none() && setup.uses_proxy() && proxy::is_intercepted(&setup.config, host) {
+        if mirror.is_none()
+            && setup.uses_agent_as_proxy()
+            && proxy::is_intercepted(&setup.config, host)
+        {
             continue;
         }
         plan.add_or_refuse(setup, host, |plan| {
@@ -133,7 +136,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
                     has_entry_with_agent = true;
                     // The runtime asks another mirror before the agent, which is reported.
                     if first != address {
-                        plan.add_preceded(Some(host), file, &first);
+                        plan.add_host_before_agent(Some(host), file, &first);
                     }
                 }
             }
@@ -166,7 +169,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             }
             used_mirrors.push(mirror);
             if let Some(cert) = setup.tls_cert() {
-                let path = Path::new(CERTS).join(address).join(CERT_FILE);
+                let path = Path::new(CERTS).join(address).join(AGENT_CERT_FILE);
                 plan.files
                     .push(DesiredFile::exclusive(path, certificate(cert)?));
             }
@@ -176,7 +179,7 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     // The plan notes the runtime's certificates for registries, so that the agent can import the
     // CAs among them.
     plan.tls
-        .add_directories(root, &[CERTS.into(), docker::CERTS.into()]);
+        .add_directories(root, &[CERTS.into(), docker::CERTS_DIR.into()]);
     plan.files.extend(signatures::plan(root, &used_mirrors)?);
     // An existing drop-in is rewritten even without entries, so that those of an earlier run
     // disappear.
@@ -188,10 +191,10 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             0,
             DesiredFile::exclusive(DROP_IN, format!("{HEADER}{}", entries.join("\n"))),
         );
-    } else if plan.skipped.len() == setup.registries.len() && !setup.uses_proxy() {
+    } else if plan.skipped.len() == setup.registries.len() && !setup.uses_agent_as_proxy() {
         bail!("there is nothing to write\n{}", plan.notes.join("\n"));
     }
-    if setup.uses_proxy() {
+    if setup.uses_agent_as_proxy() {
         add_proxy(setup, &mut plan)?;
     } else if setup.can_be_crio_proxy() && !setup.args.mirrors_only {
         plan.notes.push(
@@ -217,13 +220,13 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
         plan,
     )?;
     let certificate = certificate(&identity.cert_file)?;
-    for name in proxy::names_to_trust(&setup.config, &setup.registries) {
+    for name in proxy::folder_names_needing_ca(&setup.config, &setup.registries) {
         // CRI-O reads only the first of these directories that exists, so a new one must not hide
         // the certificates in docker's. See `dockerCertDir` in
         // <https://github.com/containers/image/blob/v5.34.0/docker/docker_client.go>
-        let folders = [CERTS, docker::CERTS].map(|certs| Path::new(certs).join(&name));
+        let folders = [CERTS, docker::CERTS_DIR].map(|certs| Path::new(certs).join(&name));
         let existing = folders.iter().find(|folder| root.locate(folder).exists());
-        let path = existing.unwrap_or(&folders[0]).join(CERT_FILE);
+        let path = existing.unwrap_or(&folders[0]).join(AGENT_CERT_FILE);
         plan.files
             .push(DesiredFile::exclusive(path, certificate.clone()));
     }
@@ -240,7 +243,9 @@ fn add_proxy(setup: &RuntimeSetup<'_>, plan: &mut RuntimePlan) -> anyhow::Result
 fn files(root: &FsRoot) -> anyhow::Result<Vec<(PathBuf, DocumentMut)>> {
     let mut drop_ins = BTreeMap::new();
     for folder in DROP_IN_FOLDERS {
-        let files = root.list(Path::new(folder), "conf")?.into_iter();
+        let files = root
+            .files_with_extension(Path::new(folder), "conf")?
+            .into_iter();
         drop_ins.extend(files.map(|file| (file.file_name().map(ToOwned::to_owned), file)));
     }
     let main = MAIN_FILES

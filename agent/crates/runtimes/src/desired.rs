@@ -13,14 +13,14 @@ pub(super) struct DesiredFile {
     /// did not write is a conflict.
     pub(super) preserves_existing: bool,
     /// Whether this is a symlink whose target is `text`.
-    pub(super) link: bool,
+    pub(super) is_symlink: bool,
     /// The permissions for a new file.
     pub(super) mode: u32,
     /// Whether only the owner may read the file, even if it exists with wider permissions.
     pub(super) is_secret: bool,
-    /// Whether the file needs to be written. It is `false` until `ChangeRecord::compare` has
-    /// compared `text` with the existing file.
-    pub(super) changed: bool,
+    /// Whether the file needs to be written. It is `false` until
+    /// `ChangeRecord::mark_and_record_changes` has compared `text` with the existing file.
+    pub(super) needs_writing: bool,
 }
 
 impl DesiredFile {
@@ -30,10 +30,10 @@ impl DesiredFile {
             path: path.into(),
             text,
             preserves_existing: false,
-            link: false,
+            is_symlink: false,
             mode: atomic_file::PUBLIC_MODE,
             is_secret: false,
-            changed: false,
+            needs_writing: false,
         }
     }
 
@@ -44,7 +44,7 @@ impl DesiredFile {
         let up = path.components().skip(2).map(|_| "../").collect::<String>();
         let to = format!("{up}{}", to.display().to_string().trim_start_matches('/'));
         Self {
-            link: true,
+            is_symlink: true,
             ..Self::exclusive(path, to)
         }
     }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use toml_edit::{Item, Table, value};
 
 use super::desired::DesiredFile;
-use super::hosts::{CERT_FILE, HOSTS_FILE, HostsConfig, hosts_in_order};
+use super::hosts::{AGENT_CERT_FILE, HOSTS_FILE, HostsConfig, hosts_in_order};
 use super::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, registry_name, same_registry};
 use super::problem::{LikelyCause, Problem};
 use super::proxy::{self, is_intercepted};
@@ -29,7 +29,7 @@ const SERVICE: &str = "docker";
 /// dockerd's configuration file.
 pub(super) const DAEMON: &str = "/etc/docker/daemon.json";
 /// The directory in which docker looks for the certificates of each registry.
-pub(super) const CERTS: &str = proxy::DOCKER_CERTS;
+pub(super) const CERTS_DIR: &str = proxy::DOCKER_CERTS;
 
 /// Plans the files for docker.
 pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
@@ -71,13 +71,14 @@ pub(super) fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
     proxy::add_drop_in(setup, SERVICE, &unit, &http_proxy, &mut plan)?;
     if let Some(identity) = &config.hijack.identity {
         let certificate = certificate(&identity.cert_file)?;
-        for name in proxy::names_to_trust(config, &registries) {
+        for name in proxy::folder_names_needing_ca(config, &registries) {
             trust(root, &name, config, &certificate, &mut plan)?;
         }
     }
     // The plan also notes the certificates that docker has for registries.
-    plan.tls.add_directories(root, &[CERTS.into()]);
-    plan.tls.add_hosts(root, &[CERTS.into()], &registries);
+    plan.tls.add_directories(root, &[CERTS_DIR.into()]);
+    plan.tls
+        .add_from_hosts_folders(root, &[CERTS_DIR.into()], &registries);
     Ok(plan)
 }
 
@@ -197,18 +198,18 @@ fn trust(
     certificate: &str,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let certs = Path::new(CERTS);
+    let certs = Path::new(CERTS_DIR);
     let hosts = HostsConfig::find(root, certs, &[], name)?;
-    let cert = certs.join(name).join(CERT_FILE);
+    let cert = certs.join(name).join(AGENT_CERT_FILE);
     plan.files
         .push(DesiredFile::exclusive(&cert, certificate.to_owned()));
     // The settings are inherited if they come from `_default`, and not from the registry's own
     // directory.
-    let is_inherited = hosts.shadowed().is_some();
+    let is_inherited = hosts.inherited_from().is_some();
     // containerd's lookup prefers a directory named `HOST_PORT_`, so that one needs the CA too.
     if hosts.folder != certs.join(name) {
         plan.files.push(DesiredFile::exclusive(
-            hosts.folder.join(CERT_FILE),
+            hosts.folder.join(AGENT_CERT_FILE),
             certificate.to_owned(),
         ));
     }

@@ -27,7 +27,7 @@ pub(super) const HOSTS_FILE: &str = "hosts.toml";
 
 /// The file name of the agent's CA or certificate in the directories of docker and CRI-O. `--undo`
 /// for docker removes the file, so containerd's settings must not refer to it.
-pub(super) const CERT_FILE: &str = "darter.crt";
+pub(super) const AGENT_CERT_FILE: &str = "darter.crt";
 
 /// The directory that applies to all registries without one of their own.
 pub(super) const DEFAULT_FOLDER: &str = "_default";
@@ -39,9 +39,9 @@ pub(super) struct HostsConfig {
     pub(super) folder: PathBuf,
     /// The directory that the settings were read from, if any. It may be `_default`, or lie in a
     /// later directory of `config_path`.
-    pub(super) from: Option<PathBuf>,
+    pub(super) source_folder: Option<PathBuf>,
     /// Whether a `hosts.toml` was read, and all of `document` comes from it. If not, `document` is
-    /// empty, or some of it is derived from the certificate files in `from`.
+    /// empty, or some of it is derived from the certificate files in `source_folder`.
     pub(super) is_from_toml: bool,
     pub(super) document: DocumentMut,
     /// The permissions for a new file. A copy gets those of its original, because it contains the
@@ -73,7 +73,7 @@ impl HostsConfig {
             .find(|candidate| root.locate(candidate).exists());
         let mut hosts = Self {
             folder: folder.join(name),
-            from: None,
+            source_folder: None,
             is_from_toml: false,
             document: DocumentMut::new(),
             mode: atomic_file::PUBLIC_MODE,
@@ -89,7 +89,7 @@ impl HostsConfig {
                 // then list those certificates. See `getSortedHosts` in
                 // <https://github.com/containerd/containerd/blob/v1.7.31/remotes/docker/config/hosts.go>
                 if !hosts.document.contains_key("host") {
-                    for (key, paths) in certificates(root, &from)?.iter() {
+                    for (key, paths) in settings_from_certificate_files(root, &from)?.iter() {
                         if !hosts.document.contains_key(key) {
                             hosts.document.insert(key, paths.clone());
                             hosts.is_from_toml = false;
@@ -97,7 +97,7 @@ impl HostsConfig {
                     }
                 }
             }
-            None => hosts.document = certificates(root, &from)?,
+            None => hosts.document = settings_from_certificate_files(root, &from)?,
         }
         if from.parent() == Some(folder)
             && (name == DEFAULT_FOLDER || !from.ends_with(DEFAULT_FOLDER))
@@ -112,7 +112,7 @@ impl HostsConfig {
             hosts.mode = fs::metadata(root.locate(&file))
                 .map_or(hosts.mode, |meta| meta.permissions().mode() & 0o777);
         }
-        hosts.from = Some(from);
+        hosts.source_folder = Some(from);
         Ok(hosts)
     }
 
@@ -127,31 +127,40 @@ impl HostsConfig {
         }
     }
 
-    /// Returns `from`, if it is not the registry's own directory. containerd uses only the first
-    /// directory that it finds, so creating `folder` would shadow `from`.
-    pub(super) fn shadowed(&self) -> Option<&Path> {
-        self.from.as_deref().filter(|from| *from != self.folder)
+    /// Returns `source_folder`, if it is not the registry's own directory. containerd uses only the
+    /// first directory that it finds, so creating `folder` would shadow `source_folder`.
+    pub(super) fn inherited_from(&self) -> Option<&Path> {
+        self.source_folder
+            .as_deref()
+            .filter(|from| *from != self.folder)
     }
 }
 
 /// Derives the settings of a directory without `hosts.toml`: `*.crt` files are CAs, and `*.cert`
-/// files are client certificates with a matching `*.key`. The agent's own `CERT_FILE` is left out.
-pub(super) fn certificates(root: &FsRoot, folder: &Path) -> anyhow::Result<DocumentMut> {
+/// files are client certificates with a matching `*.key`. The agent's own `AGENT_CERT_FILE` is left
+/// out.
+pub(super) fn settings_from_certificate_files(
+    root: &FsRoot,
+    folder: &Path,
+) -> anyhow::Result<DocumentMut> {
     let mut document = DocumentMut::new();
     let trusted = root
-        .list(folder, "crt")?
+        .files_with_extension(folder, "crt")?
         .into_iter()
-        .filter(|path| !path.ends_with(CERT_FILE));
+        .filter(|path| !path.ends_with(AGENT_CERT_FILE));
     let trusted: Array = trusted.map(|path| path.display().to_string()).collect();
-    let client_certs = root.list(folder, "cert")?.into_iter().map(|cert| {
-        let key = cert.with_extension("key");
-        let text = |path: &Path| path.display().to_string();
-        if root.locate(&key).exists() {
-            Value::from([text(&cert), text(&key)].into_iter().collect::<Array>())
-        } else {
-            text(&cert).into()
-        }
-    });
+    let client_certs = root
+        .files_with_extension(folder, "cert")?
+        .into_iter()
+        .map(|cert| {
+            let key = cert.with_extension("key");
+            let text = |path: &Path| path.display().to_string();
+            if root.locate(&key).exists() {
+                Value::from([text(&cert), text(&key)].into_iter().collect::<Array>())
+            } else {
+                text(&cert).into()
+            }
+        });
     let client_certs: Array = client_certs.collect();
     for (key, paths) in [("ca", trusted), ("client", client_certs)] {
         if !paths.is_empty() {
@@ -198,7 +207,7 @@ fn make_absolute(paths: &mut Value, folder: &Path) {
 }
 
 /// Returns the registry of a directory: `HOST`, `HOST:PORT` or `HOST_PORT_`.
-pub(super) fn registry(folder: &Path) -> Option<HostPort> {
+pub(super) fn registry_of_folder(folder: &Path) -> Option<HostPort> {
     let name = folder.file_name()?.to_str()?;
     // No registry's name begins with an underscore. Spegel, another peer-to-peer mirror, keeps its
     // `_backup` beside `_default`.
@@ -233,7 +242,7 @@ pub(super) fn hosts_in_order(document: &DocumentMut) -> Vec<(&str, &Table)> {
 }
 
 /// Returns a host's base URL, which ends in `/v2` unless `override_path` is set.
-pub(super) fn base(url: &str, host: &Table) -> Option<Uri> {
+pub(super) fn api_base_url(url: &str, host: &Table) -> Option<Uri> {
     let url: Uri = if url.starts_with("http") {
         url.parse()
     } else {

@@ -77,7 +77,7 @@ impl<'a> RuntimeSetup<'a> {
             args,
             includes_unnamed_registries: false,
             is_in_pod: false,
-            version: None,
+            containerd_version: None,
             record: ChangeRecord::load(&root, args.runtime)?,
             root,
             config,
@@ -89,10 +89,10 @@ impl<'a> RuntimeSetup<'a> {
         Ok(setup)
     }
 
-    /// Sets `version`, if the runtime is a containerd that is running.
+    /// Sets `containerd_version`, if the runtime is a containerd that is running.
     async fn query_runtime_version(&mut self) {
         if self.args.runtime == RuntimeKind::Containerd {
-            self.version = running::version(&containerd::socket(self)).await;
+            self.containerd_version = running::version(&containerd::socket(self)).await;
         }
     }
 }
@@ -126,7 +126,7 @@ fn undo(args: &NodeConfigureArgs, config: Option<&Config>) -> anyhow::Result<()>
     let root = FsRoot::new(&args.root);
     let done = record::undo(&root, args.runtime)?;
     if let Some(cas_file) = cas_file(args, config) {
-        tls::save(&cas_file, args.runtime, Vec::new())?;
+        tls::save_imported_cas(&cas_file, args.runtime, Vec::new())?;
     }
     if let Some(config) = config {
         forget_problems(&root.locate(&config.cache.dir)).context(PROBLEMS_FILE)?;
@@ -188,7 +188,7 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
         .cas_to_import(&setup.root, args.runtime, &setup.config);
     // This is `Some` only if the list of imported CAs has changed.
     let earlier_cas = tls::import_cas(&cas_file, args.runtime, cas, &mut notes);
-    let changes_runtime = plan.files.iter().any(|file| file.changed);
+    let changes_runtime = plan.files.iter().any(|file| file.needs_writing);
     let changes_anything = earlier_cas.is_some() || changes_runtime;
     let may_lack_client_certificate = !certificate_warnings.is_empty() && !args.force;
     if changes_anything && args.force {
@@ -199,7 +199,7 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
         if let (Err(error), Some(earlier)) = (&probed, earlier_cas) {
             if changes_runtime || args.probe.is_some() {
                 // The command is about to fail, so it puts the earlier CAs back.
-                tls::save(&cas_file, args.runtime, earlier)?;
+                tls::save_imported_cas(&cas_file, args.runtime, earlier)?;
             } else {
                 // The runtime already uses the agent, so failing here would protect no pull.
                 print_error(&format!("WARNING: the probe failed: {error:#}"));
@@ -240,7 +240,7 @@ async fn connect(args: &NodeConfigureArgs, config: Config) -> anyhow::Result<()>
     if changes_runtime && connection.is_tested && args.runtime == RuntimeKind::Containerd {
         lines.push(UNPACKING_TIP.to_owned());
     }
-    if setup.drops_proxy() && connection.is_tested {
+    if setup.removes_proxy_drop_in() && connection.is_tested {
         let step = restart::CRIO_RESTART_STEP;
         lines.push(format!(
             "CRI-O keeps the agent as its proxy, and cannot pull private images, until you {step}"
@@ -269,7 +269,7 @@ fn prepare(setup: &mut RuntimeSetup<'_>) -> anyhow::Result<(RuntimePlan, ChangeR
     let mut plan = plan(setup)?.fail_on_refusal()?;
     setup.registries.retain(|host| !plan.skipped.contains(host));
     let mut record = setup.record.clone();
-    record.compare(&setup.root, &mut plan.files)?;
+    record.mark_and_record_changes(&setup.root, &mut plan.files)?;
     Ok((plan, record))
 }
 
@@ -283,14 +283,14 @@ fn write(
     let root = &setup.root;
     let runtime = setup.args.runtime;
     let mut done = Vec::new();
-    if setup.drops_proxy() {
+    if setup.removes_proxy_drop_in() {
         // An earlier run has made the agent CRI-O's proxy with a systemd drop-in, and
         // `--mirrors-only` now removes it. If that file has been edited, it cannot be removed, and
         // this fails without restoring any file. A partial undo would leave CRI-O with the proxy
         // but without the agent's CA, and its pulls would fail.
         done = record::undo_except(root, runtime, &plan.files)?;
         record = ChangeRecord::load(root, runtime)?;
-        record.compare(root, &mut plan.files)?;
+        record.mark_and_record_changes(root, &mut plan.files)?;
     }
     // The next run learns from the record that CRI-O is to use only mirrors, so a record is needed
     // even if no file changes.
@@ -328,7 +328,7 @@ fn plan(setup: &RuntimeSetup<'_>) -> anyhow::Result<RuntimePlan> {
             bail!("{option} requires --runtime {}", args::name(&runtime));
         }
     }
-    if !args.no_proxy.is_empty() && !setup.uses_proxy() {
+    if !args.no_proxy.is_empty() && !setup.uses_agent_as_proxy() {
         bail!("--no-proxy requires --runtime docker, or the agent as CRI-O's proxy");
     }
     match args.runtime {
@@ -354,8 +354,8 @@ fn report_lines(
     // A runtime reads its certificates at every pull, so a change to them needs no restart.
     let needs_no_new_restart = done.iter().all(|(path, result)| {
         *result == "unchanged"
-            || path.starts_with(docker::CERTS)
-            || path.ends_with(hosts::CERT_FILE)
+            || path.starts_with(docker::CERTS_DIR)
+            || path.ends_with(hosts::AGENT_CERT_FILE)
     });
     if needs_no_new_restart && let Some(how) = instructions.strip_prefix(restart::ACTION_PREFIX) {
         let has_new_certificates = done.iter().any(|(_, result)| *result != "unchanged");
@@ -407,7 +407,7 @@ fn registries(setup: &RuntimeSetup<'_>) -> anyhow::Result<Vec<HostPort>> {
         RuntimeKind::Crio => crio::mirrors(config)
             .into_iter()
             .map(|mirror| mirror.registry)
-            .chain(intercepted.filter(|_| setup.uses_proxy()))
+            .chain(intercepted.filter(|_| setup.uses_agent_as_proxy()))
             .collect(),
         RuntimeKind::Containerd => {
             // `registry_mirror.remote` defaults to Docker Hub, so it counts only if the operator

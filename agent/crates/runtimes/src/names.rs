@@ -2,14 +2,14 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use darter_common::host::DOCKER_HUB;
+use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_config::{Config, HostPort};
 
 /// Docker Hub's name in image references.
-pub(super) const DOCKER_HUB_NAME: &str = DOCKER_HUB[0];
+pub(super) const DOCKER_HUB_NAME: &str = DOCKER_HUB_HOSTS[0];
 
 /// The host that serves Docker Hub's registry API.
-pub(super) const DOCKER_HUB_API_HOST: &str = DOCKER_HUB[1];
+pub(super) const DOCKER_HUB_API_HOST: &str = DOCKER_HUB_HOSTS[1];
 
 /// Returns the host that a client contacts for a registry.
 pub(super) fn api_host(registry: &HostPort) -> &str {
@@ -33,7 +33,7 @@ pub(super) fn local_address(listen: SocketAddr) -> SocketAddr {
 /// Returns a registry's name as used in image references. It is a safe directory name: it contains
 /// no slash and is not a dot.
 pub(super) fn registry_name(host: &HostPort) -> String {
-    let is_docker_hub = DOCKER_HUB.contains(&host.host.as_str());
+    let is_docker_hub = DOCKER_HUB_HOSTS.contains(&host.host.as_str());
     let is_ipv6 = host.host.contains(':');
     match host.port {
         None | Some(443) if is_docker_hub => DOCKER_HUB_NAME.to_owned(),

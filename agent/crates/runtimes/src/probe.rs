@@ -62,7 +62,7 @@ pub(super) async fn run(
     let mut non_registries = Vec::new();
     for host in registries {
         let name = registry_name(host);
-        let client = client(setup, host)?;
+        let client = client_like_runtime(setup, host)?;
         // The agent cannot reach a registry with a new CA until it has restarted, so a failure is
         // retried for a while.
         let status = loop {
@@ -124,7 +124,7 @@ pub(super) async fn run(
     let Some((host, manifest)) = parsed else {
         bail!("{image} is not an image of a configured registry");
     };
-    let client = client(setup, host)?;
+    let client = client_like_runtime(setup, host)?;
     match get_status(
         &client,
         &request_path(runtime, &registry_name(host), &manifest),
@@ -199,10 +199,13 @@ fn request_path(runtime: RuntimeKind, registry: &str, path: &str) -> String {
 }
 
 /// Returns a client that connects as the runtime will, with the same trusted CAs.
-pub(super) fn client(setup: &RuntimeSetup<'_>, host: &HostPort) -> anyhow::Result<RegistryClient> {
+pub(super) fn client_like_runtime(
+    setup: &RuntimeSetup<'_>,
+    host: &HostPort,
+) -> anyhow::Result<RegistryClient> {
     let config = &setup.config;
     let proxy = setup.proxy_address();
-    let is_proxied = setup.uses_proxy() && is_intercepted(config, host);
+    let is_proxied = setup.uses_agent_as_proxy() && is_intercepted(config, host);
     match setup.args.runtime {
         RuntimeKind::Containerd => return mirror_client(setup, proxy),
         RuntimeKind::Crio if !is_proxied => {
@@ -265,7 +268,9 @@ fn tls_config(
     // Until it is reloaded, the agent does not intercept the TLS of a newly configured registry.
     // The probe then sees the registry's own certificate, and needs the CAs for that too.
     let registries = config.registries.values();
-    roots.add_parsable_certificates(registries.flat_map(|registry| registry.authorities.clone()));
+    roots.add_parsable_certificates(
+        registries.flat_map(|registry| registry.ca_certificates.clone()),
+    );
     let imported = config.imported_cas.by_server().into_iter();
     roots.add_parsable_certificates(imported.flat_map(|(_, cas)| cas));
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());

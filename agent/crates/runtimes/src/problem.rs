@@ -124,8 +124,11 @@ impl ConnectionEvidence {
     fn accepts(&self, request: &RuntimeRequest) -> bool {
         match self {
             Self::Request => true,
-            Self::RequestAfterRestart { socket, created_at } => modified_at(socket)
-                .is_none_or(|started_at| started_at != *created_at && request.is_since(started_at)),
+            Self::RequestAfterRestart { socket, created_at } => {
+                modified_at(socket).is_none_or(|started_at| {
+                    started_at != *created_at && request.has_arrived_since(started_at)
+                })
+            }
             Self::Test => false,
         }
     }
@@ -170,7 +173,7 @@ impl SavedProblems {
                     || registry == UNNAMED_TEST_REGISTRY && is_unnamed(&request.registry);
                 is_for_registry
                     && request.runtime == runtime
-                    && request.is_since(saved_at)
+                    && request.has_arrived_since(saved_at)
                     && proof.accepts(request)
             })
         })

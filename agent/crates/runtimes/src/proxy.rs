@@ -9,7 +9,7 @@ use darter_common::runtime::Runtime;
 use darter_config::{Config, HostPattern, HostPort};
 
 use super::desired::DesiredFile;
-use super::hosts::CERT_FILE;
+use super::hosts::AGENT_CERT_FILE;
 use super::names::{DOCKER_HUB_NAME, api_host, registry_name};
 use super::problem::{LikelyCause, Problem};
 use super::setup::{RuntimePlan, RuntimeSetup};
@@ -48,7 +48,7 @@ pub(super) fn intercepted_hosts(config: &Config) -> Vec<HostPort> {
 /// `selected` are the registries that the command configures. The proxy applies to all pulls, so
 /// the names are those of each intercepted host in `selected` or in [`intercepted_hosts`]. An
 /// image's name may have `:443` or not, and the runtime looks under that name.
-pub(super) fn names_to_trust(config: &Config, selected: &[HostPort]) -> Vec<String> {
+pub(super) fn folder_names_needing_ca(config: &Config, selected: &[HostPort]) -> Vec<String> {
     let mut hosts = [selected, &intercepted_hosts(config)].concat();
     hosts.retain(|host| is_intercepted(config, host));
     let mut names = Vec::new();
@@ -69,9 +69,9 @@ pub(super) fn names_to_trust(config: &Config, selected: &[HostPort]) -> Vec<Stri
 #[must_use]
 pub fn ca_copies(config: &Config) -> Vec<PathBuf> {
     let paths = |name: String| {
-        [DOCKER_CERTS, CRIO_CERTS].map(|certs| Path::new(certs).join(&name).join(CERT_FILE))
+        [DOCKER_CERTS, CRIO_CERTS].map(|certs| Path::new(certs).join(&name).join(AGENT_CERT_FILE))
     };
-    names_to_trust(config, &[])
+    folder_names_needing_ca(config, &[])
         .into_iter()
         .flat_map(paths)
         .collect()

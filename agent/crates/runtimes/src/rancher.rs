@@ -25,7 +25,7 @@ use toml_edit::{DocumentMut, Item, Table, value};
 
 use super::args::{ContainerdFlavour, name};
 use super::desired::DesiredFile;
-use super::hosts::{HOSTS_FILE, HostsConfig, base, hosts_in_order};
+use super::hosts::{HOSTS_FILE, HostsConfig, api_base_url, hosts_in_order};
 use super::names::registry_name;
 use super::problem::{LikelyCause, Problem};
 use super::read::yaml;
@@ -40,7 +40,7 @@ const WILDCARD: &str = "*";
 const SUPERVISOR_PORTS: [u16; 2] = [6443, 9345];
 
 /// Returns the path of the `registries.yaml` of a distribution, which is k3s or RKE2.
-pub(super) fn file(kind: ContainerdFlavour) -> PathBuf {
+pub(super) fn registries_yaml_path(kind: ContainerdFlavour) -> PathBuf {
     Path::new("/etc/rancher")
         .join(name(&kind))
         .join("registries.yaml")
@@ -69,7 +69,8 @@ pub(super) fn check_no_embedded_mirror(hosts: &HostsConfig) -> Result<(), Proble
         return Ok(());
     };
     let is_embedded = |(url, table): &(&str, &Table)| {
-        let Some(server) = base(url, table).and_then(|url| Server::from_url(&url).ok()) else {
+        let Some(server) = api_base_url(url, table).and_then(|url| Server::from_url(&url).ok())
+        else {
             return false;
         };
         let Some(client) = table.get("client") else {
@@ -117,7 +118,7 @@ pub(super) fn plan(
     kind: ContainerdFlavour,
     registries: &[HostPort],
 ) -> anyhow::Result<RuntimePlan> {
-    let path = file(kind);
+    let path = registries_yaml_path(kind);
     let mut text = setup.root.read(&path)?.unwrap_or_default();
     let mut plan = RuntimePlan::default();
     let mut listed_in_yaml = Vec::new();
@@ -139,7 +140,7 @@ pub(super) fn plan(
             let changed = with_agent(setup, &path, &text, host, plan)?;
             let file = DesiredFile::merged(&path, changed, PUBLIC_MODE);
             // This fails if the file may not be written, for example because it is a link.
-            setup.record.check(&setup.root, &file)?;
+            setup.record.check_may_write(&setup.root, &file)?;
             text = file.text;
             listed_in_yaml.push(host);
             Ok(())
@@ -205,7 +206,7 @@ fn with_agent(
     let upstream = upstream::find(setup, path, &generated_hosts(&settings, &effective), host)?;
     // `rewrite` changes the repository names in the requests to all endpoints, including the agent.
     // Those names suit the operator's mirror, but not the registry itself.
-    if !upstream.mirror
+    if !upstream.is_operator_mirror
         && effective
             .get("rewrite")
             .is_some_and(|rewrite| !rewrite.is_null())

@@ -120,14 +120,14 @@ impl ChangeRecord {
     /// # Errors
     /// Fails if the path cannot be read, if it is a link although `file` is not, or if writing it
     /// would destroy contents that this command did not write.
-    pub(super) fn check(
+    pub(super) fn check_may_write(
         &self,
         root: &FsRoot,
         file: &DesiredFile,
     ) -> anyhow::Result<Option<String>> {
-        let current = FileRecord::current(root, &file.path, file.link)?;
+        let current = FileRecord::current(root, &file.path, file.is_symlink)?;
         let shown = file.path.display();
-        if !file.link && root.locate(&file.path).is_symlink() {
+        if !file.is_symlink && root.locate(&file.path).is_symlink() {
             bail!("{shown} is a link, so it was left unchanged");
         }
         if let Some(text) = &current
@@ -145,16 +145,16 @@ impl ChangeRecord {
     /// Marks the files that need to be written and records their current contents.
     ///
     /// # Errors
-    /// Fails if [`Self::check`] rejects a file.
-    pub(super) fn compare(
+    /// Fails if [`Self::check_may_write`] rejects a file.
+    pub(super) fn mark_and_record_changes(
         &mut self,
         root: &FsRoot,
         files: &mut [DesiredFile],
     ) -> anyhow::Result<()> {
         for file in files {
-            let current = self.check(root, file)?;
-            file.changed = current.as_deref() != Some(&file.text);
-            if !file.changed {
+            let current = self.check_may_write(root, file)?;
+            file.needs_writing = current.as_deref() != Some(&file.text);
+            if !file.needs_writing {
                 continue;
             }
             let known = self.files.iter_mut().find(|entry| entry.path == file.path);
@@ -186,7 +186,7 @@ impl ChangeRecord {
                         path,
                         before: current,
                         after,
-                        link: file.link,
+                        link: file.is_symlink,
                         mode,
                     });
                 }
@@ -202,18 +202,18 @@ impl ChangeRecord {
         runtime: RuntimeKind,
         files: &[DesiredFile],
     ) -> anyhow::Result<Vec<(PathBuf, &'static str)>> {
-        if files.iter().any(|file| file.changed) {
+        if files.iter().any(|file| file.needs_writing) {
             // Save the record first. If the run is interrupted, an undo detects the recorded files
             // that were never written.
             self.save(root, runtime)?;
         }
-        for file in files.iter().filter(|file| file.changed) {
+        for file in files.iter().filter(|file| file.needs_writing) {
             let created = root.create_dirs(file.path.parent().unwrap_or(Path::new("/")))?;
             if !created.is_empty() {
                 self.folders.extend(created);
                 self.save(root, runtime)?;
             }
-            if file.link {
+            if file.is_symlink {
                 root.link(&file.path, &file.text)?;
             } else if file.is_secret {
                 // `FsRoot::write` keeps the permissions of an existing file, so they are narrowed
@@ -229,7 +229,11 @@ impl ChangeRecord {
         let done = |file: &DesiredFile| {
             (
                 file.path.clone(),
-                if file.changed { "written" } else { "unchanged" },
+                if file.needs_writing {
+                    "written"
+                } else {
+                    "unchanged"
+                },
             )
         };
         Ok(files.iter().map(done).collect())
@@ -290,7 +294,7 @@ fn restore(
     let mut restore = Vec::new();
     let is_kept = |entry: &FileRecord| {
         kept.iter()
-            .any(|file| file.path == entry.path && file.link == entry.link)
+            .any(|file| file.path == entry.path && file.is_symlink == entry.link)
     };
     let (kept, others): (Vec<_>, Vec<_>) = record.files.drain(..).partition(is_kept);
     for entry in others {

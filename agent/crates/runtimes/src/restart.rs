@@ -21,7 +21,7 @@ pub(super) fn instructions(root: &FsRoot, runtime: RuntimeKind, files: &[&Path])
     // is among `files`.
     let k3s_or_rke2 = [ContainerdFlavour::K3s, ContainerdFlavour::Rke2]
         .into_iter()
-        .find(|kind| files.contains(&&*rancher::file(*kind)));
+        .find(|kind| files.contains(&&*rancher::registries_yaml_path(*kind)));
     let step = match (runtime, k3s_or_rke2) {
         (RuntimeKind::Containerd, Some(kind)) => {
             format!("run `{}` (pods keep running)", kind.restart_command(root))

@@ -90,7 +90,11 @@ impl FsRoot {
     }
 
     /// Lists a directory's files with the given extension, sorted by name.
-    pub(super) fn list(&self, folder: &Path, extension: &str) -> anyhow::Result<Vec<PathBuf>> {
+    pub(super) fn files_with_extension(
+        &self,
+        folder: &Path,
+        extension: &str,
+    ) -> anyhow::Result<Vec<PathBuf>> {
         let files = self.entries(folder)?.into_iter();
         Ok(files
             .filter(|path| path.extension().is_some_and(|found| found == extension))

@@ -24,10 +24,10 @@ use super::unit::drop_in_path;
 use super::{args, problem};
 
 /// Messages use this name where a problem concerns every registry.
-pub(super) const ALL_REGISTRIES: &str = "all registries";
+pub(super) const ALL_REGISTRIES_LABEL: &str = "all registries";
 /// Messages use this name for the registries that neither the arguments nor the agent's
 /// configuration name.
-pub(super) const UNNAMED_REGISTRIES: &str = "unnamed registries";
+pub(super) const UNNAMED_REGISTRIES_LABEL: &str = "unnamed registries";
 
 /// The name of CRI-O's systemd unit.
 pub(super) const CRIO_SERVICE: &str = "crio";
@@ -43,8 +43,8 @@ pub(super) struct RuntimePlan {
     /// why.
     pub(super) skipped: Vec<HostPort>,
     /// The registries that cannot be configured to use the agent, each with the reason. `files` has
-    /// nothing for them. The text is a registry's name, `ALL_REGISTRIES` or `UNNAMED_REGISTRIES`,
-    /// or a list of such names with commas.
+    /// nothing for them. The text is a registry's name, `ALL_REGISTRIES_LABEL` or
+    /// `UNNAMED_REGISTRIES_LABEL`, or a list of such names with commas.
     pub(super) refused: Vec<(String, anyhow::Error)>,
     /// The certificates that the runtime has for registries.
     pub(super) tls: RuntimeTls,
@@ -56,7 +56,7 @@ pub(super) struct RuntimePlan {
     pub(super) likely_causes: Vec<LikelyCause>,
     /// The registries for which the runtime asks another host before the agent. They would pass
     /// the test, since that host lacks the test image, but real images never reach the agent.
-    pub(super) preceded: Vec<LikelyCause>,
+    pub(super) hosts_before_agent: Vec<LikelyCause>,
     /// The explanation for a registry that fails the test and has no entry in `likely_causes`, if
     /// it differs from `connection::usual_cause`.
     pub(super) default_cause: Option<Problem>,
@@ -91,7 +91,7 @@ impl RuntimePlan {
         let note_count = self.notes.len();
         let result = step(self).and_then(|()| {
             for file in self.files.iter().skip(file_count) {
-                setup.record.check(&setup.root, file)?;
+                setup.record.check_may_write(&setup.root, file)?;
             }
             Ok(())
         });
@@ -105,7 +105,12 @@ impl RuntimePlan {
     /// Records that `file` makes the runtime ask the server `first` before the agent, for the
     /// registry `host`. Without a `host`, that applies to the registries that the configuration
     /// does not name.
-    pub(super) fn add_preceded(&mut self, host: Option<&HostPort>, file: &Path, first: &str) {
+    pub(super) fn add_host_before_agent(
+        &mut self,
+        host: Option<&HostPort>,
+        file: &Path,
+        first: &str,
+    ) {
         let file = file.display();
         let problem = Problem::new(
             format!("{file} lists {first} before the agent"),
@@ -113,7 +118,7 @@ impl RuntimePlan {
         );
         // The test uses one made-up host in place of all unnamed registries.
         let host = host.cloned().unwrap_or_else(problem::unnamed_test_host);
-        self.preceded
+        self.hosts_before_agent
             .push(LikelyCause::for_registries(&[host], problem));
     }
 
@@ -150,7 +155,7 @@ pub(super) struct RuntimeSetup<'a> {
     /// Whether this is the Helm chart's init container, which runs before its agent starts.
     pub(super) is_in_pod: bool,
     /// The version of the running containerd, if it is known.
-    pub(super) version: Option<ContainerdVersion>,
+    pub(super) containerd_version: Option<ContainerdVersion>,
 }
 
 impl RuntimeSetup<'_> {
@@ -217,7 +222,7 @@ impl RuntimeSetup<'_> {
     /// needs that for private images, but then cannot pull while the agent is down. So if an
     /// earlier run has chosen between the proxy and mirrors, only `--as-proxy` or `--mirrors-only`
     /// changes that choice.
-    pub(super) fn uses_proxy(&self) -> bool {
+    pub(super) fn uses_agent_as_proxy(&self) -> bool {
         match self.runtime() {
             Runtime::Docker => true,
             Runtime::Crio if self.args.mirrors_only || !self.can_be_crio_proxy() => false,
@@ -242,7 +247,7 @@ impl RuntimeSetup<'_> {
 
     /// Returns whether this run removes the systemd drop-in with which an earlier run has made the
     /// agent CRI-O's proxy.
-    pub(super) fn drops_proxy(&self) -> bool {
+    pub(super) fn removes_proxy_drop_in(&self) -> bool {
         self.args.mirrors_only && self.record.has_file(&drop_in_path(CRIO_SERVICE))
     }
 

@@ -105,7 +105,7 @@ impl NodeFixture {
         mut plan: RuntimePlan,
     ) -> anyhow::Result<Vec<&'static str>> {
         let mut record = ChangeRecord::load(&self.root, runtime)?;
-        record.compare(&self.root, &mut plan.files)?;
+        record.mark_and_record_changes(&self.root, &mut plan.files)?;
         Ok(record
             .write(&self.root, runtime, &plan.files)?
             .into_iter()

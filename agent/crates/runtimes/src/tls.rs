@@ -19,7 +19,7 @@ use darter_tools::{atomic_file, keys};
 use toml_edit::{DocumentMut, Item, Value};
 
 use super::args::{RuntimeKind, name};
-use super::hosts::{self, CERT_FILE, HostsConfig, base, hosts_in_order};
+use super::hosts::{self, AGENT_CERT_FILE, HostsConfig, api_base_url, hosts_in_order};
 use super::names::{DOCKER_HUB_API_HOST, DOCKER_HUB_NAME, local_address, registry_name};
 use super::root::FsRoot;
 
@@ -39,9 +39,11 @@ impl RuntimeTls {
     pub(super) fn add_directories(&mut self, root: &FsRoot, folders: &[PathBuf]) {
         let mut seen = BTreeSet::new();
         for (host, folder) in directories(root, folders) {
-            // `hosts::certificates` describes the directory's files as a `hosts.toml` would.
+            // `hosts::settings_from_certificate_files` describes the directory's files as a
+            // `hosts.toml` would.
             if seen.insert(host.clone())
-                && let Ok(document) = hosts::certificates(root, &root.resolved(&folder))
+                && let Ok(document) =
+                    hosts::settings_from_certificate_files(root, &root.resolved(&folder))
             {
                 self.add_document(&host, &folder, &document);
             }
@@ -51,7 +53,12 @@ impl RuntimeTls {
     /// Adds the certificates that containerd finds in `folders`, the directories of its
     /// `config_path`. The fallback directory `_default` counts only for the `named` registries,
     /// which are those that this command configures.
-    pub(super) fn add_hosts(&mut self, root: &FsRoot, folders: &[PathBuf], named: &[HostPort]) {
+    pub(super) fn add_from_hosts_folders(
+        &mut self,
+        root: &FsRoot,
+        folders: &[PathBuf],
+        named: &[HostPort],
+    ) {
         let Some((first, others)) = folders.split_first() else {
             return;
         };
@@ -85,7 +92,7 @@ impl RuntimeTls {
             let server = match url {
                 // An empty URL stands for the registry itself.
                 "" => server(host),
-                url => base(url, table).and_then(|url| Server::from_url(&url).ok()),
+                url => api_base_url(url, table).and_then(|url| Server::from_url(&url).ok()),
             };
             let Some(server) = server.filter(Server::is_https) else {
                 continue;
@@ -116,14 +123,14 @@ impl RuntimeTls {
             // `resolved` follows symlinks as the host would, and `locate` gives the path at which
             // this process finds the host's file.
             let mut cas =
-                darter_config::read_authorities(&root.locate(&root.resolved(file))).ok()?;
+                darter_config::read_ca_certificates(&root.locate(&root.resolved(file))).ok()?;
             cas.retain(|ca| {
-                keys::generated_name(ca).is_none()
+                keys::generated_ca_common_name(ca).is_none()
                     && !agent_settings(config, server)
-                        .any(|registry| registry.authorities.contains(ca))
+                        .any(|registry| registry.ca_certificates.contains(ca))
             });
             let server = server.address().to_string();
-            let is_agents_certificate = server == agent || file.ends_with(CERT_FILE);
+            let is_agents_certificate = server == agent || file.ends_with(AGENT_CERT_FILE);
             (!is_agents_certificate && !cas.is_empty()).then(|| ListedCa {
                 runtime: name(&runtime),
                 server,
@@ -159,7 +166,8 @@ impl RuntimeTls {
         let notes = used
             .filter(|server| self.mutual_tls_servers.contains(server))
             .filter(|server| {
-                agent_settings(config, server).all(|registry| registry.client.is_none())
+                agent_settings(config, server)
+                    .all(|registry| registry.client_tls_identity.is_none())
             })
             .map(note);
         BTreeSet::from_iter(notes).into_iter().collect()
@@ -169,7 +177,7 @@ impl RuntimeTls {
 /// Replaces a runtime's entries in the list of imported CAs at `path`, and returns the earlier
 /// ones. An unusable list counts as empty, and is replaced. Returns `None` without writing if the
 /// list is unchanged, because each write makes a running agent do a hot restart.
-pub(super) fn save(
+pub(super) fn save_imported_cas(
     path: &Path,
     runtime: RuntimeKind,
     mut cas: Vec<ListedCa>,
@@ -201,8 +209,8 @@ pub(super) fn save(
     Ok(Some(earlier))
 }
 
-/// Like [`save`], but adds the outcome to `notes`. A failure returns `None` and is not fatal,
-/// because it only affects the registries that need these CAs.
+/// Like [`save_imported_cas`], but adds the outcome to `notes`. A failure returns `None` and is not
+/// fatal, because it only affects the registries that need these CAs.
 pub(super) fn import_cas(
     path: &Path,
     runtime: RuntimeKind,
@@ -217,7 +225,7 @@ pub(super) fn import_cas(
         )
     };
     let imported: BTreeSet<_> = cas.iter().map(note).collect();
-    let saved = save(path, runtime, cas);
+    let saved = save_imported_cas(path, runtime, cas);
     match &saved {
         Ok(_) => notes.extend(imported),
         Err(error) => notes.push(format!("{error:#}")),
@@ -232,7 +240,7 @@ fn directories(root: &FsRoot, folders: &[PathBuf]) -> impl Iterator<Item = (Host
         .flat_map(|folder| root.entries(folder).unwrap_or_default());
     entries
         .filter(|entry| !entry.ends_with(hosts::DEFAULT_FOLDER))
-        .filter_map(|entry| Some((hosts::registry(&entry)?, entry)))
+        .filter_map(|entry| Some((hosts::registry_of_folder(&entry)?, entry)))
 }
 
 /// Returns the server of a registry.

@@ -17,7 +17,7 @@ use super::names::registry_name;
 use super::problem::{self, PROBLEMS_FILE, Problem};
 use super::record::{self, ChangeRecord};
 use super::root::FsRoot;
-use super::setup::{ALL_REGISTRIES, RuntimeSetup, UNNAMED_REGISTRIES};
+use super::setup::{ALL_REGISTRIES_LABEL, RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 use super::{company_proxy, connection, containerd, plan, report_lines, tls};
 
 /// Restores the original files, and returns a report.
@@ -49,7 +49,7 @@ pub(crate) async fn configure(
             is_unobserved = written.is_unobserved;
         }
         Err(error) => {
-            problems.push(Problem::from_error(&error, ALL_REGISTRIES));
+            problems.push(Problem::from_error(&error, ALL_REGISTRIES_LABEL));
             // No file is wanted then, so this undoes the earlier changes to the runtime's files.
             lines.extend(undo_unwanted(&root, args.runtime, &[]));
         }
@@ -109,7 +109,7 @@ async fn write(
         names.any(|refused| refused == name)
     };
     setup.includes_unnamed_registries &=
-        !is_refused(ALL_REGISTRIES) && !is_refused(UNNAMED_REGISTRIES);
+        !is_refused(ALL_REGISTRIES_LABEL) && !is_refused(UNNAMED_REGISTRIES_LABEL);
     setup.registries.retain(|host| {
         !plan.skipped.contains(host)
             && !is_refused(&host.to_string())
@@ -129,7 +129,7 @@ async fn write(
 
     lines.extend(undo_unwanted(&root, args.runtime, &plan.files));
     let mut record = ChangeRecord::load(&root, args.runtime)?;
-    record.compare(&root, &mut plan.files)?;
+    record.mark_and_record_changes(&root, &mut plan.files)?;
     let done = record.write(&root, args.runtime, &plan.files)?;
     if let Err(error) = list_images(&setup).await {
         lines.push(format!(
@@ -153,7 +153,7 @@ async fn write(
     lines.extend(report_lines(&setup.root, args.runtime, &done, next_steps));
     Ok(Written {
         lines,
-        is_unobserved: connection.is_unobserved,
+        is_unobserved: connection.lacks_observer,
     })
 }
 
@@ -169,7 +169,7 @@ fn undo_unwanted(root: &FsRoot, runtime: RuntimeKind, wanted: &[DesiredFile]) ->
 /// agent.
 async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
     // The version is unknown if the runtime is not containerd, or containerd does not respond.
-    if setup.version.is_none() {
+    if setup.containerd_version.is_none() {
         return Ok(());
     }
     let uses_agent = |name: &ImageName| {
@@ -179,7 +179,7 @@ async fn list_images(setup: &RuntimeSetup<'_>) -> io::Result<()> {
                 .parse()
                 .is_ok_and(|host| setup.is_selected_registry(&host))
     };
-    let text = listed::query(&containerd::socket(setup), uses_agent).await?;
+    let text = listed::text_from_containerd(&containerd::socket(setup), uses_agent).await?;
     let path = setup.config.cache.dir.join(listed::FILE_NAME);
     atomic_file::write(&path, &text, atomic_file::PUBLIC_MODE, true)
 }

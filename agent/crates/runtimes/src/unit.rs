@@ -45,7 +45,9 @@ impl Unit {
             if root.read(&file)?.is_some() {
                 unit_file = Some(file);
             }
-            for file in root.list(&directory.join(format!("{service}.service.d")), "conf")? {
+            for file in
+                root.files_with_extension(&directory.join(format!("{service}.service.d")), "conf")?
+            {
                 drop_ins.insert(file.file_name().map(ToOwned::to_owned), file);
             }
         }

@@ -15,7 +15,7 @@ use darter_config::HostPort;
 use http::Uri;
 use toml_edit::{DocumentMut, InlineTable, Item, Table, value};
 
-use super::hosts::{base, hosts_in_order};
+use super::hosts::{api_base_url, hosts_in_order};
 use super::names::{registry_name, same_registry};
 use super::problem::Problem;
 use super::setup::RuntimeSetup;
@@ -29,7 +29,7 @@ pub(super) struct UpstreamHost {
     /// Headers for that host, which the agent forwards.
     pub(super) headers: Option<InlineTable>,
     /// Whether the host is the operator's mirror rather than the registry.
-    pub(super) mirror: bool,
+    pub(super) is_operator_mirror: bool,
     /// Whether containerd never resolves a tag at the registry itself, even if all mirrors fail.
     pub(super) excludes_registry: bool,
     /// Notes about settings that the agent does not support.
@@ -79,13 +79,17 @@ pub(super) fn find(
     };
     // A host's *base URL* is the root of its registry API. It ends in `/v2` unless the entry has
     // `override_path`.
-    let base = base(url, table);
+    let base = api_base_url(url, table);
     let mut upstream = UpstreamHost {
         capabilities,
         headers: headers(table),
         ..UpstreamHost::default()
     };
-    if url.is_empty() || base.as_ref().is_some_and(|base| is_registry(base, host)) {
+    if url.is_empty()
+        || base
+            .as_ref()
+            .is_some_and(|base| is_registry_itself(base, host))
+    {
         if table.contains_key("rewrite") {
             bail!(
                 "{} has rewrite for {host}, which the agent does not apply",
@@ -94,7 +98,7 @@ pub(super) fn find(
         }
         return Ok(upstream);
     }
-    upstream.mirror = true;
+    upstream.is_operator_mirror = true;
     upstream.excludes_registry = !hosts_in_order
         .iter()
         .any(|(url, table)| resolves_at_registry(url, table, host));
@@ -199,11 +203,11 @@ fn has_capability(host: &Table, capability: &str) -> bool {
 fn resolves_at_registry(url: &str, table: &Table, host: &HostPort) -> bool {
     url.is_empty()
         || has_capability(table, "resolve")
-            && base(url, table).is_some_and(|base| is_registry(&base, host))
+            && api_base_url(url, table).is_some_and(|base| is_registry_itself(&base, host))
 }
 
 /// Returns whether a base URL is that of the registry itself.
-pub(super) fn is_registry(base: &Uri, host: &HostPort) -> bool {
+pub(super) fn is_registry_itself(base: &Uri, host: &HostPort) -> bool {
     let named = base
         .authority()
         .and_then(|authority| authority.as_str().parse::<HostPort>().ok());

@@ -36,7 +36,7 @@ pub type StateBytes = [u8; 32];
 
 /// The state before each of a piece's eight slices. A slice is an eighth of the piece, rounded down
 /// to whole blocks, and the last slice also has the remainder.
-pub type Starts = [StateBytes; LANES];
+pub type SliceStartStates = [StateBytes; LANES];
 
 /// The initial state: the first 32 bits of the fractional parts of the square roots of the first
 /// eight primes.
@@ -48,7 +48,7 @@ const INITIAL: State = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Midstates {
     /// The states before its slices.
-    pub starts: Starts,
+    pub starts: SliceStartStates,
     /// The state after the piece.
     pub end: StateBytes,
     /// The length of the piece in bytes.
@@ -60,7 +60,7 @@ impl Midstates {
     /// `None` unless each slice ends in the state with which the next one starts. Also returns
     /// `None` if the piece ends within a block, or has fewer than eight blocks.
     #[must_use]
-    pub fn check(starts: &Starts, piece: &[u8]) -> Option<Self> {
+    pub fn from_start_states(starts: &SliceStartStates, piece: &[u8]) -> Option<Self> {
         let remainder = &piece[LANES * slice_bytes(piece.len())?..];
         let mut states = starts.map(decode);
         let (blocks, _) = piece.as_chunks();
@@ -79,7 +79,7 @@ impl Midstates {
     /// Returns whether hashing `piece` from the first state yields all these states.
     #[must_use]
     pub fn matches(&self, piece: &[u8]) -> bool {
-        Self::check(&self.starts, piece).as_ref() == Some(self)
+        Self::from_start_states(&self.starts, piece).as_ref() == Some(self)
     }
 }
 
@@ -123,14 +123,14 @@ impl Sha256 {
     /// Hashes the next piece, which consists of `chunks`, and returns its midstates. Returns `None`
     /// if the piece starts or ends within a block, or has fewer than eight blocks. The piece is
     /// hashed in those cases too.
-    pub fn record(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
+    pub fn hash_recording_midstates(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
         let chunks = chunks.iter().map(AsRef::as_ref);
         let length = chunks.clone().map(<[u8]>::len).sum();
         let Some(slice) = slice_bytes(length).filter(|_| self.pending_bytes() == 0) else {
             chunks.for_each(|chunk| self.update(chunk));
             return None;
         };
-        let mut starts = Starts::default();
+        let mut starts = SliceStartStates::default();
         let mut at = 0;
         for mut chunk in chunks {
             while !chunk.is_empty() {
@@ -154,7 +154,7 @@ impl Sha256 {
     /// Advances over the next piece without hashing it. `midstates` must have been computed from
     /// that piece's bytes. Returns `false`, and changes nothing, if they start from another state.
     #[must_use]
-    pub fn skip(&mut self, midstates: &Midstates) -> bool {
+    pub fn advance_by_midstates(&mut self, midstates: &Midstates) -> bool {
         let fits = self.pending_bytes() == 0 && midstates.starts[0] == encode(self.state);
         if fits {
             self.state = decode(midstates.end);

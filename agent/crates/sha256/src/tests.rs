@@ -17,19 +17,22 @@ fn message() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(any::<u8>(), PIECE_BYTES..5 * PIECE_BYTES)
 }
 
-fn holder(bytes: &[u8]) -> Vec<Starts> {
+fn holder(bytes: &[u8]) -> Vec<SliceStartStates> {
     let mut hasher = Sha256::default();
-    let record = |piece| hasher.record(&[piece]).unwrap().starts;
+    let record = |piece| hasher.hash_recording_midstates(&[piece]).unwrap().starts;
     bytes.chunks_exact(PIECE_BYTES).map(record).collect()
 }
 
 /// Returns the digest, and the number of pieces that it has skipped.
-fn receiver(bytes: &[u8], told: &[Starts]) -> ([u8; 32], usize) {
+fn receiver(bytes: &[u8], told: &[SliceStartStates]) -> ([u8; 32], usize) {
     let mut hasher = Sha256::default();
     let mut skipped = 0;
     for (at, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
-        match told.get(at).and_then(|it| Midstates::check(it, piece)) {
-            Some(midstates) if hasher.skip(&midstates) => skipped += 1,
+        match told
+            .get(at)
+            .and_then(|it| Midstates::from_start_states(it, piece))
+        {
+            Some(midstates) if hasher.advance_by_midstates(&midstates) => skipped += 1,
             _ => hasher.update(piece),
         }
     }
@@ -48,13 +51,21 @@ fn every_length_is_padded() {
 #[test]
 fn a_piece_off_the_borders_of_blocks_has_no_midstates() {
     let bytes = [7; PIECE_BYTES + 1];
-    let midstates = Sha256::default().record(&[&bytes[1..]]).unwrap();
-    assert_eq!(Midstates::check(&midstates.starts, &bytes), None);
-    assert_eq!(Midstates::check(&Starts::default(), &[]), None);
+    let midstates = Sha256::default()
+        .hash_recording_midstates(&[&bytes[1..]])
+        .unwrap();
+    assert_eq!(
+        Midstates::from_start_states(&midstates.starts, &bytes),
+        None
+    );
+    assert_eq!(
+        Midstates::from_start_states(&SliceStartStates::default(), &[]),
+        None
+    );
     let mut hasher = Sha256::default();
-    assert_eq!(hasher.record(&[&bytes[..1]]), None);
-    assert!(!hasher.skip(&midstates));
-    assert_eq!(hasher.record(&[&bytes[1..]]), None);
+    assert_eq!(hasher.hash_recording_midstates(&[&bytes[..1]]), None);
+    assert!(!hasher.advance_by_midstates(&midstates));
+    assert_eq!(hasher.hash_recording_midstates(&[&bytes[1..]]), None);
     assert_eq!(hasher.finish(), reference(&bytes));
 }
 
@@ -63,8 +74,8 @@ proptest! {
     fn chunks_change_neither_digest_nor_midstates(bytes in message(), size in 1..300_usize) {
         let (piece, rest) = bytes.split_at(PIECE_BYTES);
         let mut hasher = Sha256::default();
-        let midstates = hasher.record(&Vec::from_iter(piece.chunks(size))).unwrap();
-        prop_assert_eq!(Some(midstates), Midstates::check(&holder(piece)[0], piece));
+        let midstates = hasher.hash_recording_midstates(&Vec::from_iter(piece.chunks(size))).unwrap();
+        prop_assert_eq!(Some(midstates), Midstates::from_start_states(&holder(piece)[0], piece));
         rest.chunks(size).for_each(|chunk| hasher.update(chunk));
         prop_assert_eq!(hasher.finish(), reference(&bytes));
     }

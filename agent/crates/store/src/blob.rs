@@ -80,7 +80,7 @@ impl Blob {
     ) -> Self {
         let state = BlobState::new(*task.digest(), geometry, held, area, idle);
         Self {
-            id: context.memory.next_id(),
+            id: context.piece_cache.next_id(),
             task,
             geometry,
             created_at: SystemTime::now(),
@@ -121,7 +121,7 @@ impl Blob {
     #[must_use]
     pub fn stored_pieces(&self) -> Bitmap {
         self.with_state(|state| match state.ensure_usable() {
-            Ok(()) if !state.is_transient => state.held().clone(),
+            Ok(()) if !state.is_transient => state.stored_pieces().clone(),
             _ => Bitmap::new(self.geometry.pieces()),
         })
     }
@@ -162,7 +162,7 @@ impl Blob {
             tracing::warn!(task = %self.task, %error, "the proofs of a blob cannot be read");
             Vec::new()
         });
-        let held = self.with_state(|state| state.held().clone());
+        let held = self.with_state(|state| state.stored_pieces().clone());
         let proofs = proofs.into_iter();
         let statement = |(piece, proof)| Statement {
             piece,
@@ -180,8 +180,8 @@ impl Blob {
 
     /// Returns whether a piece was checked only against the midstates that a member has vouched
     /// for, and this node has not yet compared its bytes with the digest in its proof.
-    pub(super) fn is_unconfirmed(&self, piece: PieceIndex) -> bool {
-        self.with_state(|state| state.guarantees.is_unconfirmed(piece))
+    pub(super) fn is_digest_unconfirmed(&self, piece: PieceIndex) -> bool {
+        self.with_state(|state| state.guarantees.is_digest_unconfirmed(piece))
     }
 
     /// Returns the midstates against which an unconfirmed piece was checked on arrival. Returns
@@ -191,7 +191,7 @@ impl Blob {
         files: &BlobFiles,
         piece: PieceIndex,
     ) -> Option<PieceMidstates> {
-        if !self.is_unconfirmed(piece) {
+        if !self.is_digest_unconfirmed(piece) {
             return None;
         }
         files.midstates(piece)
@@ -224,31 +224,32 @@ impl Blob {
     /// verified recently or have stayed in memory.
     ///
     /// # Errors
-    /// [`StoreError::NotHeld`] if the piece is missing or corrupt, or the blob is transient or was
-    /// removed. [`StoreError::Poisoned`] if the blob is poisoned. [`StoreError::Unreadable`] if its
-    /// files cannot be opened, and [`StoreError::Stopped`] if the agent is shutting down.
+    /// [`StoreError::PieceNotStored`] if the piece is missing or corrupt, or the blob is transient
+    /// or was removed. [`StoreError::Poisoned`] if the blob is poisoned. [`StoreError::Unreadable`]
+    /// if its files cannot be opened, and [`StoreError::Stopped`] if the agent is shutting down.
     pub async fn read_piece(
         self: &Arc<Self>,
         piece: PieceIndex,
     ) -> Result<(PieceProof, Bytes), StoreError> {
-        self.with_state(|state| state.check_servable(piece))?;
+        self.with_state(|state| state.check_servable_and_touch(piece))?;
         let read_from_page_cache = || {
-            self.files_if_open()
-                .and_then(|files| verify::try_read_piece(&files, &self.context.buffers, piece))
+            self.files_if_open().and_then(|files| {
+                verify::read_piece_without_waiting(&files, &self.context.buffers, piece)
+            })
         };
-        let stored = match self.cached_piece(piece).or_else(read_from_page_cache) {
+        let stored = match self.piece_in_memory(piece).or_else(read_from_page_cache) {
             Some(stored) => stored,
             None => self.read_from_disk(piece).await?,
         };
         // The blob may have been poisoned during the read.
-        self.with_state(|state| state.check_servable(piece))?;
+        self.with_state(|state| state.check_servable_and_touch(piece))?;
         Ok(stored.into_parts())
     }
 
     /// Returns a piece that is in memory. The caller must check that it may be served.
-    pub(super) fn cached_piece(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
+    pub(super) fn piece_in_memory(&self, piece: PieceIndex) -> Option<VerifiedPiece> {
         let buffered = self.files_if_open().and_then(|files| files.buffered(piece));
-        buffered.or_else(|| self.context.memory.get(self.id, piece))
+        buffered.or_else(|| self.context.piece_cache.get(self.id, piece))
     }
 
     /// Returns the blob's files if they are already open. Never blocks: it returns `None` while
@@ -302,7 +303,7 @@ impl Blob {
         };
         if matches!(error, StoreError::Gone) {
             tracing::warn!(task = %self.task, "the files of a blob were removed");
-            self.invalidate();
+            self.remove_as_damaged();
         }
         Err(error)
     }
@@ -319,7 +320,7 @@ impl Blob {
     }
 
     /// Returns whether this is the store's current blob for its task.
-    pub(super) fn is_current(&self) -> bool {
+    pub(super) fn is_in_store_index(&self) -> bool {
         self.context
             .store
             .upgrade()
@@ -327,7 +328,7 @@ impl Blob {
     }
 
     /// Removes the blob from the store because its files are missing or damaged.
-    pub(super) fn invalidate(&self) {
+    pub(super) fn remove_as_damaged(&self) {
         match self.context.store.upgrade() {
             Some(store) => store.remove_invalid(self),
             None => self.update_state(BlobState::mark_gone),

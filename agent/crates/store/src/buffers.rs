@@ -79,7 +79,7 @@ impl BufferPool {
     }
 
     /// Returns the idle buffers to the system.
-    pub(super) fn release(&self) {
+    pub(super) fn free_idle_buffers(&self) {
         let _idle = lock(&self.state).trim(0);
     }
 
@@ -216,7 +216,7 @@ mod tests {
             (1..20).map(|chunks| pool.take(chunks * CHUNK_BYTES)),
         ));
         assert_eq!(chunks(&pool), [0, 17 + 18 + 19]);
-        pool.release();
+        pool.free_idle_buffers();
         assert_eq!(chunks(&pool), [0, 0]);
     }
 }

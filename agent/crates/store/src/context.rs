@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::blob::Blob;
 use crate::buffers::BufferPool;
-use crate::closing::ClosingSpace;
+use crate::closing::DeletedOpenFileSpace;
 use crate::directory::CacheDirectory;
 use crate::disk_latency::DiskLatency;
 use crate::error::StoreError;
@@ -38,9 +38,9 @@ pub struct StoreSettings {
     /// The base size of the *relay allowance*: bytes that may be stored regardless of `min_free`,
     /// so that the node can pass blobs on to its peers during a rollout. The free space may raise
     /// or lower it (see `evict`). 0 disables it.
-    pub relay_bytes: u64,
+    pub relay_allowance_bytes: u64,
     /// How long an unused blob is kept.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Whether readers wait until the whole blob has matched its digest.
     pub verify_before_stream: bool,
     /// Bytes of recently received pieces to keep in memory.
@@ -49,7 +49,7 @@ pub struct StoreSettings {
     pub write_buffer: u64,
     /// A blob below this size does not use the write buffer, and is never replaced by the runtime's
     /// copy (offloaded) or dropped because other nodes keep it. See the module `writeback`.
-    pub buffered_bytes_min: u64,
+    pub buffered_blob_bytes_min: u64,
     /// How long the store must have received no piece before it writes new blobs to disk. With
     /// zero, it writes them at once, even if the runtime stores them too.
     pub write_delay: Duration,
@@ -61,12 +61,12 @@ impl StoreSettings {
         let max_bytes = self.max_size.bytes(total_bytes);
         let min_free_bytes = self.min_free.bytes(total_bytes);
         CacheLimits {
-            relay_bytes: self.relay_bytes,
+            relay_allowance_bytes: self.relay_allowance_bytes,
             max_bytes,
             max_blobs: evict::BLOBS_MAX,
             min_free_bytes,
-            threshold_bytes: evict::KUBELET_THRESHOLD.bytes(total_bytes),
-            idle: self.idle,
+            kubelet_threshold_bytes: evict::KUBELET_THRESHOLD.bytes(total_bytes),
+            idle_timeout: self.idle_timeout,
         }
     }
 }
@@ -80,15 +80,16 @@ pub struct Store {
     pub(crate) writing: Mutex<BTreeSet<TaskId>>,
     /// The last blob for which a sweep ([`Store::sweep`], the periodic clean-up) has checked that
     /// its files exist. The next sweep continues after it.
-    pub(crate) checked_up_to: Mutex<Option<TaskId>>,
-    /// Tells the subscribers of [`Store::removed`] about the blobs that have left the store.
+    pub(crate) files_checked_up_to: Mutex<Option<TaskId>>,
+    /// Tells the subscribers of [`Store::subscribe_to_removals`] about the blobs that have left the
+    /// store.
     pub(crate) removed: broadcast::Sender<TaskId>,
     /// The blobs in the runtime's store that are needed soon, and so are to be imported (read,
     /// verified and signed) first. See [`Store::request_import`].
     pub(crate) import_requests: broadcast::Sender<TaskId>,
     /// The runtime's files that do not match their digests, with the times of their last change.
     /// Such a file is not imported on request until it changes.
-    pub(crate) mismatched: Mutex<BTreeMap<TaskId, SystemTime>>,
+    pub(crate) corrupt_runtime_files: Mutex<BTreeMap<TaskId, SystemTime>>,
     /// The reason the cache is unwritable.
     pub(crate) unwritable_reason: Mutex<Option<String>>,
     /// Whether the warning that other data has filled the disk was logged.
@@ -113,19 +114,19 @@ pub(crate) struct StoreContext {
     pub(crate) directory: CacheDirectory,
     pub(crate) metrics: Arc<Metrics>,
     /// Recently received pieces.
-    pub(crate) memory: PieceCache,
+    pub(crate) piece_cache: PieceCache,
     pub(crate) buffers: Arc<BufferPool>,
     /// Limits the concurrent blocking reads.
-    pub(crate) reads: tokio::sync::Semaphore,
+    pub(crate) blocking_read_permits: tokio::sync::Semaphore,
     /// The bytes in the write buffer.
     pub(crate) buffer_usage: BufferUsage,
     /// Detects a slow or hanging disk.
     pub(crate) disk_latency: DiskLatency,
     /// Whether every blob must reach the disk, however slow that is. See
-    /// [`Store::keep_everything`].
-    pub(crate) keeps_everything: AtomicBool,
+    /// [`Store::require_every_blob_cached`].
+    pub(crate) requires_every_blob_cached: AtomicBool,
     /// When the store last received a piece of any blob.
-    pub(crate) written_at: Mutex<Instant>,
+    pub(crate) last_piece_received_at: Mutex<Instant>,
     /// The number of running `writeback` jobs. Each manages one blob.
     pub(crate) writeback_jobs: AtomicUsize,
     /// The number of those jobs that have replaced their blob's bytes with the runtime's copy, and
@@ -134,11 +135,11 @@ pub(crate) struct StoreContext {
     /// Reserved disk space that blobs have given back to the file system while their pieces are in
     /// the write buffer. They will need it again when they are written. The store does not count it
     /// as free.
-    pub(crate) released_bytes: AtomicU64,
+    pub(crate) released_reservation_bytes: AtomicU64,
     /// The disk space of deleted files that are still open.
-    pub(crate) closing_space: ClosingSpace,
+    pub(crate) deleted_open_file_space: DeletedOpenFileSpace,
     /// The number of blobs that were not kept because the disk was too slow.
-    pub(crate) not_kept: AtomicU64,
+    pub(crate) slow_disk_drop_count: AtomicU64,
     /// Says which new blobs may be dropped instead of written. While it is unset, no blob counts as
     /// redundant.
     pub(crate) redundancy_rule: OnceLock<RedundancyRule>,
@@ -175,7 +176,10 @@ impl StoreContext {
         &self,
         work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let operation = self.disk_latency.begin().ok_or_else(|| self.hang_error())?;
+        let operation = self
+            .disk_latency
+            .begin_operation()
+            .ok_or_else(|| self.hang_error())?;
         let result = self.blocking(move || {
             let _until_done = operation;
             work()

@@ -95,7 +95,7 @@ fn hash_piece(
     piece: PieceIndex,
     hasher: &mut BlobHasher,
 ) -> Result<(), CorruptPiece> {
-    let cached = blob.cached_piece(piece);
+    let cached = blob.piece_in_memory(piece);
     // For a piece in memory, the journal is not read, so that the disk is not waited for.
     let known_midstates = || match &cached {
         Some(cached) => files.unsaved_midstates(piece, &cached.proof().digest),
@@ -109,7 +109,7 @@ fn hash_piece(
             return Ok(());
         }
         if let Some(midstates) = known_midstates()
-            && hasher.skip(&midstates)
+            && hasher.advance_by_midstates(&midstates)
         {
             return Ok(());
         }
@@ -122,7 +122,7 @@ fn hash_piece(
         // This skips the verification if the piece was verified recently (`is_checked`).
         None => read_piece(files, piece)?,
     };
-    if let Some(states) = hasher.record(&[verified.bytes()]) {
+    if let Some(states) = hasher.hash_recording_midstates(&[verified.bytes()]) {
         let digest = verified.proof().digest;
         let midstates = PieceMidstates::for_blob(states);
         // A new generation means that the piece may have been dropped and fetched again with other
@@ -130,7 +130,9 @@ fn hash_piece(
         // has signed, and not yet against the hash in its proof (see `guarantees`). Such a piece
         // keeps the midstates that it arrived with, because that member has signed only those.
         blob.with_state(|state| {
-            if state.hash_generation() == generation && !state.guarantees.is_unconfirmed(piece) {
+            if state.hash_generation() == generation
+                && !state.guarantees.is_digest_unconfirmed(piece)
+            {
                 lock(&files.midstates).insert(piece, &digest, &midstates);
             }
         });

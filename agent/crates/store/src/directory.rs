@@ -179,7 +179,7 @@ impl CacheDirectory {
     }
 
     /// Returns whether the path still refers to the open directory.
-    pub(super) fn is_current(&self) -> bool {
+    pub(super) fn is_open_at_path(&self) -> bool {
         let Ok(root) = self.root() else { return false };
         match (rustix::fs::fstat(&root), rustix::fs::lstat(&self.path)) {
             (Ok(open), Ok(at_path)) => {
@@ -190,7 +190,7 @@ impl CacheDirectory {
     }
 
     /// Recreates missing subdirectories and checks that a non-empty file can be written.
-    pub(super) fn probe(&self) -> Result<(), StoreError> {
+    pub(super) fn ensure_writable(&self) -> Result<(), StoreError> {
         let failed = |error| StoreError::from_write(&self.path, "trying to write", 1, error);
         let root = self.root().map_err(failed)?;
         self.create_subdirs(root.as_fd())?;
@@ -247,7 +247,7 @@ impl CacheDirectory {
     }
 
     /// Returns the runtime's blob directory, if any.
-    pub(super) fn runtime(&self) -> Option<&Path> {
+    pub(super) fn runtime_blob_dir(&self) -> Option<&Path> {
         self.runtime.as_deref()
     }
 
@@ -272,7 +272,7 @@ impl CacheDirectory {
         let no_runtime = || io::Error::new(io::ErrorKind::NotFound, "no runtime has this blob");
         let digest = TaskId::blob(*task).content().ok_or_else(no_runtime)?;
         Ok(self
-            .runtime()
+            .runtime_blob_dir()
             .ok_or_else(no_runtime)?
             .join(digest.algorithm())
             .join(digest.hex()))
@@ -443,7 +443,7 @@ impl CacheDirectory {
     }
 
     /// Returns the size of the file system and the bytes available to an unprivileged process.
-    pub(super) fn size(&self) -> io::Result<(u64, u64)> {
+    pub(super) fn disk_total_and_free_bytes(&self) -> io::Result<(u64, u64)> {
         let stat = rustix::fs::fstatvfs(self.root()?)?;
         Ok((
             stat.f_blocks.saturating_mul(stat.f_frsize),
@@ -544,7 +544,7 @@ fn remove_access_for_others(dir: &OwnedFd, path: &Path) {
 }
 
 fn refused(path: &Path, reason: impl Into<String>) -> StoreError {
-    StoreError::Refused {
+    StoreError::UnusableDirectory {
         path: path.into(),
         reason: reason.into(),
     }

@@ -129,7 +129,7 @@ impl DiskLatency {
 
     /// Starts to time a disk operation that a pull waits for. Returns `None` if the disk hangs
     /// already.
-    pub(crate) fn begin(&self) -> Option<Operation> {
+    pub(crate) fn begin_operation(&self) -> Option<Operation> {
         if self.hangs() {
             return None;
         }
@@ -224,7 +224,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stopped_process_does_not_take_its_disk_for_hanging() {
         let disk = DiskLatency::default();
-        let _interrupted = disk.begin();
+        let _interrupted = disk.begin_operation();
         tokio::time::advance(10 * HANG_TIME).await;
         assert!(!disk.hangs());
         let finish = tokio::time::sleep(GRACE / 2);
@@ -235,17 +235,17 @@ mod tests {
     async fn a_disk_hangs_until_its_overdue_operation_ends() {
         let disk = DiskLatency::default();
         let began = clock::now();
-        let stuck = disk.begin();
+        let stuck = disk.begin_operation();
         tokio::time::advance(HANG_TIME / 2).await;
-        let later = disk.begin();
+        let later = disk.begin_operation();
         assert_eq!(
             disk.unless_hanging(std::future::pending::<()>()).await,
             None
         );
         assert_eq!(clock::since(began), HANG_TIME + GRACE);
-        assert!(later.is_some() && disk.begin().is_none());
+        assert!(later.is_some() && disk.begin_operation().is_none());
         drop(stuck);
-        assert!(disk.begin().is_some());
+        assert!(disk.begin_operation().is_some());
     }
 
     #[test]

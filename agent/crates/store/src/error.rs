@@ -16,7 +16,7 @@ pub enum StoreError {
     /// The cache directory or a subdirectory is unsafe, or is in use by another process. The
     /// operator has to fix it. Nothing was changed.
     #[error("the cache directory {path:?} {reason}")]
-    Refused {
+    UnusableDirectory {
         /// The directory.
         path: PathBuf,
         /// The problem and its fix, as the end of a sentence.
@@ -69,7 +69,7 @@ pub enum StoreError {
     },
     /// The piece is missing, or was corrupt on disk and has just been dropped. Fetch it.
     #[error("piece {} is not held", piece.0)]
-    NotHeld {
+    PieceNotStored {
         /// The piece.
         piece: PieceIndex,
     },
@@ -78,12 +78,12 @@ pub enum StoreError {
     /// [`Blob::stored_pieces`](crate::blob::Blob::stored_pieces) again, fetch the missing pieces,
     /// and resume from [`BlobReader::offset`](crate::read::BlobReader::offset) with a new reader.
     #[error("a piece was lost on the disk")]
-    Lost,
+    PieceLost,
     /// The bytes that a reader passed on straight from the upstream, before their piece was stored,
     /// differ from that piece. The upstream or the sender of the stored piece is at fault. Nothing
     /// changed. The reader's bytes are unusable, so start again from the beginning.
     #[error("a stored piece differs from the bytes already streamed")]
-    Differs,
+    StreamedBytesDiffer,
     /// Every piece matched its proof, but the blob does not match its digest. The upstream, or a
     /// member that has signed one of the proofs, is at fault. The blob is not served. Discard it
     /// and fetch it again. A container runtime's file with the wrong bytes gives this error too. So
@@ -101,7 +101,7 @@ pub enum StoreError {
     /// The store has the blob with a different length or piece size, and cannot replace it. The
     /// caller or a peer is at fault. Nothing changed.
     #[error("the blob is held with another length or piece size, as {} bytes", held.length())]
-    Geometry {
+    GeometryConflict {
         /// The stored piece layout.
         held: Geometry,
     },
@@ -117,7 +117,7 @@ impl StoreError {
     pub fn is_disk(&self) -> bool {
         matches!(
             self,
-            Self::Full { .. } | Self::Unwritable { .. } | Self::Unreadable { .. } | Self::Lost
+            Self::Full { .. } | Self::Unwritable { .. } | Self::Unreadable { .. } | Self::PieceLost
         )
     }
 

@@ -38,7 +38,7 @@ impl DiskSpace {
 
 /// The base size of the relay allowance, which applies regardless of the space to leave free. It
 /// fits the largest layers of most images.
-pub const RELAY_BYTES: u64 = 1 << 30;
+pub const RELAY_ALLOWANCE_BYTES: u64 = 1 << 30;
 
 /// The relay allowance is at most the free space divided by this.
 const RELAY_DIVISOR: u64 = 4;
@@ -68,7 +68,7 @@ pub(super) const BLOBS_MAX: usize = 1 << 17;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CacheLimits {
     /// The base size of the relay allowance (see `relay_allowance`). 0 disables the allowance.
-    pub(super) relay_bytes: u64,
+    pub(super) relay_allowance_bytes: u64,
     /// The total size of all blobs.
     pub(super) max_bytes: u64,
     /// The number of blobs.
@@ -76,9 +76,9 @@ pub(super) struct CacheLimits {
     /// Bytes to leave free on the file system.
     pub(super) min_free_bytes: u64,
     /// The free bytes below which a kubelet deletes images and evicts pods.
-    pub(super) threshold_bytes: u64,
+    pub(super) kubelet_threshold_bytes: u64,
     /// How long an unused blob is kept.
-    pub(super) idle: Duration,
+    pub(super) idle_timeout: Duration,
 }
 
 /// A blob that is considered for eviction.
@@ -103,8 +103,8 @@ pub(super) struct EvictionCandidate {
 ///
 /// `closing_bytes` will be free once some deleted files are closed. They count only if the blob
 /// fits above `min_free` without them. A new blob also needs free space for its client's own copy
-/// (see `excess`), and that is the only room that `closing_bytes` can provide.
-pub(super) fn free_soon(
+/// (see `bytes_over_limits`), and that is the only room that `closing_bytes` can provide.
+pub(super) fn expected_free_bytes(
     needed_bytes: u64,
     limits: &CacheLimits,
     free_bytes: u64,
@@ -130,7 +130,7 @@ pub(super) fn select_for_space(
         .filter(|blob| !blob.in_use && !blob.pinned)
         .map(|blob| blob.bytes)
         .sum();
-    let excess_bytes = excess(needed_bytes, size_total(&candidates), limits, free_bytes);
+    let excess_bytes = bytes_over_limits(needed_bytes, size_total(&candidates), limits, free_bytes);
     let allowance = relay_allowance(limits, &candidates, free_bytes);
     let candidates: Vec<_> = candidates.into_iter().filter(|blob| !blob.pinned).collect();
     let over_allowance = size_total(&candidates)
@@ -166,7 +166,7 @@ pub(super) fn select_for_sweep(
 ) -> Vec<TaskId> {
     // The list is split in place, because a copy takes 10 MB for 100,000 blobs.
     let has_expired = |blob: &mut EvictionCandidate| {
-        !blob.in_use && (blob.is_worthless || !blob.pinned && blob.idle > limits.idle)
+        !blob.in_use && (blob.is_worthless || !blob.pinned && blob.idle > limits.idle_timeout)
     };
     let mut expired: Vec<_> = remaining_blobs.extract_if(.., has_expired).collect();
     let surplus = remaining_blobs.len().saturating_sub(limits.max_blobs);
@@ -177,7 +177,7 @@ pub(super) fn select_for_sweep(
     }
     let freed: u64 = expired.iter().map(|blob| blob.bytes).sum();
     let free_bytes = free_bytes.saturating_add(freed);
-    let excess_bytes = excess(0, size_total(&remaining_blobs), limits, free_bytes);
+    let excess_bytes = bytes_over_limits(0, size_total(&remaining_blobs), limits, free_bytes);
     let mut evicted: Vec<TaskId> = expired.into_iter().map(|blob| blob.task).collect();
     if excess_bytes == 0 {
         return evicted;
@@ -218,19 +218,19 @@ fn without_relayed(
 
 /// Returns the total size that unpinned blobs may have regardless of the space to leave free.
 fn relay_allowance(limits: &CacheLimits, candidates: &[EvictionCandidate], free_bytes: u64) -> u64 {
-    if limits.relay_bytes == 0 {
+    if limits.relay_allowance_bytes == 0 {
         return 0;
     }
     let pinned = candidates.iter().filter(|blob| blob.pinned);
     let pinned: u64 = pinned.map(|blob| blob.bytes).sum();
     // The space that would be free if the cache held only its pinned blobs.
     let free = free_bytes.saturating_add(size_total(candidates) - pinned);
-    let allowance = limits.relay_bytes.max(free / LARGE_RELAY_DIVISOR);
+    let allowance = limits.relay_allowance_bytes.max(free / LARGE_RELAY_DIVISOR);
     let room = limits.max_bytes.saturating_sub(pinned);
     // The allowance must not push the free space below the kubelet's threshold. If the free space
     // is below the threshold even without the cache, that limit does not apply.
-    let margin = limits.threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
-    let headroom = match free.checked_sub(limits.threshold_bytes) {
+    let margin = limits.kubelet_threshold_bytes / THRESHOLD_MARGIN_DIVISOR;
+    let headroom = match free.checked_sub(limits.kubelet_threshold_bytes) {
         Some(above_threshold) => above_threshold.saturating_sub(margin),
         None => free,
     };
@@ -245,7 +245,7 @@ pub(super) fn size_total(candidates: &[EvictionCandidate]) -> u64 {
 
 /// Returns the number of bytes by which a cache of `cached_bytes` would exceed one of its limits if
 /// `needed_bytes` were added.
-pub(super) fn excess(
+pub(super) fn bytes_over_limits(
     needed_bytes: u64,
     cached_bytes: u64,
     limits: &CacheLimits,
@@ -294,12 +294,12 @@ mod tests {
     use proptest::prelude::*;
 
     const LIMITS: CacheLimits = CacheLimits {
-        relay_bytes: 0,
+        relay_allowance_bytes: 0,
         max_bytes: 100,
         max_blobs: BLOBS_MAX,
         min_free_bytes: 10,
-        threshold_bytes: 0,
-        idle: Duration::from_secs(3600),
+        kubelet_threshold_bytes: 0,
+        idle_timeout: Duration::from_secs(3600),
     };
 
     fn blob(id: u8, bytes: u64, idle: u64, in_use: bool) -> EvictionCandidate {
@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn relay_allowance_applies_on_a_full_disk() {
         let limits = CacheLimits {
-            relay_bytes: 50,
+            relay_allowance_bytes: 50,
             min_free_bytes: 5000,
             ..LIMITS
         };
@@ -421,7 +421,8 @@ mod tests {
             // A quarter of the space that would be free without the cache.
             (5, 20, Some(vec![1])),
             (6, 20, None),
-            // A tenth of that space if it exceeds `relay_bytes`, capped at the size of the cache.
+            // A tenth of that space if it exceeds `relay_allowance_bytes`, capped at the size of
+            // the cache.
             (20, 560, Some(vec![])),
             (21, 560, Some(vec![1])),
             (60, 4000, Some(vec![])),
@@ -449,9 +450,9 @@ mod tests {
     #[test]
     fn the_relay_allowance_does_not_cross_the_kubelets_threshold() {
         let limits = CacheLimits {
-            relay_bytes: 100,
+            relay_allowance_bytes: 100,
             min_free_bytes: 340,
-            threshold_bytes: 300,
+            kubelet_threshold_bytes: 300,
             ..LIMITS
         };
         for (free, most) in [(360, 50), (320, 10), (305, 0), (280, 70)] {
@@ -472,10 +473,10 @@ mod tests {
         ] {
             let limits = CacheLimits {
                 min_free_bytes,
-                threshold_bytes: 300,
+                kubelet_threshold_bytes: 300,
                 ..LIMITS
             };
-            let soon = free_soon(100, &limits, free, closing);
+            let soon = expected_free_bytes(100, &limits, free, closing);
             let evicted = select_for_space(100, Vec::new(), &limits, soon);
             assert_eq!(evicted.is_some(), fits, "{free} {closing}");
         }
@@ -484,7 +485,7 @@ mod tests {
     #[test]
     fn the_relay_allowance_stays_within_the_size_of_the_cache() {
         let limits = CacheLimits {
-            relay_bytes: 1000,
+            relay_allowance_bytes: 1000,
             ..LIMITS
         };
         let kept = EvictionCandidate {
@@ -500,7 +501,7 @@ mod tests {
     #[test]
     fn sweep_evicts_idle_blobs() {
         const LIMITS: CacheLimits = CacheLimits {
-            idle: Duration::from_secs(60),
+            idle_timeout: Duration::from_secs(60),
             ..super::tests::LIMITS
         };
         let cache = vec![

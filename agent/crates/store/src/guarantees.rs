@@ -67,7 +67,7 @@ impl Guarantees {
         Some(*guarantor)
     }
 
-    pub(super) fn is_unconfirmed(&self, piece: PieceIndex) -> bool {
+    pub(super) fn is_digest_unconfirmed(&self, piece: PieceIndex) -> bool {
         self.unconfirmed
             .as_ref()
             .is_some_and(|pieces| pieces.contains(piece))

@@ -32,24 +32,24 @@ pub struct CacheHealth {
     /// or is filled by other data. `None` if the cache is healthy.
     pub fault: Option<String>,
     /// The total space of all blobs.
-    pub held_bytes: u64,
+    pub used_bytes: u64,
     /// The limit on that size.
     pub max_bytes: u64,
     /// The free bytes on the file system, if it reports them.
     pub free_bytes: Option<u64>,
     /// The number of blobs that were not kept because the disk was too slow.
-    pub not_kept: u64,
+    pub slow_disk_drop_count: u64,
 }
 
 impl Store {
     /// Returns the current health. Faults are detected on writes and by each [sweep](Self::sweep).
     #[must_use]
     pub fn health(&self) -> CacheHealth {
-        let held_bytes = lock(&self.index)
+        let used_bytes = lock(&self.index)
             .values()
             .map(|blob| blob.allocated_bytes())
             .sum();
-        let size = self.context.directory.size().ok();
+        let size = self.context.directory.disk_total_and_free_bytes().ok();
         let free_bytes = size.map(|(_, free)| free);
         let CacheLimits {
             max_bytes,
@@ -61,7 +61,7 @@ impl Store {
             .limits(size.map_or(0, |(total, _)| total));
         // Disk pressure means that even an empty cache would leave no more than `min_free` bytes
         // free.
-        let pressure = free_bytes.filter(|free| free.saturating_add(held_bytes) <= min_free_bytes);
+        let pressure = free_bytes.filter(|free| free.saturating_add(used_bytes) <= min_free_bytes);
         // Disk pressure is not a fault if the runtime keeps its layers after unpacking them. A
         // kubelet lets a node run with less free space than `min_free` may ask for, so such a node
         // is normal. The agent can still serve the images from the runtime's store.
@@ -86,10 +86,10 @@ impl Store {
             .or(pressure);
         CacheHealth {
             fault,
-            held_bytes,
+            used_bytes,
             max_bytes,
             free_bytes,
-            not_kept: self.context.not_kept.load(Ordering::Relaxed),
+            slow_disk_drop_count: self.context.slow_disk_drop_count.load(Ordering::Relaxed),
         }
     }
 
@@ -117,16 +117,16 @@ impl Store {
     /// Reopens the directory if it was removed, replaced or fixed, and checks that it is writable.
     /// Blocking. The caller holds the *disk lock*, which guards the creation, moving and removal of
     /// the cache's files.
-    pub(super) fn probe_disk(&self) -> Result<(), StoreError> {
-        if !self.context.directory.is_current() {
+    pub(super) fn reopen_and_test_disk(&self) -> Result<(), StoreError> {
+        if !self.context.directory.is_open_at_path() {
             self.open_disk()?;
         }
-        self.context.directory.probe()
+        self.context.directory.ensure_writable()
     }
 
     /// Checks the disk and logs any change in its state.
     pub(super) fn check_disk(&self) -> Result<(), StoreError> {
-        let result = self.probe_disk();
+        let result = self.reopen_and_test_disk();
         self.set_fault(result.as_ref().err());
         result
     }
@@ -169,7 +169,7 @@ impl Store {
     /// [`CHECKED_PER_SWEEP`] blobs. It continues while most of those are missing, so an emptied
     /// directory is noticed in one sweep. The caller holds the disk lock.
     pub(super) fn remove_blobs_with_deleted_files(&self) {
-        let mut checked_up_to = lock(&self.checked_up_to);
+        let mut checked_up_to = lock(&self.files_checked_up_to);
         loop {
             let unused: Vec<Arc<Blob>> = {
                 let index = lock(&self.index);

@@ -35,7 +35,7 @@ impl Store {
     ///
     /// # Errors
     /// Fails if the cache's disk fails, or the agent is shutting down. The copy then stays.
-    pub async fn replace_copy(
+    pub async fn replace_with_held_file(
         self: &Arc<Self>,
         task: TaskId,
         location: FileLocation,
@@ -48,7 +48,7 @@ impl Store {
         self.context.blocking(replace).await?
     }
 
-    /// Does the work of [`Self::replace_copy`]. Blocking.
+    /// Does the work of [`Self::replace_with_held_file`]. Blocking.
     fn replace_blob(&self, blob: &Blob, location: &FileLocation) -> Result<(), StoreError> {
         let task = *blob.task();
         let geometry = *blob.geometry();
@@ -71,7 +71,7 @@ impl Store {
         else {
             return Ok(());
         };
-        self.write_journal(
+        self.write_external_journal(
             task,
             geometry,
             &proofs,

@@ -70,12 +70,12 @@ pub(super) fn read_header(task: &TaskId, bytes: &[u8]) -> Option<Geometry> {
 }
 
 /// Returns the offset of the record of `piece`.
-pub(super) fn slot(piece: PieceIndex) -> u64 {
+pub(super) fn record_offset(piece: PieceIndex) -> u64 {
     HEADER_BYTES as u64 + u64::from(piece.0) * RECORD_BYTES as u64
 }
 
 /// Encodes the record of a piece.
-pub(super) fn record(
+pub(super) fn encode_record(
     task: &TaskId,
     geometry: &Geometry,
     piece: PieceIndex,
@@ -134,7 +134,7 @@ pub(super) fn read_records(
 /// Returns the end of the last slot. The midstates of the pieces may follow in the file (see
 /// `midstates`).
 pub(super) fn proofs_end(geometry: &Geometry) -> u64 {
-    slot(PieceIndex(geometry.pieces()))
+    record_offset(PieceIndex(geometry.pieces()))
 }
 
 fn checksum(task: &TaskId, geometry: &Geometry, body: &[u8]) -> [u8; CHECKSUM_BYTES] {
@@ -221,12 +221,12 @@ mod tests {
         let (task, geometry) = task_with_pieces(2);
         let mut bytes = header(&task, &geometry);
         bytes.extend([0; RECORD_BYTES]);
-        bytes.extend(record(&task, &geometry, PieceIndex(1), &proof(9)));
+        bytes.extend(encode_record(&task, &geometry, PieceIndex(1), &proof(9)));
         assert_eq!(
             read_records(&task, &geometry, &bytes),
             vec![(PieceIndex(1), proof(9))]
         );
-        let moved = record(&task, &geometry, PieceIndex(1), &proof(9));
+        let moved = encode_record(&task, &geometry, PieceIndex(1), &proof(9));
         assert_eq!(read_record(&task, &geometry, PieceIndex(0), &moved), None);
     }
 
@@ -238,7 +238,7 @@ mod tests {
             let (task, geometry) = task_with_pieces(pieces);
             let mut bytes = header(&task, &geometry);
             for piece in 0..pieces {
-                bytes.extend(record(&task, &geometry, PieceIndex(piece), &proof(piece as u8)));
+                bytes.extend(encode_record(&task, &geometry, PieceIndex(piece), &proof(piece as u8)));
             }
             prop_assert_eq!(bytes.len() as u64, proofs_end(&geometry));
             let whole: Vec<_> = (0..pieces).map(|p| (PieceIndex(p), proof(p as u8))).collect();

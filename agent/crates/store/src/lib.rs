@@ -94,7 +94,7 @@ use tokio_util::task::TaskTracker;
 pub use self::blob::{Blob, BlobVersion};
 pub use self::buffers::{Buffer, BufferPool};
 pub use self::error::StoreError;
-pub use self::evict::{DiskSpace, RELAY_BYTES};
+pub use self::evict::{DiskSpace, RELAY_ALLOWANCE_BYTES};
 pub use self::guarantees::Statement;
 pub use self::health::CacheHealth;
 pub use self::midstates::PieceMidstates;
@@ -131,12 +131,12 @@ const EXISTENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The result of removing a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// The blob was removed, and [`Store::removed`] reports it.
+    /// The blob was removed, and [`Store::subscribe_to_removals`] reports it.
     Done,
     /// A pull, an upload or a client is using it. Nothing was changed.
     InUse,
     /// The cache does not have it. A container runtime or a held file may still have it.
-    NotHeld,
+    NotStored,
 }
 
 impl Store {
@@ -154,18 +154,18 @@ impl Store {
                 store: store.clone(),
                 directory: CacheDirectory::new(&settings.dir, settings.runtime_blobs.as_deref()),
                 metrics,
-                memory: PieceCache::new(settings.memory_bytes),
+                piece_cache: PieceCache::new(settings.memory_bytes),
                 buffers: Arc::default(),
-                reads: tokio::sync::Semaphore::new(read::READS_MAX),
+                blocking_read_permits: tokio::sync::Semaphore::new(read::READS_MAX),
                 buffer_usage: BufferUsage::default(),
                 disk_latency: disk_latency::DiskLatency::default(),
-                keeps_everything: AtomicBool::new(false),
-                written_at: Mutex::new(clock::now()),
+                requires_every_blob_cached: AtomicBool::new(false),
+                last_piece_received_at: Mutex::new(clock::now()),
                 writeback_jobs: AtomicUsize::new(0),
                 open_runtime_files: AtomicUsize::new(0),
-                released_bytes: AtomicU64::new(0),
-                closing_space: closing::ClosingSpace::default(),
-                not_kept: AtomicU64::default(),
+                released_reservation_bytes: AtomicU64::new(0),
+                deleted_open_file_space: closing::DeletedOpenFileSpace::default(),
+                slow_disk_drop_count: AtomicU64::default(),
                 redundancy_rule: OnceLock::new(),
                 publish_lock: tokio::sync::Mutex::default(),
                 jobs: TaskTracker::new(),
@@ -178,8 +178,8 @@ impl Store {
                 context: Arc::new(context),
                 index: Mutex::default(),
                 writing: Mutex::default(),
-                checked_up_to: Mutex::default(),
-                mismatched: Mutex::default(),
+                files_checked_up_to: Mutex::default(),
+                corrupt_runtime_files: Mutex::default(),
                 import_requests: broadcast::Sender::new(runtime_blobs::IMPORT_BACKLOG),
                 removed: broadcast::Sender::new(REMOVED_BACKLOG),
                 unwritable_reason: Mutex::default(),
@@ -190,10 +190,10 @@ impl Store {
                 pinned: Mutex::default(),
             }
         });
-        // The first call of `probe_disk` opens the directory and recovers the blobs.
+        // The first call of `reopen_and_test_disk` opens the directory and recovers the blobs.
         let opened = {
             let _disk = lock(&store.context.disk_lock);
-            store.probe_disk()
+            store.reopen_and_test_disk()
         };
         match opened {
             Err(error) if error.is_disk() => store.set_fault(Some(&error)),
@@ -219,8 +219,8 @@ impl Store {
     }
 
     /// Removes a blob and its files, even if it is in use. Readers get [`StoreError::Gone`], or
-    /// [`StoreError::Poisoned`] if it was poisoned. [`Self::removed`] does not report it, because
-    /// the caller already knows.
+    /// [`StoreError::Poisoned`] if it was poisoned. [`Self::subscribe_to_removals`] does not report
+    /// it, because the caller already knows.
     pub fn discard(&self, task: &TaskId) {
         let _disk = lock(&self.context.disk_lock);
         let blob = lock(&self.index).remove(task);
@@ -229,7 +229,8 @@ impl Store {
         }
     }
 
-    /// Like [`Self::discard`] for a blob that peers may know of. [`Self::removed`] reports it.
+    /// Like [`Self::discard`] for a blob that peers may know of. [`Self::subscribe_to_removals`]
+    /// reports it.
     pub fn discard_and_report(&self, task: &TaskId) {
         self.discard(task);
         // Having no listener is not an error.
@@ -239,7 +240,7 @@ impl Store {
     /// Evicts one blob on request, unless it is in use. A pin does not prevent this.
     pub fn remove(&self, task: &TaskId) -> Removal {
         let _disk = lock(&self.context.disk_lock);
-        let mut removal = Removal::NotHeld;
+        let mut removal = Removal::NotStored;
         // The check runs inside `evict`, under the index's lock, so the blob cannot come into use
         // in between.
         let choose = |candidates: Vec<EvictionCandidate>| {
@@ -261,7 +262,7 @@ impl Store {
     /// Returns the limit on the size of the cache.
     #[must_use]
     pub fn max_bytes(&self) -> u64 {
-        let (limits, _) = self.limits();
+        let (limits, _) = self.limits_and_free_bytes();
         limits.max_bytes
     }
 
@@ -311,7 +312,7 @@ impl Store {
     /// [`Self::discard_and_report`] or dropped from the write buffer, or their files are deleted
     /// externally.
     #[must_use]
-    pub fn removed(&self) -> broadcast::Receiver<TaskId> {
+    pub fn subscribe_to_removals(&self) -> broadcast::Receiver<TaskId> {
         self.removed.subscribe()
     }
 
@@ -336,10 +337,10 @@ impl Store {
 
     /// Runs [`Self::sweep`] as of `now`. Blocking.
     pub fn sweep_at(&self, now: Instant) {
-        self.context.memory.sweep(now);
-        self.context.buffers.release();
+        self.context.piece_cache.sweep(now);
+        self.context.buffers.free_idle_buffers();
         // Unused partial blobs give back the space that they have reserved for missing pieces.
-        self.trim_unused();
+        self.trim_unused_reservations();
         let _disk = lock(&self.context.disk_lock);
         let disk_status = self.check_disk();
         self.remove_blobs_with_deleted_files();
@@ -349,12 +350,12 @@ impl Store {
         }
         self.log_disk_pressure();
         self.persist_last_use();
-        let (limits, free_bytes) = self.limits();
+        let (limits, free_bytes) = self.limits_and_free_bytes();
         self.evict(
             |candidates| evict::select_for_sweep(candidates, &limits, free_bytes),
             now,
         );
-        let (_, free_bytes) = self.limits();
+        let (_, free_bytes) = self.limits_and_free_bytes();
         self.free_after_sweep.store(free_bytes, Ordering::Relaxed);
     }
 
@@ -363,7 +364,7 @@ impl Store {
     pub async fn sweep_if_disk_fills(self: &Arc<Self>) {
         let store = Arc::clone(self);
         let check = move || {
-            let (limits, free_bytes) = store.limits();
+            let (limits, free_bytes) = store.limits_and_free_bytes();
             // The free space must also have shrunk by 1% since the last sweep. Otherwise a disk
             // that stays too full would be swept whenever a log file grows.
             let before = store.free_after_sweep.load(Ordering::Relaxed);
@@ -387,7 +388,7 @@ impl Store {
 
     /// Closes the store and unlocks its directory for another agent. Every blob is then gone for
     /// its users, and no file changes any more.
-    pub async fn release(&self) {
+    pub async fn close_and_unlock(&self) {
         self.close().await;
         for blob in std::mem::take(&mut *lock(&self.index)).values() {
             blob.update_state(BlobState::mark_gone);
@@ -399,14 +400,17 @@ impl Store {
 
     /// Returns the limits and the free bytes for the current disk, which may have been mounted or
     /// resized since startup. A disk that reports no size counts as unlimited and empty.
-    fn limits(&self) -> (CacheLimits, u64) {
+    fn limits_and_free_bytes(&self) -> (CacheLimits, u64) {
         let (total_bytes, free_bytes) = self
             .context
             .directory
-            .size()
+            .disk_total_and_free_bytes()
             .unwrap_or((u64::MAX, u64::MAX));
         // Blobs in the write buffer have given this space back, but need it again to be written.
-        let released_bytes = self.context.released_bytes.load(Ordering::Relaxed);
+        let released_bytes = self
+            .context
+            .released_reservation_bytes
+            .load(Ordering::Relaxed);
         let limits = self.context.settings.limits(total_bytes);
         (limits, free_bytes.saturating_sub(released_bytes))
     }
@@ -477,10 +481,10 @@ impl Store {
         if area == CacheArea::Partial
             && let Some(files) = blob.files_if_open()
         {
-            files.count_until_closed(&self.context.closing_space);
+            files.count_until_closed(&self.context.deleted_open_file_space);
         }
         blob.update_state(BlobState::mark_gone);
-        blob.context.memory.remove_blob(blob.id);
+        blob.context.piece_cache.remove_blob(blob.id);
         if let Err(error) = self.context.directory.remove(area, blob.task().digest()) {
             tracing::warn!(task = %blob.task(), %error, "a file of the cache could not be removed");
         }
@@ -493,7 +497,7 @@ impl Store {
             let index = lock(&self.index);
             let used = index
                 .values()
-                .filter(|blob| blob.with_state(BlobState::take_used));
+                .filter(|blob| blob.with_state(BlobState::take_recent_use_flag));
             used.map(|blob| (*blob.task(), blob.with_state(|state| state.area)))
                 .collect()
         };

@@ -14,7 +14,7 @@ use super::error::StoreError;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct FilePresence {
     /// Whether the data file exists.
-    pub(super) bytes: bool,
+    pub(super) data_file: bool,
     pub(super) journal: bool,
 }
 
@@ -23,7 +23,7 @@ impl FilePresence {
         if is_journal {
             self.journal = true
         } else {
-            self.bytes = true
+            self.data_file = true
         }
     }
 }

@@ -59,7 +59,7 @@ impl BlobFiles {
             // as a missing record. After any other short read, the rest may still be on the disk.
             [0, RECORD_BYTES].contains(&count).then_some(record)
         });
-        let proof = proof.or_else(|| self.proof_cached(piece));
+        let proof = proof.or_else(|| self.proof_from_page_cache(piece));
         let (record, proof) = record.zip(proof).ok_or(WouldBlock)?;
         Ok(self.decode(piece, &record, &proof.digest))
     }
@@ -136,8 +136,9 @@ impl Blob {
     /// Returns the midstates of a stored piece, if this node has them. This waits for the disk only
     /// if the piece itself has to come from there.
     pub async fn midstates(self: &Arc<Self>, piece: PieceIndex) -> Option<PieceMidstates> {
-        self.with_state(|state| state.check_servable(piece)).ok()?;
-        let in_memory = self.cached_piece(piece).map(|cached| *cached.proof());
+        self.with_state(|state| state.check_servable_and_touch(piece))
+            .ok()?;
+        let in_memory = self.piece_in_memory(piece).map(|cached| *cached.proof());
         match self
             .files_if_open()
             .map(|files| files.try_midstates(piece, in_memory))
@@ -171,7 +172,7 @@ impl Blob {
             let files = self.files().ok()?;
             // An *unconfirmed* piece has been checked only against the midstates that it arrived
             // with (see `guarantees`). It keeps them, because its guarantor has signed only those.
-            new.retain(|piece, _| !self.is_unconfirmed(*piece));
+            new.retain(|piece, _| !self.is_digest_unconfirmed(*piece));
             let proofs = if new.is_empty() {
                 Ok(Vec::new())
             } else {
@@ -187,7 +188,7 @@ impl Blob {
             }
             // A blob with buffered pieces saves its midstates when it is written to the disk and
             // moved among the complete blobs (see `publish`).
-            if files.buffered_pieces() == 0 {
+            if files.buffered_piece_count() == 0 {
                 files.save_midstates();
             }
             Some(())

@@ -13,13 +13,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use darter_sha256::{Midstates, Starts, StateBytes};
+use darter_sha256::{Midstates, SliceStartStates, StateBytes};
 use darter_tracker::{PieceDigest, PieceIndex};
 
 const CHECKSUM_BYTES: usize = 16;
 
 pub(super) const RECORD_BYTES: usize =
-    size_of::<Starts>() + size_of::<StateBytes>() + 4 + CHECKSUM_BYTES;
+    size_of::<SliceStartStates>() + size_of::<StateBytes>() + 4 + CHECKSUM_BYTES;
 
 /// The midstates that this node has computed from the bytes of a piece.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl PieceMidstates {
     /// Returns the state before each eighth of the piece, which a peer needs to hash them in
     /// parallel.
     #[must_use]
-    pub fn starts(&self) -> Starts {
+    pub fn starts(&self) -> SliceStartStates {
         self.states.starts
     }
 
@@ -99,11 +99,11 @@ fn crc(chunks: &[Bytes]) -> u32 {
 
 /// The encoded records that are not in the journal yet.
 #[derive(Default)]
-pub(super) struct MidstateRecords {
+pub(super) struct UnsavedMidstateRecords {
     pub(super) by_piece: BTreeMap<PieceIndex, Vec<u8>>,
 }
 
-impl MidstateRecords {
+impl UnsavedMidstateRecords {
     pub(super) fn insert(
         &mut self,
         piece: PieceIndex,

@@ -25,13 +25,13 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::buffers::{BufferPool, CHUNK_BYTES};
 use super::checks::{CheckMemo, CheckedPieces};
-use super::closing::{ClosingShare, ClosingSpace};
+use super::closing::{DeletedOpenFileShare, DeletedOpenFileSpace};
 use super::directory::{CacheArea, CacheDirectory, UNREADABLE_JOURNAL};
 use super::error::StoreError;
 use super::journal;
-use super::midstates::MidstateRecords;
+use super::midstates::UnsavedMidstateRecords;
 use super::verify::VerifiedPiece;
-use super::write_buffer::{BufferShare, WriteBuffer};
+use super::write_buffer::{BufferFillLimit, WriteBuffer};
 
 /// The open data file and journal of a blob.
 pub(super) struct BlobFiles {
@@ -41,14 +41,14 @@ pub(super) struct BlobFiles {
     data: File,
     /// Counts the space of a deleted data file until it is closed. It must be declared after
     /// `data`, because fields are dropped in order.
-    closing: OnceLock<ClosingShare>,
+    closing: OnceLock<DeletedOpenFileShare>,
     /// The offset of the blob in `data`. It is 0 unless `data` is a file that the agent has written
     /// for the `hold` list (see `held_files`). The store never writes to such a file.
     pub(super) blob_offset: u64,
     pub(super) journal: File,
     /// The midstates that are not in the journal yet. *Midstates* are the states of the blob's
     /// SHA-256 within a piece, which let sections of the piece be verified in parallel.
-    pub(super) midstates: Mutex<MidstateRecords>,
+    pub(super) midstates: Mutex<UnsavedMidstateRecords>,
     /// The pieces that are in neither file yet.
     buffer: OnceLock<WriteBuffer>,
     /// Held while a piece moves out of the buffer, so that the move cannot restore a journal record
@@ -167,7 +167,7 @@ impl BlobFiles {
     }
 
     /// Adds the data file's space to `space` until the file is closed.
-    pub(super) fn count_until_closed(&self, space: &ClosingSpace) {
+    pub(super) fn count_until_closed(&self, space: &DeletedOpenFileSpace) {
         self.closing.get_or_init(|| space.add(&self.data));
     }
 
@@ -247,7 +247,7 @@ impl BlobFiles {
 
     /// Reads `length` bytes at `offset`, at most [`CHUNK_BYTES`], if all are in the page cache.
     /// Never waits for the disk. Returns `None` for bytes in the write buffer too.
-    pub(super) fn read_cached(
+    pub(super) fn read_from_page_cache(
         &self,
         buffers: &Arc<BufferPool>,
         offset: u64,
@@ -321,15 +321,15 @@ impl BlobFiles {
     }
 
     /// Returns the number of pieces in the buffer.
-    pub(super) fn buffered_pieces(&self) -> u32 {
+    pub(super) fn buffered_piece_count(&self) -> u32 {
         self.buffer.get().map_or(0, WriteBuffer::count)
     }
 
     /// Drops the bytes of the buffered pieces before `end` without writing them. This is for a blob
     /// that the cache does not keep (see `stream_only`).
-    pub(super) fn free_before(&self, end: PieceIndex) {
+    pub(super) fn drop_buffered_before(&self, end: PieceIndex) {
         if let Some(buffer) = self.buffer.get() {
-            buffer.free_before(end);
+            buffer.drop_bytes_before(end);
         }
     }
 
@@ -344,7 +344,7 @@ impl BlobFiles {
 
     /// Writes a piece to the buffer, and returns whether that had room. `share` says how full the
     /// buffer may be afterwards. The caller must not run two writes to one blob at the same time.
-    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, share: BufferShare) -> bool {
+    pub(super) fn write_to_buffer(&self, verified: &VerifiedPiece, share: BufferFillLimit) -> bool {
         let piece = verified.piece();
         let buffer = self.buffer.get();
         let fits = buffer.is_some_and(|buffer| buffer.write(verified, share));
@@ -367,8 +367,9 @@ impl BlobFiles {
         let proof = verified.proof();
         let bytes = verified.bytes();
         self.change(|file| file.write_all_at(bytes, self.geometry.offset(piece)))?;
-        let record = journal::record(&self.task, &self.geometry, piece, proof);
-        self.journal.write_all_at(&record, journal::slot(piece))
+        let record = journal::encode_record(&self.task, &self.geometry, piece, proof);
+        self.journal
+            .write_all_at(&record, journal::record_offset(piece))
     }
 
     /// Returns the proof of a piece, or `None` if the journal has no record of it.
@@ -379,7 +380,7 @@ impl BlobFiles {
         let mut record = [0; journal::RECORD_BYTES];
         match self
             .journal
-            .read_exact_at(&mut record, journal::slot(piece))
+            .read_exact_at(&mut record, journal::record_offset(piece))
         {
             Ok(()) => Ok(journal::read_record(
                 &self.task,
@@ -393,9 +394,9 @@ impl BlobFiles {
     }
 
     /// Returns the proof of a piece on disk, if its record is in the page cache.
-    pub(super) fn proof_cached(&self, piece: PieceIndex) -> Option<PieceProof> {
+    pub(super) fn proof_from_page_cache(&self, piece: PieceIndex) -> Option<PieceProof> {
         let mut record = [0; journal::RECORD_BYTES];
-        if !try_read_cached(&self.journal, &mut record, journal::slot(piece)) {
+        if !try_read_cached(&self.journal, &mut record, journal::record_offset(piece)) {
             return None;
         }
         journal::read_record(&self.task, &self.geometry, piece, &record)
@@ -420,7 +421,7 @@ impl BlobFiles {
             buffer.remove(piece);
         }
         self.journal
-            .write_all_at(&[0; journal::RECORD_BYTES], journal::slot(piece))
+            .write_all_at(&[0; journal::RECORD_BYTES], journal::record_offset(piece))
     }
 
     /// Returns whether a piece was verified recently, so that a read need not hash it. See
@@ -431,7 +432,7 @@ impl BlobFiles {
     }
 
     /// Like [`Self::is_checked`], but does not notice a new change of the file.
-    pub(super) fn was_checked(&self, piece: PieceIndex) -> bool {
+    pub(super) fn is_checked_without_stat(&self, piece: PieceIndex) -> bool {
         !self.always_verify.load(Ordering::Relaxed)
             && lock(&self.checked).contains_without_stat(piece)
     }

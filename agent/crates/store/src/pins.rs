@@ -41,7 +41,7 @@ impl Store {
 
     /// Returns whether there is room to pin `bytes` in total for the kept images.
     #[must_use]
-    pub fn may_pin(&self, bytes: u64) -> bool {
+    pub fn has_room_for_kept_images(&self, bytes: u64) -> bool {
         bytes <= self.pinnable_bytes(KEPT_IMAGES_OWNER)
     }
 
@@ -49,7 +49,7 @@ impl Store {
     /// owners together may use half of the cache, and none of the space that must stay free.
     #[must_use]
     pub fn pinnable_bytes(&self, owner: &str) -> u64 {
-        let (limits, free_bytes) = self.limits();
+        let (limits, free_bytes) = self.limits_and_free_bytes();
         let own = lock(&self.pins).get(owner).cloned().unwrap_or_default();
         let mut cached_bytes = 0;
         let mut pinned_by_others = 0;

@@ -32,8 +32,8 @@ pub(super) fn complete(blob: &Arc<Blob>, files: &Arc<BlobFiles>, generation: u64
         // piece) can be to blame any more.
         blob.with_state(|state| state.guarantees.forget_guarantors());
     }
-    // `memory` caches recently received pieces, and is only for incomplete blobs.
-    blob.context.memory.remove_blob(blob.id);
+    // `piece_cache` caches recently received pieces, and is only for incomplete blobs.
+    blob.context.piece_cache.remove_blob(blob.id);
     // The bytes of an external blob are outside the cache, so it has no data file to publish.
     if blob.is_external() {
         return true;
@@ -88,7 +88,7 @@ fn relocate(
     let changed_directories = {
         let _disk = lock(&blob.context.disk_lock);
         let should_move = blob.with_state(|state| state.status() == expected && state.area == from);
-        if !should_move || !blob.is_current() {
+        if !should_move || !blob.is_in_store_index() {
             return Ok(());
         }
         let directory = &blob.context.directory;
@@ -127,10 +127,10 @@ pub(super) fn poison(
     if !is_poisoned {
         return false;
     }
-    blob.context.memory.remove_blob(blob.id);
+    blob.context.piece_cache.remove_blob(blob.id);
     tracing::warn!(task = %blob.task(), "a blob does not match its digest");
     // If the blob has left the store, the file names may belong to a new blob for the same task.
-    if blob.is_current()
+    if blob.is_in_store_index()
         && let Err(error) = blob
             .context
             .directory
@@ -153,10 +153,10 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
     // leave the new piece in a published blob. It guards the map of the dropped pieces, which has
     // their former digests where those are known.
     let mut dropped = lock(&blob.write_lock);
-    let is_unconfirmed = blob.is_unconfirmed(piece);
+    let is_unconfirmed = blob.is_digest_unconfirmed(piece);
     let vouched = blob.vouched_midstates(files, piece);
     let is_forged = vouched.is_some_and(|midstates| verify::is_forged(files, piece, &midstates));
-    if is_forged && poison(blob, files, BlobState::record_forgery) {
+    if is_forged && poison(blob, files, BlobState::poison_for_forgery) {
         return;
     }
     if !blob.update_state(|state| state.drop_corrupt_piece(piece)) {
@@ -168,7 +168,7 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
     // readers have seen.
     let former_digest = proof.map(|proof| proof.digest).filter(|_| !is_unconfirmed);
     dropped.insert(piece, former_digest);
-    blob.context.memory.remove(blob.id, piece);
+    blob.context.piece_cache.remove(blob.id, piece);
     tracing::warn!(
         task = %blob.task(),
         piece = piece.0,
@@ -185,7 +185,7 @@ pub(super) fn drop_corrupt_piece(blob: &Blob, files: &BlobFiles, piece: PieceInd
             %error,
             "a corrupt blob could not be unpublished and was dropped"
         );
-        blob.invalidate();
+        blob.remove_as_damaged();
     }
 }
 

@@ -86,7 +86,7 @@ impl Blob {
             from_start: range.start == 0,
             ends_early: false,
             unverified: Vec::new(),
-            lost_pieces_at_start: self.with_state(|state| state.lost_pieces()),
+            lost_pieces_at_start: self.with_state(|state| state.lost_piece_count()),
         }
     }
 }
@@ -96,16 +96,16 @@ impl BlobReader {
     /// range. Waits without a timeout, so the caller sets deadlines. Cancel safe.
     ///
     /// # Errors
-    /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::Lost`],
-    /// [`StoreError::Transient`] and [`StoreError::Differs`] end this reader. Other errors may be
-    /// retried.
+    /// [`StoreError::Poisoned`], [`StoreError::Gone`], [`StoreError::PieceLost`],
+    /// [`StoreError::Transient`] and [`StoreError::StreamedBytesDiffer`] end this reader. Other
+    /// errors may be retried.
     pub async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
         self.verify_streamed().await?;
         if self.offset >= self.end {
             return Ok(None);
         }
         let chunk = self
-            .read_stored(self.position(), self.offset, self.end)
+            .read_stored(self.current_piece(), self.offset, self.end)
             .await?;
         self.offset += chunk.len() as u64;
         Ok(Some(chunk))
@@ -126,7 +126,10 @@ impl BlobReader {
             self.blob
                 .wait_for_digest_at(offset, self.lost_pieces_at_start)
                 .await?
-        } else if self.blob.with_state(|state| state.ends_readers()) {
+        } else if self
+            .blob
+            .with_state(|state| state.is_truncation_in_effect())
+        {
             EarlyEnd {
                 offset,
                 hasher: None,
@@ -153,7 +156,7 @@ impl BlobReader {
             for streamed in &mut self.unverified {
                 let (compared, others) = rest.split_at(streamed.len().min(rest.len()));
                 if streamed.split_to(compared.len()) != compared {
-                    return Err(StoreError::Differs);
+                    return Err(StoreError::StreamedBytesDiffer);
                 }
                 rest = others;
             }
@@ -170,13 +173,15 @@ impl BlobReader {
         // Unverified bytes never span two pieces: the first must be compared before the next
         // begins.
         let same_piece = self.unverified.is_empty()
-            || self.blob.geometry().piece_at(self.offset - 1) == self.position();
-        let withheld = self.from_start && self.position() == self.blob.geometry().last();
+            || self.blob.geometry().piece_at(self.offset - 1) == self.current_piece();
+        let withheld = self.from_start && self.current_piece() == self.blob.geometry().last();
         same_piece
             && self.offset < self.end
             && !withheld
             && !self.blob.context.settings.verify_before_stream
-            && !self.blob.with_state(|state| state.ends_readers())
+            && !self
+                .blob
+                .with_state(|state| state.is_truncation_in_effect())
     }
 
     /// Advances the reader over `bytes`, which have come straight from the upstream and start at
@@ -214,12 +219,12 @@ impl BlobReader {
             // been replaced skips them.
             let cached = self
                 .blob
-                .cached_piece(piece)
+                .piece_in_memory(piece)
                 .filter(|_| !files.is_replaced())
                 .map(|cached| cached.range(self.blob.geometry(), start, end - start))
                 .map(|range| self.copy_if_memory_is_short(range.into_bytes()));
             let read_inline = || {
-                verify::try_read_range(
+                verify::read_range_without_waiting(
                     &files,
                     &self.blob.context.buffers,
                     piece,
@@ -233,7 +238,7 @@ impl BlobReader {
                 None => match self.read_blocking(&files, piece, start, end - start).await {
                     // The damage is in files that the blob no longer uses. Its current files may be
                     // intact.
-                    Err(StoreError::Lost) if files.is_replaced() => {
+                    Err(StoreError::PieceLost) if files.is_replaced() => {
                         self.files = None;
                         continue;
                     }
@@ -260,7 +265,7 @@ impl BlobReader {
     /// Returns the piece that is being read or awaited. At the end of the range, this is its last
     /// piece.
     #[must_use]
-    pub fn position(&self) -> PieceIndex {
+    pub fn current_piece(&self) -> PieceIndex {
         let offset = if self.offset >= self.end {
             self.end.saturating_sub(1)
         } else {
@@ -277,7 +282,7 @@ impl BlobReader {
 
     /// Returns whether the reader has a complete copy, and so waits for no piece.
     #[must_use]
-    pub fn is_complete(&self) -> bool {
+    pub fn has_complete_copy(&self) -> bool {
         self.has_replaced_files() || self.progress.borrow().status.is_verified()
     }
 
@@ -322,13 +327,13 @@ impl BlobReader {
                     if !files.is_replaced() {
                         publish::drop_corrupt_piece(&blob, &files, piece);
                     }
-                    StoreError::Lost
+                    StoreError::PieceLost
                 })
         };
         // The read runs in a task of its own. Otherwise a reader that is no longer polled would
         // keep its permit, one of `READS_MAX`.
         let chunk = AbortOnDropHandle::new(tokio::spawn(async move {
-            let _permit = context.reads.acquire().await;
+            let _permit = context.blocking_read_permits.acquire().await;
             context.blocking(read).await?
         }));
         chunk.await.map_err(|_| StoreError::Stopped)?
@@ -354,8 +359,8 @@ impl BlobReader {
         self.blob.with_state(|state| {
             // The lost piece was in the blob's new files. This reader still has the old, complete
             // ones.
-            if state.lost_pieces() > self.lost_pieces_at_start && self.has_replaced_files() {
-                return Ok(Some(state.lost_pieces()));
+            if state.lost_piece_count() > self.lost_pieces_at_start && self.has_replaced_files() {
+                return Ok(Some(state.lost_piece_count()));
             }
             state.ensure_usable()?;
             // On a slow disk, a *transient* blob frees the pieces that one reader has passed (see
@@ -365,28 +370,28 @@ impl BlobReader {
             }
             // The caller continues the digest from the state that `end_early` returned, and that
             // state does not cover a repaired piece.
-            if self.ends_early && state.lost_pieces() > self.lost_pieces_at_start {
-                return Err(StoreError::Lost);
+            if self.ends_early && state.lost_piece_count() > self.lost_pieces_at_start {
+                return Err(StoreError::PieceLost);
             }
-            let is_stored = state.held().contains(piece);
-            // The store uses `awaited` to measure how long readers wait for a slow disk.
+            let is_stored = state.stored_pieces().contains(piece);
+            // The store uses `last_awaited_piece` to measure how long readers wait for a slow disk.
             if self.reaches_end() && !is_stored {
-                state.awaited = Some(piece);
+                state.last_awaited_piece = Some(piece);
             }
-            // A transient blob frees only the pieces before `reader_at`.
+            // A transient blob frees only the pieces before `whole_blob_reader_piece`.
             if self.is_whole() {
-                state.reader_at = Some(piece);
+                state.whole_blob_reader_piece = Some(piece);
             }
             let withheld =
                 verify_before_stream || self.from_start && piece == self.blob.geometry().last();
             let readable = state.status().is_verified() || !withheld;
             state.touch();
             if readable && is_stored {
-                Ok(Some(state.lost_pieces()))
-            } else if state.lost_pieces() > self.lost_pieces_at_start {
+                Ok(Some(state.lost_piece_count()))
+            } else if state.lost_piece_count() > self.lost_pieces_at_start {
                 // The blob has lost a piece, perhaps this one. The pull may assume that the lost
                 // piece is still stored and never fetch it, so the wait might never end.
-                Err(StoreError::Lost)
+                Err(StoreError::PieceLost)
             } else {
                 Ok(None)
             }
@@ -397,7 +402,8 @@ impl BlobReader {
 impl Drop for BlobReader {
     fn drop(&mut self) {
         if self.is_whole() {
-            self.blob.with_state(|state| state.reader_at = None);
+            self.blob
+                .with_state(|state| state.whole_blob_reader_piece = None);
         }
     }
 }

@@ -43,11 +43,11 @@ enum FileArrangement {
 
 fn classify(found: &DiskEntry) -> FileArrangement {
     const BOTH: FilePresence = FilePresence {
-        bytes: true,
+        data_file: true,
         journal: true,
     };
     let complement = |pair: FilePresence| FilePresence {
-        bytes: !pair.bytes,
+        data_file: !pair.data_file,
         journal: !pair.journal,
     };
     match found {
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn classifies_every_combination_of_files() {
         let pair = |bits: u8| FilePresence {
-            bytes: bits & 1 != 0,
+            data_file: bits & 1 != 0,
             journal: bits & 2 != 0,
         };
         for partial in 0..4 {

@@ -17,7 +17,7 @@ pub(super) struct Reservation {
 
 impl Reservation {
     /// Returns the reservation of a blob that takes only the space of its stored pieces, `held`.
-    pub(super) fn for_held(geometry: Geometry, held: &Bitmap) -> Self {
+    pub(super) fn for_stored_pieces(geometry: Geometry, held: &Bitmap) -> Self {
         let mut this = Self {
             geometry,
             planned: (!held.is_full()).then(|| Box::new(held.clone())),
@@ -38,7 +38,7 @@ impl Reservation {
     }
 
     /// Adds pieces to the wanted ones. `None` means the whole blob.
-    pub(super) fn plan(&mut self, pieces: Option<&Bitmap>) {
+    pub(super) fn want_pieces(&mut self, pieces: Option<&Bitmap>) {
         match (&mut self.planned, pieces) {
             (Some(planned), Some(pieces)) => planned.add_all(pieces),
             _ => self.planned = None,
@@ -46,7 +46,7 @@ impl Reservation {
     }
 
     /// Adds one piece to the wanted ones.
-    pub(super) fn plan_piece(&mut self, piece: PieceIndex) {
+    pub(super) fn want_piece(&mut self, piece: PieceIndex) {
         if let Some(planned) = &mut self.planned {
             planned.insert(piece);
         }

@@ -33,7 +33,7 @@ use tokio::sync::broadcast;
 use super::blob::{Blob, in_use};
 use super::directory::{CacheArea, FileLocation};
 use super::error::StoreError;
-use super::midstates::{MidstateRecords, PieceMidstates};
+use super::midstates::{PieceMidstates, UnsavedMidstateRecords};
 use super::partial::BlobFiles;
 use super::state::BlobStatus;
 use super::verify::{self, BlobHasher};
@@ -53,9 +53,9 @@ const RUNTIME_BLOBS_MAX: usize = 2 * IMPORTED_MAX;
 /// manifests.
 const LAYER_BYTES_MIN: u64 = 1 << 20;
 
-/// Limit on the requested imports that wait for the subscriber of [`Store::import_requests`]. It
-/// covers all blobs of the largest image. Beyond this, the oldest requests are dropped, so their
-/// blobs are no longer imported ahead of the others.
+/// Limit on the requested imports that wait for the subscriber of
+/// [`Store::subscribe_to_import_requests`]. It covers all blobs of the largest image. Beyond this,
+/// the oldest requests are dropped, so their blobs are no longer imported ahead of the others.
 pub(super) const IMPORT_BACKLOG: usize = 1024;
 
 /// A blob that the runtime has and the cache does not.
@@ -66,16 +66,16 @@ pub struct RuntimeBlob {
     /// The length in bytes.
     pub length: u64,
     /// The time at which the runtime stored it.
-    pub changed: SystemTime,
+    pub stored_at: SystemTime,
     /// The time at which the runtime created the file and so began its download, if the file system
-    /// records that time, and otherwise `changed`.
-    pub began: SystemTime,
+    /// records that time, and otherwise `stored_at`.
+    pub download_began_at: SystemTime,
 }
 
 impl Store {
     /// Returns whether a runtime is configured whose blobs may be served.
     pub fn has_runtime(&self) -> bool {
-        self.context.directory.runtime().is_some()
+        self.context.directory.runtime_blob_dir().is_some()
     }
 
     /// Asks for a runtime blob to be imported before all others.
@@ -86,7 +86,7 @@ impl Store {
 
     /// Subscribes to the tasks of [`Self::request_import`].
     #[must_use]
-    pub fn import_requests(&self) -> broadcast::Receiver<TaskId> {
+    pub fn subscribe_to_import_requests(&self) -> broadcast::Receiver<TaskId> {
         self.import_requests.subscribe()
     }
 
@@ -109,13 +109,13 @@ impl Store {
                 .metadata()
         };
         let file = self.context.blocking(file).await.ok()?.ok()?;
-        let changed = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+        let stored_at = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
         // A file that failed its digest check is not tried again until it changes.
-        (lock(&self.mismatched).get(&task) != Some(&changed)).then_some(RuntimeBlob {
+        (lock(&self.corrupt_runtime_files).get(&task) != Some(&stored_at)).then_some(RuntimeBlob {
             task,
             length: file.len(),
-            changed,
-            began: file.created().unwrap_or(changed),
+            stored_at,
+            download_began_at: file.created().unwrap_or(stored_at),
         })
     }
 
@@ -126,7 +126,7 @@ impl Store {
     /// The second value is an error that made some or all blobs unreadable. The operator has to fix
     /// it.
     pub fn importable_runtime_blobs(&self) -> (Vec<RuntimeBlob>, Option<io::Error>) {
-        let Some(runtime) = self.context.directory.runtime() else {
+        let Some(runtime) = self.context.directory.runtime_blob_dir() else {
             return (Vec::new(), None);
         };
         if lock(&self.unwritable_reason).is_some() {
@@ -150,12 +150,12 @@ impl Store {
                 .and_then(|file| file.metadata())
             {
                 Ok(file) => {
-                    let changed = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+                    let stored_at = file.modified().unwrap_or(SystemTime::UNIX_EPOCH);
                     found.push(RuntimeBlob {
                         task: TaskId::blob(digest),
                         length: file.len(),
-                        changed,
-                        began: file.created().unwrap_or(changed),
+                        stored_at,
+                        download_began_at: file.created().unwrap_or(stored_at),
                     });
                 }
                 // The runtime has just deleted it.
@@ -163,7 +163,7 @@ impl Store {
                 Err(error) => unreadable = Some(error),
             }
         }
-        found.sort_by_key(|blob| blob.changed);
+        found.sort_by_key(|blob| blob.stored_at);
         // Any client can add tasks whose ids include an upstream, so those must not use up the
         // limit.
         let counts_towards_limit =
@@ -202,7 +202,7 @@ impl Store {
         let file = Arc::new(file);
         let mut hasher = BlobHasher::new(task.digest());
         let mut proofs = Vec::new();
-        let mut midstate_records = MidstateRecords::default();
+        let mut midstate_records = UnsavedMidstateRecords::default();
         for piece in (0..geometry.pieces()).map(PieceIndex) {
             limit.wait_for_capacity().await;
             let file = Arc::clone(&file);
@@ -210,7 +210,7 @@ impl Store {
                 let mut bytes = vec![0; geometry.piece_length(piece) as usize];
                 file.read_exact_at(&mut bytes, geometry.offset(piece))?;
                 // This hashes the piece into the blob's digest, and returns any midstates.
-                let states = hasher.record(&[&bytes]);
+                let states = hasher.hash_recording_midstates(&[&bytes]);
                 Ok((hasher, states, PieceDigest::of(&bytes)))
             });
             // The hasher moves to the blocking thread and back for each piece.
@@ -222,11 +222,11 @@ impl Store {
             if let Some(states) = states {
                 midstate_records.insert(piece, &digest, &PieceMidstates::for_blob(states));
             }
-            limit.count(u64::from(geometry.piece_length(piece)));
+            limit.record_bytes(u64::from(geometry.piece_length(piece)));
         }
         if !hasher.matches(task.digest()) {
             if let Ok(changed) = file.metadata().and_then(|metadata| metadata.modified()) {
-                lock(&self.mismatched).insert(task, changed);
+                lock(&self.corrupt_runtime_files).insert(task, changed);
             }
             return Err(StoreError::Poisoned);
         }
@@ -241,7 +241,7 @@ impl Store {
         StoreError::from_read(
             self.context
                 .directory
-                .runtime()
+                .runtime_blob_dir()
                 .unwrap_or(self.context.directory.path()),
             error,
         )
@@ -269,7 +269,7 @@ impl Store {
         if let Some(partial) = abandoned {
             self.erase(&partial);
         }
-        self.write_journal(task, geometry, proofs, midstates, location)?;
+        self.write_external_journal(task, geometry, proofs, midstates, location)?;
         let blob = new_external_blob(&self.context, task, geometry, Duration::ZERO, location);
         lock(&self.index).insert(task, Arc::new(blob));
         Ok(true)
@@ -277,7 +277,7 @@ impl Store {
 
     /// Writes the journal of an external blob. `midstates` are already encoded for the journal, and
     /// `location` is `None` for a runtime blob. The caller holds the disk lock.
-    pub(super) fn write_journal(
+    pub(super) fn write_external_journal(
         &self,
         task: TaskId,
         geometry: Geometry,
@@ -288,7 +288,7 @@ impl Store {
         let directory = &self.context.directory;
         let mut bytes = journal::header(&task, &geometry);
         for (piece, proof) in proofs {
-            bytes.extend(journal::record(&task, &geometry, *piece, proof));
+            bytes.extend(journal::encode_record(&task, &geometry, *piece, proof));
         }
         bytes.extend(midstates);
         let written = directory
@@ -355,7 +355,13 @@ impl Store {
             if !may_offload() || proofs.len() != geometry.pieces() as usize {
                 return Err(StoreError::Gone);
             }
-            self.write_journal(task, geometry, &proofs, &cache_files.midstate_slots(), None)?;
+            self.write_external_journal(
+                task,
+                geometry,
+                &proofs,
+                &cache_files.midstate_slots(),
+                None,
+            )?;
             directory.open_pair(CacheArea::External, task.digest())
         };
         // The check may read the whole file, so it runs without the disk lock.
@@ -392,7 +398,7 @@ impl Store {
             blob.with_state(|state| state.area = CacheArea::External);
             cache_files.set_replaced();
             // The disk gets the space of the old files back only when their readers close them.
-            cache_files.count_until_closed(&self.context.closing_space);
+            cache_files.count_until_closed(&self.context.deleted_open_file_space);
             *open = Arc::downgrade(files);
             area_to_remove = CacheArea::Partial;
         }
@@ -433,7 +439,7 @@ impl Store {
                 return Err(StoreError::Stopped);
             }
             let verified = verify::read_and_verify_piece(&original, piece)
-                .map_err(|_| StoreError::NotHeld { piece })?;
+                .map_err(|_| StoreError::PieceNotStored { piece })?;
             copy.write(&verified).map_err(write_error)?;
             pace.after_write(&copy, geometry.piece_length(piece).into())
                 .map_err(write_error)

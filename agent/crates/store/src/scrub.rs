@@ -58,7 +58,7 @@ impl Store {
             else {
                 return true;
             };
-            limit.count(u64::from(blob.geometry().piece_length(piece)));
+            limit.record_bytes(u64::from(blob.geometry().piece_length(piece)));
             // An error, which occurs only when tokio is shutting down, does not count as
             // corruption.
             if blob.scrub(piece).await.is_ok_and(|is_intact| !is_intact) {
@@ -92,7 +92,7 @@ impl Store {
         let index = lock(&self.index);
         let damaged = index
             .values()
-            .filter(|blob| !in_use(blob) && blob.with_state(BlobState::take_damaged));
+            .filter(|blob| !in_use(blob) && blob.with_state(BlobState::take_needs_repair_flag));
         damaged
             .map(|blob| (*blob.task(), blob.geometry().length()))
             .collect()

@@ -55,8 +55,8 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Full`] if there is no space. [`StoreError::Unwritable`] if the disk fails.
-    /// [`StoreError::Geometry`] if the blob is in use with another layout, or has pieces and
-    /// another length. [`StoreError::Poisoned`] if its bytes are wrong, so that it has to be
+    /// [`StoreError::GeometryConflict`] if the blob is in use with another layout, or has pieces
+    /// and another length. [`StoreError::Poisoned`] if its bytes are wrong, so that it has to be
     /// discarded first. [`StoreError::Transient`] if it is stream-only and frees its pieces as they
     /// are read.
     pub fn open_for_write(
@@ -183,7 +183,7 @@ impl Store {
         // blob.
         let contradicts_pieces = !is_certain && !same_length && !blob.stored_pieces().is_empty();
         if status == BlobStatus::Complete || in_use(blob) || contradicts_pieces {
-            return Err(StoreError::Geometry { held: stored });
+            return Err(StoreError::GeometryConflict { held: stored });
         }
         if let Some(blob) = index.remove(task) {
             drop(index);
@@ -204,9 +204,10 @@ impl Store {
     }
 
     /// Frees the space that unused blobs have reserved for missing pieces. Blocking.
-    pub(super) fn trim_unused(&self) {
+    pub(super) fn trim_unused_reservations(&self) {
         let has_surplus = |state: &mut BlobState| {
-            state.status() == BlobStatus::Incomplete && state.reservation.exceeds(state.held())
+            state.status() == BlobStatus::Incomplete
+                && state.reservation.exceeds(state.stored_pieces())
         };
         let unused: Vec<Arc<Blob>> = {
             let index = lock(&self.index);
@@ -219,8 +220,9 @@ impl Store {
             let _no_writes = lock(&blob.write_lock);
             let Ok(files) = blob.files() else { continue };
             let held = blob.with_state(|state| {
-                state.reservation = Reservation::for_held(*blob.geometry(), state.held());
-                state.held().clone()
+                state.reservation =
+                    Reservation::for_stored_pieces(*blob.geometry(), state.stored_pieces());
+                state.stored_pieces().clone()
             });
             // The journal's header marks a blob of which only some ranges are wanted. That mark
             // matters only to an earlier release after a rollback, so a failure is ignored.
@@ -265,14 +267,15 @@ impl Store {
         choose: impl FnOnce(Vec<TaskId>) -> Vec<TaskId>,
     ) -> Result<(), StoreError> {
         // The disk frees these bytes once the files of removed blobs are closed.
-        let closing_bytes = self.context.closing_space.bytes();
-        let (limits, free_bytes) = self.limits();
+        let closing_bytes = self.context.deleted_open_file_space.bytes();
+        let (limits, free_bytes) = self.limits_and_free_bytes();
         let needed_bytes = bytes.saturating_add(provisional_bytes);
-        let free_soon = evict::free_soon(needed_bytes, &limits, free_bytes, closing_bytes);
+        let free_soon =
+            evict::expected_free_bytes(needed_bytes, &limits, free_bytes, closing_bytes);
         // If the bytes fit even with this upper bound on the cache's size, no scan of the blobs is
         // needed.
         let size_bound = self.size_bound.load(Ordering::Relaxed);
-        if evict::excess(needed_bytes, size_bound, &limits, free_soon) == 0 {
+        if evict::bytes_over_limits(needed_bytes, size_bound, &limits, free_soon) == 0 {
             return Ok(());
         }
         let mut fits = true;
@@ -307,7 +310,7 @@ impl Store {
 impl Blob {
     /// Records that these pieces are wanted, or all for `None`.
     pub fn mark_wanted(&self, pieces: Option<&Bitmap>) {
-        self.with_state(|state| state.reservation.plan(pieces));
+        self.with_state(|state| state.reservation.want_pieces(pieces));
     }
 
     /// Reserves the space of the wanted pieces, and evicts other blobs if necessary. A write does

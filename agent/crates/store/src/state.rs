@@ -57,7 +57,7 @@ pub struct BlobProgress {
     /// The number of pieces that were dropped as corrupt. When it grows, check
     /// [`Blob::stored_pieces`](crate::blob::Blob::stored_pieces) again, because a stored piece has
     /// to be fetched again.
-    pub lost_pieces: u64,
+    pub lost_piece_count: u64,
     /// The blob's status.
     pub status: BlobStatus,
 }
@@ -114,12 +114,12 @@ pub(super) struct BlobState {
     pub(super) awaits_writeback: bool,
     /// Whether a caller needs the blob to stay in the cache, so that it must not become transient
     /// or truncated.
-    pub(super) must_keep: bool,
+    pub(super) must_stay_cached: bool,
     /// The piece that a reader of the whole blob has last asked for, while that reader exists.
-    pub(super) reader_at: Option<PieceIndex>,
+    pub(super) whole_blob_reader_piece: Option<PieceIndex>,
     /// The missing piece that a reader last waited for. Only readers whose range reaches the end of
     /// the blob count.
-    pub(super) awaited: Option<PieceIndex>,
+    pub(super) last_awaited_piece: Option<PieceIndex>,
     /// How long those readers have waited for pieces that went to the disk because the write buffer
     /// was full. That buffer is the memory in which new pieces wait to be written.
     pub(super) reader_waits: ReaderWaits,
@@ -129,7 +129,7 @@ pub(super) struct BlobState {
     pub(super) is_truncated: bool,
     /// Whether the blob is about to be truncated. Pieces from the upstream wait meanwhile, so that
     /// peers can fill the gaps between the stored pieces.
-    pub(super) fills_gaps: bool,
+    pub(super) delays_upstream_writes: bool,
     /// In a transient blob, the pieces before this one may have been freed, although they count as
     /// held.
     pub(super) freed_before: PieceIndex,
@@ -176,7 +176,7 @@ impl BlobState {
         Self {
             digest,
             pieces: geometry.pieces(),
-            reservation: Reservation::for_held(geometry, &held),
+            reservation: Reservation::for_stored_pieces(geometry, &held),
             held,
             lost_pieces: 0,
             status,
@@ -196,13 +196,13 @@ impl BlobState {
             provisional_since: None,
             written_at: clock::now(),
             awaits_writeback: false,
-            must_keep: false,
-            reader_at: None,
-            awaited: None,
+            must_stay_cached: false,
+            whole_blob_reader_piece: None,
+            last_awaited_piece: None,
             reader_waits: ReaderWaits::default(),
             is_transient: false,
             is_truncated: false,
-            fills_gaps: false,
+            delays_upstream_writes: false,
             freed_before: PieceIndex(0),
             always_verify: false,
             scrubbed_at: clock::now(),
@@ -214,12 +214,12 @@ impl BlobState {
 
     pub(super) fn progress(&self) -> BlobProgress {
         BlobProgress {
-            lost_pieces: self.lost_pieces,
+            lost_piece_count: self.lost_pieces,
             status: self.status,
         }
     }
 
-    pub(super) fn held(&self) -> &Bitmap {
+    pub(super) fn stored_pieces(&self) -> &Bitmap {
         &self.held
     }
 
@@ -240,7 +240,7 @@ impl BlobState {
         self.hashing.generation
     }
 
-    pub(super) fn lost_pieces(&self) -> u64 {
+    pub(super) fn lost_piece_count(&self) -> u64 {
         self.lost_pieces
     }
 
@@ -260,25 +260,25 @@ impl BlobState {
     }
 
     /// Returns whether the blob was used since the last call.
-    pub(super) fn take_used(&mut self) -> bool {
+    pub(super) fn take_recent_use_flag(&mut self) -> bool {
         !std::mem::replace(&mut self.use_persisted, true)
     }
 
     /// Returns whether the blob is incomplete and needs a repair of lost pieces. It returns `true`
     /// again only after a further loss.
-    pub(super) fn take_damaged(&mut self) -> bool {
+    pub(super) fn take_needs_repair_flag(&mut self) -> bool {
         self.status == BlobStatus::Incomplete && std::mem::take(&mut self.damaged)
     }
 
     /// Checks that a piece may be served to a peer, and marks the blob as used.
-    pub(super) fn check_servable(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
+    pub(super) fn check_servable_and_touch(&mut self, piece: PieceIndex) -> Result<(), StoreError> {
         match self.ensure_usable() {
             Err(StoreError::Poisoned) => Err(StoreError::Poisoned),
             Ok(()) if self.held.contains(piece) && !self.is_transient => {
                 self.touch();
                 Ok(())
             }
-            _ => Err(StoreError::NotHeld { piece }),
+            _ => Err(StoreError::PieceNotStored { piece }),
         }
     }
 
@@ -293,8 +293,11 @@ impl BlobState {
 
     /// Records a write that went to the disk because the write buffer was full. The write's time is
     /// added to `reader_waits` only if a reader is waiting for a piece.
-    pub(super) fn record_overflow(&mut self, began: Instant, now: Instant) {
-        if self.awaited.is_some_and(|piece| !self.held.contains(piece)) {
+    pub(super) fn record_write_buffer_overflow(&mut self, began: Instant, now: Instant) {
+        if self
+            .last_awaited_piece
+            .is_some_and(|piece| !self.held.contains(piece))
+        {
             self.reader_waits.record(began, now);
         }
     }
@@ -302,7 +305,7 @@ impl BlobState {
     /// Marks the pieces of a transient blob that are read and hashed as freed, and returns the
     /// first piece after them. Returns `None` for other blobs, and without a reader.
     pub(super) fn advance_freed(&mut self) -> Option<PieceIndex> {
-        let read = self.reader_at.filter(|_| self.is_transient)?;
+        let read = self.whole_blob_reader_piece.filter(|_| self.is_transient)?;
         self.freed_before = self.freed_before.max(read.min(self.hashing.next));
         Some(self.freed_before)
     }
@@ -396,7 +399,7 @@ impl BlobState {
 
     /// Poisons an incomplete blob that has a forged piece. Returns `false` if the blob has any
     /// other status.
-    pub(super) fn record_forgery(&mut self) -> bool {
+    pub(super) fn poison_for_forgery(&mut self) -> bool {
         let is_incomplete = self.status == BlobStatus::Incomplete;
         if is_incomplete {
             self.status = BlobStatus::Poisoned;

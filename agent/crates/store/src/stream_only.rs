@@ -38,27 +38,28 @@ const HASH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// After this many checks, the reader stops waiting for the digest and reads its next chunk.
 const HASH_POLLS_MAX: u32 = 100;
 
-/// How often [`Store::wait_until_behind`] checks the disk and the write buffer.
+/// How often [`Store::wait_until_disk_is_behind`] checks the disk and the write buffer.
 const BEHIND_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long peers get to fill a blob's *gaps*, which are the missing pieces between its stored
 /// ones. It covers one write that waits for the disk, and then the transfer of the peers' pieces.
 const GAP_FILLING_TIME: Duration = Duration::from_secs(2);
 
-/// Sets [`BlobState::fills_gaps`], which holds back the pieces from the upstream, until this guard
-/// is dropped. It has no effect on a blob that may not become stream-only.
+/// Sets [`BlobState::delays_upstream_writes`], which holds back the pieces from the upstream, until
+/// this guard is dropped. It has no effect on a blob that may not become stream-only.
 struct GapFilling<'a>(&'a Blob);
 
 impl<'a> GapFilling<'a> {
     fn begin(blob: &'a Blob) -> Self {
-        blob.with_state(|state| state.fills_gaps = state.may_become_stream_only());
+        blob.with_state(|state| state.delays_upstream_writes = state.may_become_stream_only());
         Self(blob)
     }
 }
 
 impl Drop for GapFilling<'_> {
     fn drop(&mut self) {
-        self.0.with_state(|state| state.fills_gaps = false);
+        self.0
+            .with_state(|state| state.delays_upstream_writes = false);
     }
 }
 
@@ -73,14 +74,14 @@ pub struct EarlyEnd {
 impl BlobState {
     /// Returns whether the truncation is in effect. It is not if the blob has completed anyway, or
     /// a caller has since asked for the cached copy.
-    pub(super) fn ends_readers(&self) -> bool {
-        self.is_truncated && !self.must_keep && self.status() == BlobStatus::Incomplete
+    pub(super) fn is_truncation_in_effect(&self) -> bool {
+        self.is_truncated && !self.must_stay_cached && self.status() == BlobStatus::Incomplete
     }
 
     /// Returns whether the blob may become stream-only: it is incomplete and not stream-only
     /// already, `writeback` has not written it yet, and no caller needs the cached copy.
     fn may_become_stream_only(&self) -> bool {
-        !(self.is_transient || self.is_truncated || self.must_keep)
+        !(self.is_transient || self.is_truncated || self.must_stay_cached)
             && self.awaits_writeback
             && self.status() == BlobStatus::Incomplete
     }
@@ -96,7 +97,7 @@ impl Blob {
     /// Returns whether the blob will be dropped once its readers have finished.
     #[must_use]
     pub fn is_stream_only(&self) -> bool {
-        self.with_state(|state| state.is_transient || state.ends_readers())
+        self.with_state(|state| state.is_transient || state.is_truncation_in_effect())
     }
 
     /// Returns whether the disk is slowing down a reader of this blob, and the blob may become
@@ -109,7 +110,7 @@ impl Blob {
             state.reader_waits.are_excessive() && state.may_become_stream_only()
         }) && context.disk_latency.is_behind(clock::now())
             && !context.settings.verify_before_stream
-            && !context.keeps_everything()
+            && !context.requires_every_blob_cached()
             && context
                 .store
                 .upgrade()
@@ -124,7 +125,7 @@ impl Blob {
     pub fn make_transient(&self) -> Option<u32> {
         // Only a reader of the whole blob moves the point up to which pieces are freed. Without
         // such a reader, a transient blob would never free a piece.
-        self.with_state(|state| state.reader_at)?;
+        self.with_state(|state| state.whole_blob_reader_piece)?;
         let bytes = WINDOW_BYTES_MAX.min(self.context.buffer_usage.bytes_max() / WINDOWS);
         let window = bytes / u64::from(self.geometry.piece_size().bytes());
         self.make_stream_only(|state| state.is_transient = true)
@@ -134,7 +135,7 @@ impl Blob {
     /// Holds back the writing of pieces from the upstream for a moment, so that peers can fill the
     /// gaps between the stored pieces. This precedes a truncation, after which everything after the
     /// first gap is fetched again.
-    pub async fn fill_gaps(&self) {
+    pub async fn wait_for_gap_filling(&self) {
         let _filling = GapFilling::begin(self);
         sleep(GAP_FILLING_TIME).await;
     }
@@ -156,7 +157,9 @@ impl Blob {
             is_allowed
         });
         if has_changed {
-            self.context.not_kept.fetch_add(1, Ordering::Relaxed);
+            self.context
+                .slow_disk_drop_count
+                .fetch_add(1, Ordering::Relaxed);
         }
         has_changed
     }
@@ -165,9 +168,9 @@ impl Blob {
     /// that the hashing has reached, which may lie beyond `offset`, and the hasher's state there.
     /// All bytes before `offset` must be stored.
     ///
-    /// `lost_pieces` is the value of `BlobState::lost_pieces` when the reader began. That counts
-    /// the pieces which were dropped as corrupt. Returns `None` if that count has changed, the
-    /// truncation is not in effect, all pieces are hashed, or the wait times out.
+    /// `lost_pieces` is the value of `BlobState::lost_piece_count` when the reader began. That
+    /// counts the pieces which were dropped as corrupt. Returns `None` if that count has changed,
+    /// the truncation is not in effect, all pieces are hashed, or the wait times out.
     pub(super) async fn wait_for_digest_at(
         &self,
         offset: u64,
@@ -175,7 +178,7 @@ impl Blob {
     ) -> Option<EarlyEnd> {
         for _ in 0..HASH_POLLS_MAX {
             let progress = |state: &mut BlobState| {
-                (state.ends_readers() && state.lost_pieces() == lost_pieces)
+                (state.is_truncation_in_effect() && state.lost_piece_count() == lost_pieces)
                     .then(|| state.hash_position())
             };
             // `next` is the next piece to hash. `hasher` is `None` while a thread is using it.
@@ -197,7 +200,7 @@ impl Blob {
         // such a piece for stored, not find it in memory, and read the hole in the data file
         // instead.
         if let Some(end) = self.with_state(|state| state.advance_freed()) {
-            files.free_before(end);
+            files.drop_buffered_before(end);
         }
     }
 }
@@ -213,7 +216,7 @@ impl Store {
 
     /// Waits until the disk is behind (writes wait for it most of the time) and the write buffer is
     /// more than half full.
-    pub async fn wait_until_behind(&self) {
+    pub async fn wait_until_disk_is_behind(&self) {
         while self
             .buffer_size_if_disk_is_behind()
             .is_none_or(|bytes_max| self.buffered_bytes() <= bytes_max / 2)

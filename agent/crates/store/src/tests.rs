@@ -131,13 +131,13 @@ fn settings(dir: &Path) -> StoreSettings {
         runtime_blobs: None,
         max_size: DiskSpace::Bytes(u64::MAX),
         min_free: DiskSpace::Bytes(0),
-        relay_bytes: 0,
-        idle: Duration::MAX,
+        relay_allowance_bytes: 0,
+        idle_timeout: Duration::MAX,
         verify_before_stream: false,
         // Disable the memory cache so that disk corruption is visible. It has its own tests.
         memory_bytes: 0,
         write_buffer: 0,
-        buffered_bytes_min: 1 << 20,
+        buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     }
 }
@@ -309,7 +309,7 @@ async fn deferred_sync_blocks_neither_eviction_nor_close() {
     let first = TestContent::new(PIECE, 1);
     let second = TestContent::new(2 * PIECE, 2);
     let settings = StoreSettings {
-        idle: Duration::ZERO,
+        idle_timeout: Duration::ZERO,
         ..settings(dir.path())
     };
     let (store, blob, _fetching) = complete_and_fetching_blobs(settings, &first, &second).await;
@@ -380,7 +380,7 @@ async fn last_piece_is_withheld_only_from_full_reads() {
     assert!(is_blocked(&mut whole).await);
     content.write(&blob, 0).await;
     assert_eq!(next(&mut whole).await.unwrap().unwrap(), content.piece(0));
-    assert_eq!(whole.position(), PieceIndex(1));
+    assert_eq!(whole.current_piece(), PieceIndex(1));
     assert!(is_blocked(&mut whole).await);
     content.write(&blob, 1).await;
     assert!(drain(&mut tail).await.0 == content.bytes[1..]);
@@ -429,7 +429,7 @@ async fn mismatching_piece_is_not_stored() {
     assert!(blob.stored_pieces().is_empty());
     assert!(matches!(
         blob.read_piece(PieceIndex(0)).await,
-        Err(StoreError::NotHeld { .. })
+        Err(StoreError::PieceNotStored { .. })
     ));
     content.write_all(&blob).await;
     outcome(&blob, BlobStatus::Complete).await;

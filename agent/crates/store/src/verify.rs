@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use darter_common::hash::DigestHasher;
-use darter_sha256::{Midstates, Sha256, Starts, StateBytes};
+use darter_sha256::{Midstates, Sha256, SliceStartStates, StateBytes};
 use darter_tracker::{Digest, Geometry, NodeId, PieceDigest, PieceIndex, PieceProof, TaskId};
 
 use super::buffers::{BufferPool, CHUNK_BYTES};
@@ -88,14 +88,14 @@ impl HashedBytes {
     /// `guarantor` looks up the member that has vouched for the proof. If it is given the states
     /// before and after the piece, that member must have vouched for those states too.
     #[must_use]
-    pub fn received(
+    pub fn hash_from_peer(
         task: &TaskId,
         proof: &PieceProof,
         bytes: Bytes,
-        starts: Option<&Starts>,
+        starts: Option<&SliceStartStates>,
         guarantor: impl Fn(Option<[StateBytes; 2]>) -> Option<NodeId>,
     ) -> Self {
-        let states = starts.and_then(|starts| Midstates::check(starts, &bytes));
+        let states = starts.and_then(|starts| Midstates::from_start_states(starts, &bytes));
         // A task without a digest has midstates only as a part. They are then states of the whole
         // file's SHA-256.
         let midstates = states.map(|states| match task.content() {
@@ -268,8 +268,8 @@ fn read_with_proof(
     Ok((proof, bytes.into()))
 }
 
-/// Reads a whole piece without waiting for the disk, like [`try_read_range`].
-pub(super) fn try_read_piece(
+/// Reads a whole piece without waiting for the disk, like [`read_range_without_waiting`].
+pub(super) fn read_piece_without_waiting(
     files: &BlobFiles,
     buffers: &Arc<BufferPool>,
     piece: PieceIndex,
@@ -277,8 +277,8 @@ pub(super) fn try_read_piece(
     let began = Instant::now();
     let offset = files.geometry.offset(piece);
     let length = files.geometry.piece_length(piece) as usize;
-    let proof = files.proof_cached(piece)?;
-    let bytes = files.read_cached(buffers, offset, length)?;
+    let proof = files.proof_from_page_cache(piece)?;
+    let bytes = files.read_from_page_cache(buffers, offset, length)?;
     check_piece(files, piece, proof, bytes, began).ok()
 }
 
@@ -338,20 +338,24 @@ pub(super) fn read_range(
 /// Reads a range of a piece on the calling thread, which is faster than waking a thread. Returns
 /// `None` if that would wait for the disk or process more than one chunk, or if the bytes cannot be
 /// shown to be intact.
-pub(super) fn try_read_range(
+pub(super) fn read_range_without_waiting(
     files: &BlobFiles,
     buffers: &Arc<BufferPool>,
     piece: PieceIndex,
     offset: u64,
     length: u64,
 ) -> Option<VerifiedRange> {
-    // `was_checked` saves a system call by not looking whether the file has changed. `is_checked`
-    // does look, after the read.
-    if !files.was_checked(piece) {
-        return Some(try_read_piece(files, buffers, piece)?.range(&files.geometry, offset, length));
+    // `is_checked_without_stat` saves a system call by not looking whether the file has changed.
+    // `is_checked` does look, after the read.
+    if !files.is_checked_without_stat(piece) {
+        return Some(read_piece_without_waiting(files, buffers, piece)?.range(
+            &files.geometry,
+            offset,
+            length,
+        ));
     }
     let length = chunk_length(&files.geometry, piece, offset, length);
-    let bytes = files.read_cached(buffers, offset, length)?;
+    let bytes = files.read_from_page_cache(buffers, offset, length)?;
     files.is_checked(piece).then_some(VerifiedRange { bytes })
 }
 
@@ -440,20 +444,20 @@ impl BlobHasher {
         self.0.is_none()
     }
 
-    /// Returns whether [`Self::record`] can return midstates.
+    /// Returns whether [`Self::hash_recording_midstates`] can return midstates.
     pub(crate) fn computes_midstates(&self) -> bool {
         matches!(self.0, Some(Algorithm::Sha256(_)))
     }
 
     /// Hashes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
-        self.record(&[bytes]);
+        self.hash_recording_midstates(&[bytes]);
     }
 
     /// Hashes the next piece, which consists of `chunks`, and returns its midstates if it has any.
-    pub fn record(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
+    pub fn hash_recording_midstates(&mut self, chunks: &[impl AsRef<[u8]>]) -> Option<Midstates> {
         match self.0.as_mut()? {
-            Algorithm::Sha256(hasher) => hasher.record(chunks),
+            Algorithm::Sha256(hasher) => hasher.hash_recording_midstates(chunks),
             Algorithm::Other(hasher) => {
                 for chunk in chunks {
                     hasher.update(chunk.as_ref());
@@ -466,9 +470,9 @@ impl BlobHasher {
     /// Advances over the next piece by its midstates, without hashing it. Returns `false` if they
     /// start from another state.
     #[must_use]
-    pub fn skip(&mut self, midstates: &PieceMidstates) -> bool {
+    pub fn advance_by_midstates(&mut self, midstates: &PieceMidstates) -> bool {
         match &mut self.0 {
-            Some(Algorithm::Sha256(hasher)) => hasher.skip(&midstates.states),
+            Some(Algorithm::Sha256(hasher)) => hasher.advance_by_midstates(&midstates.states),
             _ => false,
         }
     }

@@ -22,7 +22,7 @@ use crate::error::StoreError;
 use crate::partial::BlobFiles;
 use crate::state::BlobState;
 use crate::verify::{HashedBytes, VerifiedPiece};
-use crate::write_buffer::BufferShare;
+use crate::write_buffer::BufferFillLimit;
 use crate::{publish, verify, writeback};
 
 /// How often a write that waits for peers to supply missing pieces checks whether it may go on.
@@ -42,7 +42,9 @@ impl Blob {
         // If the disk is too slow, the blob may be *truncated*: its readers end early, and read the
         // rest from other tasks (see `stream_only`). Just before that, pieces from the upstream
         // wait, so that peers can supply the missing pieces between the stored ones.
-        while matches!(origin, PieceOrigin::Registry) && self.with_state(|state| state.fills_gaps) {
+        while matches!(origin, PieceOrigin::Registry)
+            && self.with_state(|state| state.delays_upstream_writes)
+        {
             tokio::time::sleep(GAP_POLL_INTERVAL).await;
         }
         let blob = Arc::clone(self);
@@ -50,7 +52,9 @@ impl Blob {
         let context = &self.context;
         let disk_latency = &self.context.disk_latency;
         // The write is timed until `operation` is dropped, so that a hanging disk is noticed.
-        let operation = disk_latency.begin().ok_or_else(|| context.hang_error())?;
+        let operation = disk_latency
+            .begin_operation()
+            .ok_or_else(|| context.hang_error())?;
         drop(self.context.jobs.spawn_blocking(move || {
             // This stays `None` unless a piece is new.
             let mut files = None;
@@ -89,7 +93,11 @@ impl Blob {
         origin: PieceOrigin,
     ) -> Result<Option<Arc<BlobFiles>>, StoreError> {
         let mut dropped = lock(&self.write_lock);
-        if self.with_state(|state| state.ensure_usable().map(|()| state.held().contains(piece)))? {
+        if self.with_state(|state| {
+            state
+                .ensure_usable()
+                .map(|()| state.stored_pieces().contains(piece))
+        })? {
             return Ok(None);
         }
         let length = bytes.length();
@@ -107,10 +115,10 @@ impl Blob {
             self.revision.fetch_add(1, Ordering::SeqCst);
         }
         let files = self.files()?;
-        self.with_state(|state| state.reservation.plan_piece(piece));
+        self.with_state(|state| state.reservation.want_piece(piece));
         self.reserve_blocking(&files)?;
         writeback::begin_buffering(self, &files);
-        *lock(&self.context.written_at) = clock::now();
+        *lock(&self.context.last_piece_received_at) = clock::now();
         let directory = self.context.directory.path();
         let failed = |error| StoreError::from_write(directory, "writing a piece", length, error);
         // The piece is stored before the blob's state lists it, so the readers that wake up find it
@@ -135,7 +143,7 @@ impl Blob {
             state.record_piece(piece)
         };
         self.update_state(record)
-            .inspect_err(|_| self.context.memory.remove(self.id, piece))?;
+            .inspect_err(|_| self.context.piece_cache.remove(self.id, piece))?;
         dropped.remove(&piece);
         self.context.metrics.record_piece_stored(origin);
         Ok(Some(files))
@@ -153,22 +161,24 @@ impl Blob {
         let is_behind = disk_latency.is_behind(clock::now());
         let share = self.with_state(|state| {
             if state.is_transient {
-                BufferShare::FullOverdraft
-            } else if state.fills_gaps || state.ends_readers() {
-                BufferShare::PartialOverdraft
-            } else if state.must_keep {
-                BufferShare::Half
+                BufferFillLimit::FullOverdraft
+            } else if state.delays_upstream_writes || state.is_truncation_in_effect() {
+                BufferFillLimit::PartialOverdraft
+            } else if state.must_stay_cached {
+                BufferFillLimit::Half
             } else if is_behind {
-                BufferShare::All
+                BufferFillLimit::All
             } else {
-                BufferShare::Usual
+                BufferFillLimit::Usual
             }
         });
-        let may_drop_others = !matches!(share, BufferShare::Half | BufferShare::Usual);
+        let may_drop_others = !matches!(share, BufferFillLimit::Half | BufferFillLimit::Usual);
         while !files.write_to_buffer(&piece, share) {
             let has_made_room = may_drop_others
                 && files.is_buffer_open()
-                && store.as_ref().is_some_and(|store| store.drop_from_buffer());
+                && store
+                    .as_ref()
+                    .is_some_and(|store| store.evict_one_buffered_blob());
             if has_made_room {
                 continue;
             }
@@ -177,9 +187,9 @@ impl Blob {
             disk_latency.record_write(piece.bytes().len(), began, clock::now());
             // If its readers wait too long for such writes, the blob may become stream-only.
             if may_drop_others {
-                self.with_state(|state| state.record_overflow(began, clock::now()));
+                self.with_state(|state| state.record_write_buffer_overflow(began, clock::now()));
             }
-            self.context.memory.insert(self.id, piece);
+            self.context.piece_cache.insert(self.id, piece);
             break;
         }
         Ok(())
@@ -189,23 +199,23 @@ impl Blob {
     /// unconfirmed.
     ///
     /// # Errors
-    /// [`StoreError::NotHeld`] if they differ. The piece is then dropped. The call may also fail as
-    /// [`Self::read_piece`] does.
-    pub async fn confirm(
+    /// [`StoreError::PieceNotStored`] if they differ. The piece is then dropped. The call may also
+    /// fail as [`Self::read_piece`] does.
+    pub async fn confirm_piece_digest(
         self: &Arc<Self>,
         piece: PieceIndex,
         proof: &PieceProof,
         bytes: &Bytes,
     ) -> Result<(), StoreError> {
-        let lost_pieces = self.with_state(|state| state.lost_pieces());
-        if !self.is_unconfirmed(piece) {
-            return self.with_state(|state| state.check_servable(piece));
+        let lost_pieces = self.with_state(|state| state.lost_piece_count());
+        if !self.is_digest_unconfirmed(piece) {
+            return self.with_state(|state| state.check_servable_and_touch(piece));
         }
         if HashedBytes::hash(bytes.clone()).await?.digest() == proof.digest {
             // If a piece was lost during the hashing, other bytes may have replaced the ones that
             // were checked.
             self.with_state(|state| {
-                if state.lost_pieces() == lost_pieces {
+                if state.lost_piece_count() == lost_pieces {
                     state.guarantees.confirm(piece);
                 }
             });
@@ -217,7 +227,7 @@ impl Blob {
                 .map(|files| publish::drop_corrupt_piece(&blob, &files, piece))
         };
         self.context.blocking(drop_piece).await??;
-        Err(StoreError::NotHeld { piece })
+        Err(StoreError::PieceNotStored { piece })
     }
 
     /// Reads a piece from disk on a blocking thread, and drops it from the blob if it is corrupt.
@@ -228,12 +238,12 @@ impl Blob {
         let blob = Arc::clone(self);
         let stored = self.context.blocking(move || {
             let files = blob.files().map_err(|error| match error {
-                StoreError::Gone => StoreError::NotHeld { piece },
+                StoreError::Gone => StoreError::PieceNotStored { piece },
                 other => other,
             })?;
             verify::read_piece(&files, piece).map_err(|_| {
                 publish::drop_corrupt_piece(&blob, &files, piece);
-                StoreError::NotHeld { piece }
+                StoreError::PieceNotStored { piece }
             })
         });
         stored.await?

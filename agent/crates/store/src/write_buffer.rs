@@ -76,7 +76,7 @@ impl BufferUsage {
 
 /// How full the buffer may be after a piece is added.
 #[derive(Clone, Copy)]
-pub(super) enum BufferShare {
+pub(super) enum BufferFillLimit {
     /// At most half of the budget, for a blob that must stay in the cache and so cannot be dropped
     /// to make room.
     Half,
@@ -143,14 +143,14 @@ impl WriteBuffer {
     }
 
     /// Stores a piece. Returns `false` if it has to go to disk instead.
-    pub(super) fn write(&self, piece: &VerifiedPiece, share: BufferShare) -> bool {
+    pub(super) fn write(&self, piece: &VerifiedPiece, share: BufferFillLimit) -> bool {
         let overdraft = OVERDRAFT_BYTES_MAX.min(self.bytes_max / 4);
         let bytes_max = match share {
-            BufferShare::Half => self.usual_bytes_max.min(self.bytes_max / 2),
-            BufferShare::Usual => self.usual_bytes_max,
-            BufferShare::All => self.bytes_max,
-            BufferShare::PartialOverdraft => self.bytes_max + overdraft / 4 * 3,
-            BufferShare::FullOverdraft => self.bytes_max + overdraft,
+            BufferFillLimit::Half => self.usual_bytes_max.min(self.bytes_max / 2),
+            BufferFillLimit::Usual => self.usual_bytes_max,
+            BufferFillLimit::All => self.bytes_max,
+            BufferFillLimit::PartialOverdraft => self.bytes_max + overdraft / 4 * 3,
+            BufferFillLimit::FullOverdraft => self.bytes_max + overdraft,
         };
         let mut pieces = lock(&self.pieces);
         let fits = pieces.is_open && self.usage.grow(piece.bytes().len() as u64, bytes_max);
@@ -185,7 +185,7 @@ impl WriteBuffer {
     }
 
     /// Drops the bytes of the pieces before `end`.
-    pub(super) fn free_before(&self, end: PieceIndex) {
+    pub(super) fn drop_bytes_before(&self, end: PieceIndex) {
         let mut pieces = lock(&self.pieces);
         let rest = pieces.buffered.split_off(&end);
         let freed = std::mem::replace(&mut pieces.buffered, rest);

@@ -74,9 +74,9 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 pub(super) fn begin_buffering(blob: &Arc<Blob>, files: &Arc<BlobFiles>) {
     let context = &blob.context;
     if context.settings.write_delay.is_zero()
-        || blob.geometry().length() < context.settings.buffered_bytes_min
+        || blob.geometry().length() < context.settings.buffered_blob_bytes_min
         || context.stopping.load(Ordering::Relaxed)
-        || blob.with_state(|state| state.awaits_writeback || !state.held().is_empty())
+        || blob.with_state(|state| state.awaits_writeback || !state.stored_pieces().is_empty())
     {
         return;
     }
@@ -186,7 +186,7 @@ impl WritebackJob {
         let context = Arc::clone(&self.context);
         let task = self.files.task;
         // The runtime names its files by digest, and a task without one has no `content()`.
-        if context.directory.runtime().is_none() || task.content().is_none() {
+        if context.directory.runtime_blob_dir().is_none() || task.content().is_none() {
             return false;
         }
         let length = self.files.geometry.length();
@@ -222,7 +222,7 @@ impl WritebackJob {
         // An incomplete, pinned or small blob is neither offloaded nor dropped as redundant.
         let may_skip_write = status == BlobStatus::Complete
             && !is_pinned
-            && blob.geometry().length() >= context.settings.buffered_bytes_min;
+            && blob.geometry().length() >= context.settings.buffered_blob_bytes_min;
         let must_drop = self.has_write_failed || blob.is_stream_only();
         if is_stopping && (must_drop || area == CacheArea::External) {
             return WritebackStep::End;
@@ -253,7 +253,7 @@ impl WritebackJob {
             return WritebackStep::ReleaseSpace;
         }
         let delay = context.settings.write_delay;
-        let is_quiet = !is_used && clock::since(*lock(&context.written_at)) >= delay;
+        let is_quiet = !is_used && clock::since(*lock(&context.last_piece_received_at)) >= delay;
         if !is_quiet && since_last_piece < delay.saturating_mul(DELAYS_MAX) {
             return WritebackStep::Wait;
         }
@@ -279,7 +279,8 @@ impl WritebackJob {
             WritebackStep::Wait => true,
             WritebackStep::ReleaseSpace => {
                 // The disk lock keeps an eviction from seeing the space as free before it is
-                // counted in `released_bytes`. The blob needs that space again if it is written.
+                // counted in `released_reservation_bytes`. The blob needs that space again if it is
+                // written.
                 let _disk = lock(&store.context.disk_lock);
                 self.set_released(self.files.release_space());
                 true
@@ -326,7 +327,7 @@ impl WritebackJob {
     /// Sets this job's share of the store's released bytes.
     fn set_released(&mut self, bytes: u64) {
         let before = self.released_bytes.replace(bytes).unwrap_or_default();
-        let total = &self.context.released_bytes;
+        let total = &self.context.released_reservation_bytes;
         total.fetch_add(bytes, Ordering::Relaxed);
         total.fetch_sub(before, Ordering::Relaxed);
     }
@@ -428,8 +429,8 @@ impl<'a> WritePace<'a> {
 }
 
 impl StoreContext {
-    pub(super) fn keeps_everything(&self) -> bool {
-        self.keeps_everything.load(Ordering::Relaxed)
+    pub(super) fn requires_every_blob_cached(&self) -> bool {
+        self.requires_every_blob_cached.load(Ordering::Relaxed)
     }
 }
 
@@ -478,18 +479,22 @@ impl Store {
 
     /// Makes readers wait for a slow disk, so that no blob is given up because of it. No blob is
     /// then streamed without being kept (see `stream_only`), or dropped from the write buffer.
-    pub fn keep_everything(&self) {
-        self.context.keeps_everything.store(true, Ordering::Relaxed);
+    pub fn require_every_blob_cached(&self) {
+        self.context
+            .requires_every_blob_cached
+            .store(true, Ordering::Relaxed);
     }
 
-    /// Like [`Self::keep_everything`] for one blob, whose caller needs it to stay in the cache.
-    /// Such blobs may fill only half of the write buffer, because they cannot be dropped to make
-    /// room.
+    /// Like [`Self::require_every_blob_cached`] for one blob, whose caller needs it to stay in the
+    /// cache. Such blobs may fill only half of the write buffer, because they cannot be dropped to
+    /// make room.
     pub fn require_cached(&self, task: &TaskId) {
         if let Some(blob) = lock(&self.index).get(task) {
             // A store that keeps everything needs no such flag, which would only limit the blob to
             // half of the write buffer.
-            blob.with_state(|state| state.must_keep = !self.context.keeps_everything());
+            blob.with_state(|state| {
+                state.must_stay_cached = !self.context.requires_every_blob_cached()
+            });
         }
     }
 
@@ -498,15 +503,15 @@ impl Store {
     /// disk keeps up, or if the store keeps everything.
     #[must_use]
     pub fn buffer_size_if_disk_is_behind(&self) -> Option<u64> {
-        let is_limited =
-            !self.context.keeps_everything() && self.context.disk_latency.is_behind(clock::now());
+        let is_limited = !self.context.requires_every_blob_cached()
+            && self.context.disk_latency.is_behind(clock::now());
         is_limited.then(|| self.context.buffer_usage.bytes_max())
     }
 
     /// Makes room in the write buffer by dropping one unused blob: the least recently used, and a
     /// complete one if possible. Returns whether a blob was dropped. Blocking.
-    pub(super) fn drop_from_buffer(&self) -> bool {
-        if self.context.keeps_everything() {
+    pub(super) fn evict_one_buffered_blob(&self) -> bool {
+        if self.context.requires_every_blob_cached() {
             return false;
         }
         let oldest = {
@@ -516,7 +521,7 @@ impl Store {
             let may_drop = |blob: &&Arc<Blob>| {
                 let buffered = blob
                     .files_if_open()
-                    .map_or(0, |files| files.buffered_pieces());
+                    .map_or(0, |files| files.buffered_piece_count());
                 // A blob with a digest is dropped only if most of it is buffered. Otherwise the
                 // cache could lose a large layer that is mostly on disk, and gain only the memory
                 // of a few pieces.
@@ -527,10 +532,10 @@ impl Store {
                 !in_use(blob)
                     && !pinned.contains(blob.task())
                     && buffered > buffered_min
-                    && !blob.with_state(|state| state.must_keep)
+                    && !blob.with_state(|state| state.must_stay_cached)
             };
             let oldest = index.values().filter(may_drop).max_by_key(|blob| {
-                blob.with_state(|state| (state.held().is_full(), state.idle(now)))
+                blob.with_state(|state| (state.stored_pieces().is_full(), state.idle(now)))
             });
             oldest.and_then(|blob| Some((Arc::downgrade(blob), blob.files_if_open()?)))
         };
@@ -541,7 +546,9 @@ impl Store {
             return false;
         }
         // This counts the blobs that were given up because the disk was too slow.
-        self.context.not_kept.fetch_add(1, Ordering::Relaxed);
+        self.context
+            .slow_disk_drop_count
+            .fetch_add(1, Ordering::Relaxed);
         files.clear_buffer();
         true
     }

@@ -62,7 +62,7 @@ pub fn upstream_through(
         ..UpstreamSettings::default()
     };
     (
-        Arc::new(Upstream::through(proxies, settings, metrics.clone()).unwrap()),
+        Arc::new(Upstream::with_proxies(proxies, settings, metrics.clone()).unwrap()),
         metrics,
     )
 }

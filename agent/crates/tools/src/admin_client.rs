@@ -43,13 +43,13 @@ pub struct AdminArgs {
 impl AdminArgs {
     /// Fetches a path of the admin port as JSON.
     pub async fn get(&self, path: &str) -> anyhow::Result<Value> {
-        self.get_if_known(path).await?.with_context(|| {
+        self.get_if_supported(path).await?.with_context(|| {
             format!("the agent does not know {path}; it may run an earlier release")
         })
     }
 
     /// Like [`Self::get`], but returns `None` if the agent's release does not know the path.
-    pub async fn get_if_known(&self, path: &str) -> anyhow::Result<Option<Value>> {
+    pub async fn get_if_supported(&self, path: &str) -> anyhow::Result<Option<Value>> {
         let (status, response) = self
             .send_with_token(Method::GET, path, &Value::Null)
             .await?;
@@ -80,7 +80,7 @@ impl AdminArgs {
     /// # Errors
     /// Fails if the agent is unreachable or requires a token, or if any response other than a 404
     /// is not JSON.
-    pub async fn call(
+    pub async fn request_json(
         &self,
         method: Method,
         path: &str,

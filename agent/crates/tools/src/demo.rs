@@ -77,7 +77,7 @@ pub struct DemoOptions {
     /// Print only one JSON object and any errors.
     pub json: bool,
     /// Pull slowly and leave the agents running until Ctrl-C, so that their web pages can be viewed.
-    pub stay: bool,
+    pub leaves_agents_running: bool,
 }
 
 impl Default for DemoOptions {
@@ -86,7 +86,7 @@ impl Default for DemoOptions {
             agents: 3,
             size_bytes: SIZE_BYTES,
             json: false,
-            stay: false,
+            leaves_agents_running: false,
         }
     }
 }
@@ -125,7 +125,7 @@ pub fn run(options: DemoOptions) -> LocalBoxFuture<'static, Result<bool, DemoErr
         let outcome = report.and_then(|report| print_report(&report, options.json));
         if let Some(cluster) = cluster {
             // The agents stay after any report, even one with failed checks.
-            if options.stay && outcome.is_ok() {
+            if options.leaves_agents_running && outcome.is_ok() {
                 print_page_address(&cluster, display_mode);
                 print_status(display_mode, "The agents keep running until Ctrl-C.");
                 interrupted.await;
@@ -185,13 +185,13 @@ async fn start_and_measure(
         .await
         .context(TASK_PANICKED)?;
     let subnet = Subnet::claim().context("cannot find loopback addresses")?;
-    let host = subnet.registry().to_string();
+    let host = subnet.registry_ip().to_string();
     let authority = CertificateAuthority::new("darter demo registry", &[&host])?;
     let registry_options = registry::RegistryOptions {
-        listen: SocketAddr::new(subnet.registry(), 0),
+        listen: SocketAddr::new(subnet.registry_ip(), 0),
         tls: Some(authority.server_config(&host)?),
-        blob_rate: NonZeroU64::new(options.size_bytes / WATCHED_IMAGE_SECONDS)
-            .filter(|_| options.stay),
+        blob_bytes_per_second: NonZeroU64::new(options.size_bytes / WATCHED_IMAGE_SECONDS)
+            .filter(|_| options.leaves_agents_running),
         ..registry::RegistryOptions::default()
     };
     let registry = DemoRegistry::start(std::slice::from_ref(&image), registry_options).await?;
@@ -215,7 +215,7 @@ async fn start_and_measure(
     };
     let cluster = running.insert(LocalCluster::start(&cluster_options, &subnet)?);
     cluster.wait_until_ready(READY_TIMEOUT).await?;
-    if options.stay {
+    if options.leaves_agents_running {
         print_page_address(cluster, display_mode);
         let seconds = OPEN_PAGE_DELAY.as_secs();
         let text = format!(
@@ -263,7 +263,7 @@ async fn measure_pulls(
         agents: reports.collect(),
         image_bytes: image.blob_bytes(),
         registry_bytes: after_cold.blob_bytes(),
-        aborted_responses: after_cold.aborted_blob_gets(),
+        aborted_responses: after_cold.unfinished_blob_gets(),
         warm_registry_bytes: after_warm.blob_bytes() - after_cold.blob_bytes(),
     })
 }
@@ -280,8 +280,8 @@ async fn pull_through_all(
     let start = Arc::new(Barrier::new(agents.len()));
     let pulls = agents.iter().zip(&transfers).map(|(agent, transfer)| {
         // The client uses the agent as its proxy, and trusts the CA of its TLS interception.
-        let client =
-            RegistryClient::direct(registry, Some(agent.tls())).with_proxy(agent.addresses().proxy);
+        let client = RegistryClient::direct(registry, Some(agent.client_tls_config()))
+            .with_proxy(agent.addresses().proxy);
         let repository = image.repository().to_owned();
         let tag = image.tag().to_owned();
         let start = Arc::clone(&start);

@@ -84,7 +84,7 @@ pub(crate) struct GetContext<'a> {
     headers: HeaderMap,
     /// The expected hashes of the file that is downloaded next. For a model, they are set for each
     /// file.
-    expected: Vec<ExpectedChecksum>,
+    expected_checksums: Vec<ExpectedChecksum>,
     upstream: DirectClient,
     /// The agent's address, or the reason why it is not used.
     agent: Result<String, BypassReason>,
@@ -98,7 +98,7 @@ impl<'a> GetContext<'a> {
         options: &'a GetOptions,
         caller: &str,
     ) -> anyhow::Result<Self> {
-        let upstream = DirectClient::new(trust::upstream(options, source)?);
+        let upstream = DirectClient::new(trust::build_upstream_client(options, source)?);
         // For both `--totallimit` and `--locallimit`, 0 means no limit.
         let total = options.totallimit.filter(|total| *total > 0);
         let share = total.map(|total| {
@@ -108,10 +108,10 @@ impl<'a> GetContext<'a> {
         });
         let agent = match &options.agent {
             // The URL already leads to an agent's `/hf`, so that agent is asked as the upstream.
-            _ if source.is_endpoint(&options.agent) => Err(BypassReason::Endpoint),
+            _ if source.is_model_at_agent_endpoint(&options.agent) => Err(BypassReason::Endpoint),
             _ if needs_direct_connection(options) => Err(BypassReason::Asked),
             // An agent on another machine cannot reach a model hub on this machine's loopback.
-            AgentChoice::At(address) if source.is_loopback_hub_of_remote(address) => {
+            AgentChoice::At(address) if source.is_local_hub_with_remote_agent(address) => {
                 Err(BypassReason::Asked)
             }
             AgentChoice::At(address) => Ok(address.clone()),
@@ -122,7 +122,7 @@ impl<'a> GetContext<'a> {
         Ok(Self {
             options,
             headers,
-            expected: options.expected(),
+            expected_checksums: options.expected_checksums(),
             upstream,
             agent,
             limits,
@@ -157,10 +157,10 @@ impl<'a> GetContext<'a> {
             url: &uri,
             headers: self.headers.clone(),
             // This names the download, so that a later invocation can resume its partial file.
-            identity: self.options.identity(url),
+            resume_key: self.options.resume_key(url),
             target,
             options: self.options,
-            expected: &self.expected,
+            expected_checksums: &self.expected_checksums,
             agent: self.agent.as_deref().map_err(|bypass| *bypass),
             upstream: &self.upstream,
             limits: &mut self.limits,
@@ -218,7 +218,7 @@ async fn run_interruptibly<T>(
 }
 
 /// Returns the warnings to print before an invocation that bypasses the agent.
-fn warnings(options: &GetOptions) -> Vec<&'static str> {
+fn direct_connection_warnings(options: &GetOptions) -> Vec<&'static str> {
     let mut lines = Vec::new();
     if options.insecure {
         lines.push(
@@ -247,7 +247,7 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
             Ok(patterns) => patterns,
             Err(error) => return terminal::fail(&error),
         };
-        for line in warnings(options) {
+        for line in direct_connection_warnings(options) {
             terminal::print_error(line);
         }
         // A model comes from the hub that the agent uses, unless the user has named another.
@@ -263,7 +263,9 @@ pub fn run(args: &GetArgs) -> LocalBoxFuture<'_, ExitCode> {
         match &source.model {
             // A model's name that may be the path of one file goes to `run_single` instead, unless
             // the options ask for several files.
-            Some((hub, model)) if model.file().is_none() || *recursive || !patterns.is_empty() => {
+            Some((hub, model))
+                if model.possible_file_path().is_none() || *recursive || !patterns.is_empty() =>
+            {
                 model::run(context, hub, model, &patterns, display_mode).await
             }
             _ if *recursive => index::run(context, &source.url, display_mode).await,
@@ -290,7 +292,7 @@ async fn run_single(
     let outcome = run_interruptibly(download, timeout).await;
     // If the hub has no such file, the path after the model's name may be that of a folder.
     if let (Some((hub, model)), Ok(Err(error))) = (&source.model, &outcome)
-        && model::status(error) == Some(StatusCode::NOT_FOUND)
+        && model::hub_error_status(error) == Some(StatusCode::NOT_FOUND)
     {
         return model::run(context, hub, model, &FilePatterns::default(), display_mode).await;
     }
@@ -387,7 +389,7 @@ fn result_line(
         fetched.bypass,
         meter
             .last_report()
-            .and_then(progress::ReceivedBytes::peer_percent),
+            .and_then(progress::AgentPullReport::peer_percent),
     ) {
         // The agent had begun to deliver the file, but it broke off or the hash was wrong.
         (Some(BypassReason::Broken | BypassReason::Wrong), _) => {

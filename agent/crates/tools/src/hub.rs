@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use darter_common::headers::HUB_URL;
+use darter_common::headers::HUB_URL_HEADER;
 use darter_common::http::send;
 use darter_common::model;
 use darter_common::readable::sanitized;
@@ -29,9 +29,9 @@ use url::Url;
 const ENDPOINT_VARIABLE: &str = "HF_ENDPOINT";
 
 /// The variable with the access token.
-pub const TOKEN: &str = "HF_TOKEN";
+pub const TOKEN_VARIABLE: &str = "HF_TOKEN";
 
-/// The earlier name of [`TOKEN`].
+/// The earlier name of [`TOKEN_VARIABLE`].
 const LEGACY_TOKEN: &str = "HUGGING_FACE_HUB_TOKEN";
 
 /// The most bytes that are read of the file with the token.
@@ -54,8 +54,8 @@ const HUB_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The user's hub and its token.
 pub struct UserHub {
-    /// The hub in `HF_ENDPOINT`, if that is set. Otherwise `follow_agent` may put an agent's `/hf`
-    /// here.
+    /// The hub in `HF_ENDPOINT`, if that is set. Otherwise `switch_to_agent_hub` may put an agent's
+    /// `/hf` here.
     pub endpoint: Option<Url>,
     /// The value of `Authorization` for that hub, or else for the public hub, huggingface.co.
     pub authorization: Option<String>,
@@ -87,7 +87,7 @@ impl UserHub {
             .is_some_and(|value| ["1", "on", "yes", "true"].contains(&&*value.to_lowercase()));
         let cleaned =
             |token: String| Some(token.trim().to_owned()).filter(|token| !token.is_empty());
-        let given = [TOKEN, LEGACY_TOKEN]
+        let given = [TOKEN_VARIABLE, LEGACY_TOKEN]
             .into_iter()
             .find_map(|name| cleaned(variable(name)?));
         let is_saved_token = given.is_none();
@@ -104,18 +104,20 @@ impl UserHub {
     /// Returns the URL of the hub that the token belongs to.
     #[must_use]
     pub fn url(&self) -> &str {
-        self.endpoint.as_ref().map_or(model::MODEL_HUB, Url::as_str)
+        self.endpoint
+            .as_ref()
+            .map_or(model::PUBLIC_HUB_URL, Url::as_str)
     }
 
     /// Switches to the hub of the agent whose proxy is at `agent`, unless the user named a hub, or
     /// the agent has the public one or does not say which. A switch drops the token, and returns a
     /// warning if there was a token.
-    pub(crate) async fn follow_agent(&mut self, agent: &str) -> Option<String> {
+    pub(crate) async fn switch_to_agent_hub(&mut self, agent: &str) -> Option<String> {
         if self.endpoint.is_some() {
             return None;
         }
         let hub = hub_of_agent(agent).await?;
-        if is_same_hub(&hub, model::MODEL_HUB) {
+        if is_same_hub(&hub, model::PUBLIC_HUB_URL) {
             return None;
         }
         self.endpoint = Some(format!("http://{agent}{AGENT_PATH}").parse().ok()?);
@@ -131,9 +133,12 @@ impl UserHub {
     ///
     /// # Errors
     /// Fails if `HF_ENDPOINT` is set, and is not known to lead to the agent's hub.
-    pub async fn prepare_for_agent(&mut self, hub: Option<&str>) -> Result<Option<String>, String> {
+    pub async fn prepare_for_preheat(
+        &mut self,
+        hub: Option<&str>,
+    ) -> Result<Option<String>, String> {
         let Some(endpoint) = &self.endpoint else {
-            let is_public = hub.is_some_and(|hub| is_same_hub(hub, model::MODEL_HUB));
+            let is_public = hub.is_some_and(|hub| is_same_hub(hub, model::PUBLIC_HUB_URL));
             let unused = self.authorization.take_if(|_| !is_public);
             return Ok(unused.map(|_| token_withheld_warning(hub)));
         };
@@ -145,7 +150,7 @@ impl UserHub {
                 .is_some_and(|behind| is_same_hub(hub, &behind)),
             Some(_) => false,
             // The agent's hub is unknown, so only `/hf` on loopback is taken to lead to it.
-            None => is_agent(endpoint, None),
+            None => is_agent_endpoint(endpoint, None),
         };
         if leads_to_hub {
             return Ok(None);
@@ -178,7 +183,7 @@ fn saved_token(variable: impl Fn(&str) -> Option<String>) -> Option<String> {
 
 /// Returns the hub's own explanation of an error, in a form that is safe to print.
 #[must_use]
-pub fn explanation(response: &HeaderMap) -> Option<String> {
+pub fn error_explanation(response: &HeaderMap) -> Option<String> {
     let message = String::from_utf8_lossy(response.get(ERROR_MESSAGE)?.as_bytes());
     let message: String = message.chars().take(EXPLANATION_CHARS_MAX).collect();
     Some(sanitized(&redact_urls_in(&message)).into_owned())
@@ -186,7 +191,7 @@ pub fn explanation(response: &HeaderMap) -> Option<String> {
 
 fn token_withheld_warning(hub: Option<&str>) -> String {
     format!(
-        "{TOKEN} is not sent to {}, and nor is the token of `hf auth login`. Without \
+        "{TOKEN_VARIABLE} is not sent to {}, and nor is the token of `hf auth login`. Without \
          {ENDPOINT_VARIABLE}, a token is for the public hub. To send it, set {ENDPOINT_VARIABLE} to the agent's {AGENT_PATH}",
         describe(hub)
     )
@@ -209,7 +214,7 @@ fn is_same_hub(one: &str, other: &str) -> bool {
 
 /// Returns whether `hub` is the `/hf` endpoint of the agent at `agent`, or of an agent on this
 /// machine.
-pub(crate) fn is_agent(hub: &Url, agent: Option<&str>) -> bool {
+pub(crate) fn is_agent_endpoint(hub: &Url, agent: Option<&str>) -> bool {
     let address = address(hub);
     has_agent_path(hub) && (agent == Some(&address) || is_loopback(&address))
 }
@@ -231,18 +236,25 @@ pub(crate) fn is_loopback(address: &str) -> bool {
     host == "localhost" || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
 }
 
-/// Asks the agent at `address` for its hub. An agent names its hub in the header [`HUB_URL`] if the
-/// request has that header, with any value. An agent of an older release refuses this request
-/// without forwarding it.
+/// Asks the agent at `address` for its hub. An agent names its hub in the header [`HUB_URL_HEADER`]
+/// if the request has that header, with any value. An agent of an older release refuses this
+/// request without forwarding it.
 async fn hub_of_agent(address: &str) -> Option<String> {
     let asking = async {
         let request = Request::options("*")
             .header(HOST, address)
-            .header(HUB_URL, "?")
+            .header(HUB_URL_HEADER, "?")
             .body(Empty::<bytes::Bytes>::new());
         let stream = TcpStream::connect(address).await.ok()?;
         let response = send(stream, request.ok()?).await.ok()?;
-        Some(response.headers().get(HUB_URL)?.to_str().ok()?.to_owned())
+        Some(
+            response
+                .headers()
+                .get(HUB_URL_HEADER)?
+                .to_str()
+                .ok()?
+                .to_owned(),
+        )
     };
     timeout(HUB_QUERY_TIMEOUT, asking).await.ok()?
 }
@@ -261,7 +273,7 @@ mod tests {
 
     #[test]
     fn the_public_hub_never_replaces_one_that_was_named() {
-        assert_eq!(read(&[]).unwrap().url(), model::MODEL_HUB);
+        assert_eq!(read(&[]).unwrap().url(), model::PUBLIC_HUB_URL);
         for named in ["http://127.0.0.1:65001/hf", "http://localhost:8000/"] {
             assert_eq!(read(&[(ENDPOINT_VARIABLE, named)]).unwrap().url(), named);
         }
@@ -291,7 +303,7 @@ mod tests {
             ("HF_HOME", "~/hf", Some("home")),
             ("HF_TOKEN_PATH", "~/path", Some("path")),
             (LEGACY_TOKEN, "legacy", Some("legacy")),
-            (TOKEN, "given", Some("given")),
+            (TOKEN_VARIABLE, "given", Some("given")),
             (DISABLE_TOKEN_VARIABLE, "1", None),
         ] {
             variables.push((name, value));
@@ -303,7 +315,8 @@ mod tests {
     #[test]
     fn the_token_can_be_forbidden() {
         for (forbidden, sent) in [("0", Some("Bearer t")), ("1", None), ("True", None)] {
-            let user = read(&[(TOKEN, "t\n"), (DISABLE_TOKEN_VARIABLE, forbidden)]).unwrap();
+            let user =
+                read(&[(TOKEN_VARIABLE, "t\n"), (DISABLE_TOKEN_VARIABLE, forbidden)]).unwrap();
             assert_eq!(user.authorization.as_deref(), sent);
         }
     }
@@ -328,7 +341,7 @@ mod tests {
                 authorization: Some("Bearer t".to_owned()),
                 is_saved_token: false,
             };
-            let warning = user.prepare_for_agent(hub).await.map_err(drop);
+            let warning = user.prepare_for_preheat(hub).await.map_err(drop);
             let outcome = warning.map(|warning| (user.authorization.is_some(), warning.is_none()));
             assert_eq!(
                 outcome,

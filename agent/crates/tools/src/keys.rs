@@ -129,7 +129,7 @@ pub fn gen_ca(args: &GenCaArgs) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// Fails if the system's random number generator fails.
-pub fn secret() -> anyhow::Result<String> {
+pub fn generate_cluster_secret() -> anyhow::Result<String> {
     let mut bytes = [0; SECRET_BYTES];
     SystemRandom::new()
         .fill(&mut bytes)
@@ -139,13 +139,13 @@ pub fn secret() -> anyhow::Result<String> {
 
 /// Returns the name and key of a CA that this command has made, if an agent would accept its files.
 fn read_existing_ca(cert: &Path, key: &Path) -> Option<(String, KeyPair)> {
-    let identity = darter_config::read_identity(cert, key).ok()?;
+    let identity = darter_config::read_tls_identity(cert, key).ok()?;
     let pair = KeyPair::try_from(identity.key.expose()).ok()?;
-    Some((generated_name(identity.chain.first()?)?, pair))
+    Some((generated_ca_common_name(identity.chain.first()?)?, pair))
 }
 
 /// Returns the common name in a DER certificate, if it is that of a CA which this command has made.
-pub fn generated_name(certificate: &[u8]) -> Option<String> {
+pub fn generated_ca_common_name(certificate: &[u8]) -> Option<String> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?;
     let name = name.as_str().ok()?;

@@ -10,7 +10,7 @@ const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 const STATE_LISTEN: &str = "0A";
 
 /// Returns the user IDs whose TCP listeners overlap with `address`.
-pub fn users(address: SocketAddr) -> Vec<u32> {
+pub fn listener_user_ids(address: SocketAddr) -> Vec<u32> {
     let tables = SOCKET_TABLES
         .iter()
         .filter_map(|path| fs::read_to_string(path).ok());

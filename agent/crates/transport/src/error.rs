@@ -31,7 +31,7 @@ pub const FRAME_BYTES_MAX: usize = 128 * 1024;
 const TLS_ALERTS: std::ops::Range<u64> = 0x100..0x200;
 
 /// The reason communication with a peer failed. The transport keeps working after every error
-/// except [`Self::Closed`].
+/// except [`Self::TransportClosed`].
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum NetError {
     /// The listen address cannot be bound. The operator has to fix it. Nothing was started.
@@ -54,7 +54,7 @@ pub enum NetError {
     /// The peer did not prove the expected identity. It is at fault, or the address is stale. A
     /// retry cannot help.
     #[error("the peer was refused")]
-    Refused(#[from] CertificateRefusal),
+    PeerCertificateRefused(#[from] CertificateRefusal),
     /// The peer rejected this agent, for example because it does not have this agent's cluster
     /// secret yet. A retry cannot help.
     #[error("the peer refused this agent")]
@@ -63,7 +63,7 @@ pub enum NetError {
     /// callers that wait for a connection to that peer. Nothing was sent. A later retry may
     /// succeed.
     #[error("too many connections or streams")]
-    Full,
+    LimitReached,
     /// The idle timeout expired: the peer is dead, frozen or unreachable. It may or may not have
     /// processed the request.
     #[error("the peer fell silent")]
@@ -74,7 +74,7 @@ pub enum NetError {
     ClosedByPeer,
     /// The peer aborted this stream. Other streams are not affected.
     #[error("the peer aborted the stream")]
-    Abandoned,
+    AbortedByPeer,
     /// The stream ended inside a frame or a piece. The peer is at fault, and the partial data is
     /// dropped.
     #[error("the stream ended too early")]
@@ -101,10 +101,10 @@ pub enum NetError {
     Protocol,
     /// The caller sent data after finishing the stream. Nothing was sent.
     #[error("the stream has been finished")]
-    Finished,
+    SendAfterFinish,
     /// This transport has been closed.
     #[error("the transport is closed")]
-    Closed,
+    TransportClosed,
 }
 
 impl From<ConnectionError> for NetError {
@@ -112,15 +112,17 @@ impl From<ConnectionError> for NetError {
         match error {
             ConnectionError::TimedOut => Self::Silent,
             ConnectionError::Reset | ConnectionError::ApplicationClosed(_) => Self::ClosedByPeer,
-            ConnectionError::ConnectionClosed(_) if is_refusal(&error) => Self::RefusedByPeer,
+            ConnectionError::ConnectionClosed(_) if is_certificate_refusal(&error) => {
+                Self::RefusedByPeer
+            }
             ConnectionError::ConnectionClosed(close) => match close.error_code {
                 // QUIC uses this code to reject a connection for lack of capacity.
-                quinn::TransportErrorCode::CONNECTION_REFUSED => Self::Full,
+                quinn::TransportErrorCode::CONNECTION_REFUSED => Self::LimitReached,
                 _ => Self::ClosedByPeer,
             },
             ConnectionError::VersionMismatch | ConnectionError::TransportError(_) => Self::Protocol,
-            ConnectionError::CidsExhausted => Self::Full,
-            ConnectionError::LocallyClosed => Self::Closed,
+            ConnectionError::CidsExhausted => Self::LimitReached,
+            ConnectionError::LocallyClosed => Self::TransportClosed,
         }
     }
 }
@@ -128,9 +130,9 @@ impl From<ConnectionError> for NetError {
 impl From<WriteError> for NetError {
     fn from(error: WriteError) -> Self {
         match error {
-            WriteError::Stopped(_) => Self::Abandoned,
+            WriteError::Stopped(_) => Self::AbortedByPeer,
             WriteError::ConnectionLost(error) => error.into(),
-            WriteError::ClosedStream => Self::Finished,
+            WriteError::ClosedStream => Self::SendAfterFinish,
             WriteError::ZeroRttRejected => Self::Protocol,
         }
     }
@@ -139,7 +141,7 @@ impl From<WriteError> for NetError {
 impl From<ReadError> for NetError {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::Reset(_) => Self::Abandoned,
+            ReadError::Reset(_) => Self::AbortedByPeer,
             ReadError::ConnectionLost(error) => error.into(),
             ReadError::ClosedStream => Self::Truncated,
             ReadError::IllegalOrderedRead | ReadError::ZeroRttRejected => Self::Protocol,
@@ -149,7 +151,7 @@ impl From<ReadError> for NetError {
 
 /// Returns whether a connection ended because one side rejected the other's certificate, or its
 /// absence.
-pub(super) fn is_refusal(error: &ConnectionError) -> bool {
+pub(super) fn is_certificate_refusal(error: &ConnectionError) -> bool {
     let code = match error {
         ConnectionError::TransportError(error) => error.code,
         ConnectionError::ConnectionClosed(close) => close.error_code,

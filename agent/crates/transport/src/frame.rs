@@ -135,7 +135,7 @@ impl PeerStream {
     }
 
     /// Sends a frame followed by raw bytes; see [`FrameSender::send`].
-    pub async fn send_with<T: Serialize + Sync>(
+    pub async fn send_with_bytes<T: Serialize + Sync>(
         &mut self,
         message: &T,
         bytes: Bytes,
@@ -145,7 +145,7 @@ impl PeerStream {
 
     /// Sends a frame followed by raw bytes, and ends the sending direction; see
     /// [`FrameSender::send_last`].
-    pub async fn send_last_with<T: Serialize + Sync>(
+    pub async fn send_last_with_bytes<T: Serialize + Sync>(
         &mut self,
         message: &T,
         bytes: Bytes,
@@ -174,7 +174,7 @@ impl PeerStream {
                 Ok(_) | Err(quinn::StoppedError::ZeroRttRejected) => Ok(()),
                 Err(quinn::StoppedError::ConnectionLost(error)) => Err(error.into()),
             },
-            SendHalf::Tcp(half) => half.delivered().await,
+            SendHalf::Tcp(half) => half.wait_for_delivery().await,
         }
     }
 

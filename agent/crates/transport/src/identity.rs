@@ -54,7 +54,7 @@ pub enum CertificateRefusal {
     /// The bearer is a member, but not the one that was dialled. Another agent has taken the
     /// address, or the agent there has restarted, which gives it a new id.
     #[error("{found} answered where {expected} was expected")]
-    Another {
+    WrongMember {
         /// The member that was dialled.
         expected: NodeId,
         /// The member that answered.
@@ -104,7 +104,7 @@ pub(super) fn verify_member(
     if !intermediates.is_empty() {
         return Err(CertificateRefusal::Unreadable);
     }
-    let signer = parse_claim(certificate)?;
+    let signer = parse_unverified_identity(certificate)?;
     if keys.accepts(&signer) {
         Ok(signer)
     } else {
@@ -113,7 +113,9 @@ pub(super) fn verify_member(
 }
 
 /// Parses the identity that a certificate claims, without verifying it.
-pub(super) fn parse_claim(certificate: &CertificateDer<'_>) -> Result<Signer, CertificateRefusal> {
+pub(super) fn parse_unverified_identity(
+    certificate: &CertificateDer<'_>,
+) -> Result<Signer, CertificateRefusal> {
     let (rest, parsed) =
         X509Certificate::from_der(certificate).map_err(|_| CertificateRefusal::Unreadable)?;
     if !rest.is_empty() {

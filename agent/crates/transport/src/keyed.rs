@@ -58,7 +58,7 @@ impl<K, T: Send + 'static> KeyedTasks<K, T> {
     }
 
     /// Waits until all tasks have ended, and discards their results.
-    pub(super) async fn drain(&mut self) {
+    pub(super) async fn wait_for_all(&mut self) {
         while self.running.join_next().await.is_some() {}
         self.keys.clear();
     }

@@ -43,7 +43,7 @@ mod tests;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use darter_common::metrics::{Metrics, TcpFallback};
+use darter_common::metrics::{FallbackToQuicReason, Metrics};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_tracker::NodeId;
 use tokio::net::TcpListener;
@@ -56,7 +56,7 @@ pub use error::{FRAME_BYTES_MAX, NetError};
 pub use frame::{FrameReceiver, FrameSender, IncomingStream, PeerStream, decode, encode};
 pub use identity::{CertificateRefusal, CertifyError};
 pub use peer::Peer;
-pub use pool::CLOSE_MAX;
+pub use pool::TRANSPORT_CLOSE_TIMEOUT;
 pub use selection::TransportMode;
 pub use tcp::{TunnelDatagram, Tunnels};
 
@@ -153,10 +153,11 @@ impl Transport {
         let mut tcp_open_tx = None;
         let mut tunnelled = None;
         if let Some(listener) = listener {
-            let endpoint = TunnelledEndpoint::new(local, quic::server(tls.server()?, &timing)?);
+            let endpoint =
+                TunnelledEndpoint::new(local, quic::server_config(tls.server_config()?, &timing)?);
             let endpoint = endpoint.map_err(|source| bind_error(listen, source))?;
             let tunnels = tunnelled.insert(endpoint).tunnels.clone();
-            let server = (tls.server()?, tls.clone());
+            let server = (tls.server_config()?, tls.clone());
             let pool = tcp::TcpPool::new(
                 (listener, local, tunnels),
                 server,
@@ -224,14 +225,14 @@ impl Transport {
     ///
     /// While the number rises, the peer's process is alive, even if it has not responded. A
     /// congested link delays responses by seconds, but a frozen process acknowledges nothing.
-    pub fn received(&self, peer: NodeId) -> u64 {
-        self.shared.live_connections.received(peer)
+    pub fn packets_received(&self, peer: NodeId) -> u64 {
+        self.shared.live_connections.packets_received(peer)
     }
 
     /// Returns the number of packets sent to `peer` on its live QUIC connections. They show the
     /// peer that this process is alive.
-    pub fn sent(&self, peer: NodeId) -> u64 {
-        self.shared.live_connections.sent(peer)
+    pub fn quic_packets_sent(&self, peer: NodeId) -> u64 {
+        self.shared.live_connections.quic_packets_sent(peer)
     }
 
     /// Opens a stream for messages to `peer`, and rejects any other member at that address. The
@@ -280,18 +281,18 @@ impl Transport {
             Err(failure) => failure,
         };
         let reason = match failure {
-            tcp::TcpOpenError::Slow => TcpFallback::Slow,
-            tcp::TcpOpenError::Closed => TcpFallback::Closed,
-            tcp::TcpOpenError::Silent => TcpFallback::Silent,
-            tcp::TcpOpenError::Full => TcpFallback::Full,
-            tcp::TcpOpenError::Refused(_) => TcpFallback::Refused,
-            tcp::TcpOpenError::Broken => TcpFallback::Broken,
+            tcp::TcpOpenError::Slow => FallbackToQuicReason::Slow,
+            tcp::TcpOpenError::PortClosed => FallbackToQuicReason::Closed,
+            tcp::TcpOpenError::Silent => FallbackToQuicReason::Silent,
+            tcp::TcpOpenError::Full => FallbackToQuicReason::Full,
+            tcp::TcpOpenError::Refused(_) => FallbackToQuicReason::Refused,
+            tcp::TcpOpenError::Broken => FallbackToQuicReason::Broken,
             // TCP to this peer has failed recently, so it was not tried again.
-            tcp::TcpOpenError::Remembered => TcpFallback::Remembered,
-            tcp::TcpOpenError::TransportClosing => return Err(NetError::Closed),
+            tcp::TcpOpenError::FailedRecently => FallbackToQuicReason::Remembered,
+            tcp::TcpOpenError::TransportClosing => return Err(NetError::TransportClosed),
         };
         tracing::debug!(peer = %peer.addr, ?reason, "a stream falls back from TCP to QUIC");
-        self.shared.metrics.record_tcp_fallback(reason);
+        self.shared.metrics.record_fallback_to_quic(reason);
         self.open_quic(peer).await
     }
 
@@ -301,7 +302,7 @@ impl Transport {
             .shared
             .tcp_open_tx
             .as_ref()
-            .ok_or(tcp::TcpOpenError::Closed)?;
+            .ok_or(tcp::TcpOpenError::PortClosed)?;
         let (reply, response) = oneshot::channel();
         open_tx
             .send(tcp::TcpOpenRequest {
@@ -317,23 +318,26 @@ impl Transport {
 
     /// Opens a stream over QUIC. Calls for one peer share one connection and one dial.
     async fn open_quic(&self, peer: Peer) -> Result<PeerStream, NetError> {
-        let mut last_error = NetError::Closed;
+        let mut last_error = NetError::TransportClosed;
         for _ in 0..OPEN_ATTEMPTS {
             let (reply, response) = oneshot::channel();
             self.shared
                 .open_tx
                 .send(QuicOpenRequest { peer, reply })
                 .await
-                .map_err(|_| NetError::Closed)?;
-            let link = response.await.map_err(|_| NetError::Closed)??;
+                .map_err(|_| NetError::TransportClosed)?;
+            let link = response.await.map_err(|_| NetError::TransportClosed)??;
             // This blocks only while the peer's stream limit is reached. The handshake timeout also
             // limits that wait.
-            match tokio::time::timeout(self.shared.timing.connect, link.connection().open_bi())
-                .await
+            match tokio::time::timeout(
+                self.shared.timing.handshake_timeout,
+                link.connection().open_bi(),
+            )
+            .await
             {
                 Ok(Ok((send, receive))) => return Ok(PeerStream::quic(send, receive, link)),
                 Ok(Err(error)) => last_error = error.into(),
-                Err(_) => return Err(NetError::Full),
+                Err(_) => return Err(NetError::LimitReached),
             }
         }
         Err(last_error)
@@ -374,7 +378,7 @@ fn bind_sockets(
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let server = quic::server(tls.server()?, timing)?;
+        let server = quic::server_config(tls.server_config()?, timing)?;
         let endpoint =
             quic::endpoint(listen, server).map_err(|source| bind_error(listen, source))?;
         if mode == TransportMode::Quic {

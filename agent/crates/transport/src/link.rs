@@ -62,7 +62,7 @@ impl LiveConnections {
 
     /// Counts the UDP datagrams received on the live QUIC connections with `peer`, plus the reads
     /// on its TCP connections.
-    pub(super) fn received(&self, peer: NodeId) -> u64 {
+    pub(super) fn packets_received(&self, peer: NodeId) -> u64 {
         let reads = lock(&self.tcp)
             .get(&peer)
             .map_or(0, |tcp| tcp.reads.load(Ordering::Relaxed));
@@ -70,7 +70,7 @@ impl LiveConnections {
     }
 
     /// Counts the UDP datagrams sent on the live QUIC connections with `peer`.
-    pub(super) fn sent(&self, peer: NodeId) -> u64 {
+    pub(super) fn quic_packets_sent(&self, peer: NodeId) -> u64 {
         self.datagrams(peer, |stats| stats.udp_tx.datagrams)
     }
 
@@ -83,14 +83,14 @@ impl LiveConnections {
             .sum()
     }
 
-    /// Returns the counter of TCP reads for `peer`. It is part of `received` until `remove_tcp` or
-    /// `clear_tcp` removes the peer.
+    /// Returns the counter of TCP reads for `peer`. It is part of `packets_received` until
+    /// `remove_tcp` or `clear_tcp` removes the peer.
     pub(super) fn tcp_read_counter(&self, peer: NodeId) -> Arc<AtomicU64> {
         lock(&self.tcp).entry(peer).or_default().reads.clone()
     }
 
     /// Records that `peer` is reachable over TCP.
-    pub(super) fn mark_reachable(&self, peer: NodeId) {
+    pub(super) fn mark_reachable_over_tcp(&self, peer: NodeId) {
         lock(&self.tcp).entry(peer).or_default().reachable = true;
     }
 

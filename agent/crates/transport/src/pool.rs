@@ -22,7 +22,7 @@ use tokio::time::{Duration, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
 
-use super::error::{ErrorChain, NetError, close, is_refusal};
+use super::error::{ErrorChain, NetError, close, is_certificate_refusal};
 use super::keyed::KeyedTasks;
 use super::link::{LinkGuard, LiveConnections, QuicLink};
 use super::quic::{self, CONNECTIONS_MAX, HANDSHAKES_MAX, HANDSHAKES_UNVALIDATED_MAX, Timing};
@@ -46,7 +46,7 @@ const CONNECTIONS_PER_PEER_MAX: usize = 4;
 /// is not reused during the last such interval of its timeout, because the peer may be closing it.
 const SWEEPS_PER_TIMEOUT: u32 = 12;
 /// How long a closing transport waits for its peers to be notified.
-pub const CLOSE_MAX: Duration = Duration::from_secs(1);
+pub const TRANSPORT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A call of `Transport::open` that needs a connection.
 #[derive(Debug)]
@@ -165,13 +165,13 @@ impl QuicPool {
         if !dialling
             && (self.dials.len() >= DIALS_MAX || (self.is_full() && self.oldest_idle().is_none()))
         {
-            let _ = reply.send(Err(NetError::Full));
+            let _ = reply.send(Err(NetError::LimitReached));
             return;
         }
         let waiting = &mut self.peers.entry(peer.id).or_default().waiting;
         waiting.retain(|reply| !reply.is_closed());
         if waiting.len() >= WAITING_MAX {
-            let _ = reply.send(Err(NetError::Full));
+            let _ = reply.send(Err(NetError::LimitReached));
             return;
         }
         waiting.push(reply);
@@ -202,8 +202,10 @@ impl QuicPool {
             let _ = incoming.retry();
         } else {
             let remote = incoming.remote_address().ip().to_canonical();
-            self.handshakes
-                .spawn(remote, tasks::handshake(incoming, self.timing.connect));
+            self.handshakes.spawn(
+                remote,
+                tasks::handshake(incoming, self.timing.handshake_timeout),
+            );
         }
     }
 
@@ -214,7 +216,9 @@ impl QuicPool {
     ) {
         match result {
             Ok(Ok(connection)) => self.handle_accepted(remote, connection),
-            Ok(Err(error)) if is_refusal(&error) => self.refusals.record(remote, &error),
+            Ok(Err(error)) if is_certificate_refusal(&error) => {
+                self.refusals.record(remote, &error)
+            }
             Ok(Err(error)) => debug!(%remote, %error, "an incoming connection failed"),
             Err(panic) => debug!(%panic, "a handshake task failed"),
         }
@@ -237,7 +241,7 @@ impl QuicPool {
                 // An incoming connection also serves the callers that wait for a dial to this peer.
                 // They never get the error, because a usable connection exists.
                 if self.usable_link(peer).is_some() {
-                    self.reply_to_waiters(peer, &NetError::Full);
+                    self.reply_to_waiters(peer, &NetError::LimitReached);
                 }
             }
             Err(refusal) => {
@@ -263,7 +267,7 @@ impl QuicPool {
                     == Ok(peer.id) =>
             {
                 self.admit(peer.id, connection, self.timing.unused_timeout);
-                NetError::Full
+                NetError::LimitReached
             }
             Ok(connection) => {
                 // The TLS verifier has already checked the peer's identity. It is checked again
@@ -273,7 +277,7 @@ impl QuicPool {
             }
             Err(error) => error,
         };
-        if let NetError::Refused(_) | NetError::RefusedByPeer = &fallback_error {
+        if let NetError::PeerCertificateRefused(_) | NetError::RefusedByPeer = &fallback_error {
             self.refusals
                 .record(peer.addr.ip(), &ErrorChain(&fallback_error));
         }
@@ -310,7 +314,7 @@ impl QuicPool {
             // In TLS 1.3, the dialling side's handshake completes before the peer has checked its
             // certificate. A rejection by the peer therefore shows up here, as the end of a
             // connection.
-            if is_refusal(&error) {
+            if is_certificate_refusal(&error) {
                 self.refusals.record(remote.ip().to_canonical(), &error);
             }
         }
@@ -401,7 +405,8 @@ impl QuicPool {
         }
     }
 
-    /// Closes all connections, and waits up to [`CLOSE_MAX`] for the peers to be notified.
+    /// Closes all connections, and waits up to [`TRANSPORT_CLOSE_TIMEOUT`] for the peers to be
+    /// notified.
     async fn close(mut self) {
         self.dials.shutdown().await;
         self.handshakes.shutdown().await;
@@ -411,11 +416,14 @@ impl QuicPool {
             endpoint.close(close::STOPPING, b"ending");
         }
         // These tasks end because their connections are closed.
-        self.serving.drain().await;
+        self.serving.wait_for_all().await;
         self.peers.clear();
         self.live_connections.clear_quic();
         let notified = futures_util::future::join_all(endpoints.iter().map(Endpoint::wait_idle));
-        if tokio::time::timeout(CLOSE_MAX, notified).await.is_err() {
+        if tokio::time::timeout(TRANSPORT_CLOSE_TIMEOUT, notified)
+            .await
+            .is_err()
+        {
             debug!("some peers may not have been notified that this agent is stopping");
         }
     }

@@ -25,7 +25,7 @@ pub(super) struct Timing {
     /// The handshake timeout. Two round trips take milliseconds, but can take seconds on a
     /// congested link or when fifty members start at once on one machine. No client waits for it,
     /// because the pull uses the upstream meanwhile.
-    pub(super) connect: Duration,
+    pub(super) handshake_timeout: Duration,
     /// The silence after which a connection is dead. Callers set their own deadlines for requests.
     pub(super) silence_timeout: Duration,
     /// The keep-alive interval. Two consecutive keep-alives may be lost before `silence_timeout`
@@ -39,7 +39,7 @@ pub(super) struct Timing {
 impl Timing {
     /// The values that an agent uses outside tests.
     pub(super) const AGENT: Self = Self {
-        connect: Duration::from_secs(3),
+        handshake_timeout: Duration::from_secs(3),
         silence_timeout: Duration::from_secs(5),
         keep_alive: Duration::from_millis(1500),
         unused_timeout: Duration::from_secs(60),
@@ -130,7 +130,7 @@ pub(super) struct UdpEndpoint {
 }
 
 /// Returns the QUIC configuration for accepted connections.
-pub(super) fn server(
+pub(super) fn server_config(
     tls: rustls::ServerConfig,
     timing: &Timing,
 ) -> Result<ServerConfig, CertifyError> {
@@ -146,7 +146,7 @@ pub(super) fn server(
 }
 
 /// Returns the QUIC configuration for a dial.
-pub(super) fn client(
+pub(super) fn client_config(
     tls: rustls::ClientConfig,
     timing: &Timing,
 ) -> Result<ClientConfig, CertifyError> {

@@ -33,7 +33,7 @@ impl RefusalLog {
     /// Counts a refusal, and logs it unless this address was logged recently.
     pub(super) fn record(&self, remote: IpAddr, reason: &dyn std::fmt::Display) {
         self.metrics.peers_refused.inc();
-        if self.logged.insert_new(remote) {
+        if self.logged.insert_if_absent(remote) {
             warn!(
                 %remote,
                 %reason,
@@ -54,7 +54,7 @@ mod tests {
         let refusals = RefusalLog::new(metrics.clone());
         let first = IpAddr::from(Ipv4Addr::new(10, 0, 0, 1));
         let second = IpAddr::from(Ipv4Addr::new(10, 0, 0, 2));
-        let is_due = |address| refusals.logged.insert_new(address);
+        let is_due = |address| refusals.logged.insert_if_absent(address);
         assert!(is_due(first));
         tokio::time::advance(LOG_INTERVAL / 2).await;
         assert!(!is_due(first));

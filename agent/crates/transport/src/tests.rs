@@ -18,7 +18,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The agent's timeouts, shortened where a test waits for them.
 const TIMING: Timing = Timing {
-    connect: Duration::from_secs(5),
+    handshake_timeout: Duration::from_secs(5),
     silence_timeout: Duration::from_secs(2),
     keep_alive: Duration::from_millis(200),
     unused_timeout: Duration::from_secs(60),
@@ -108,13 +108,13 @@ impl TransportNode {
                         .await
                         .map_err(|failure| match failure {
                             TcpOpenError::Refused(error) => error,
-                            TcpOpenError::Closed
+                            TcpOpenError::PortClosed
                             | TcpOpenError::Silent
                             | TcpOpenError::Slow
-                            | TcpOpenError::Remembered => NetError::Unreachable,
-                            TcpOpenError::Full => NetError::Full,
+                            | TcpOpenError::FailedRecently => NetError::Unreachable,
+                            TcpOpenError::Full => NetError::LimitReached,
                             TcpOpenError::Broken => NetError::Protocol,
-                            TcpOpenError::TransportClosing => NetError::Closed,
+                            TcpOpenError::TransportClosing => NetError::TransportClosed,
                         })
                 }
             }
@@ -247,7 +247,7 @@ async fn frame_and_largest_piece_are_sent_together(way: TransportKind) {
     let (mut near, mut far) = a.pair(&b).await;
     let sent = piece.clone();
     let sending = tokio::spawn(async move {
-        far.send_last_with(&sent.len(), sent).await.unwrap();
+        far.send_last_with_bytes(&sent.len(), sent).await.unwrap();
         far.finish_and_wait().await
     });
     let len = near.receive::<usize>().await.unwrap().unwrap();
@@ -320,7 +320,10 @@ async fn truncated_and_malformed_frames_are_errors(way: TransportKind) {
         far.receive::<u8>().await,
         Err(NetError::Truncated)
     ));
-    assert!(matches!(near.send(&1u8).await, Err(NetError::Finished)));
+    assert!(matches!(
+        near.send(&1u8).await,
+        Err(NetError::SendAfterFinish)
+    ));
     drop(far);
     let (near, mut far) = a.pair(&b).await;
     drop(near);
@@ -380,7 +383,7 @@ async fn dial_to_absent_peer_fails_fast() {
         TransportKind::Quic,
         1,
         Timing {
-            connect: Duration::from_millis(200),
+            handshake_timeout: Duration::from_millis(200),
             ..TIMING
         },
     );
@@ -472,8 +475,11 @@ async fn close_ends_all_streams_and_calls(way: TransportKind) {
     .unwrap();
     assert!(timeout(DEADLINE, accept).await.unwrap().unwrap());
     assert!(b.transport.accept().await.is_none());
-    assert!(matches!(b.open(&a).await, Err(NetError::Closed)));
-    assert!(matches!(far.receive::<u8>().await, Err(NetError::Closed)));
+    assert!(matches!(b.open(&a).await, Err(NetError::TransportClosed)));
+    assert!(matches!(
+        far.receive::<u8>().await,
+        Err(NetError::TransportClosed)
+    ));
     assert!(matches!(
         timeout(DEADLINE, near.receive::<u8>()).await.unwrap(),
         Err(NetError::ClosedByPeer)
@@ -540,7 +546,7 @@ async fn open_fails_at_the_stream_limit() {
         TransportKind::Quic,
         1,
         Timing {
-            connect: Duration::from_millis(500),
+            handshake_timeout: Duration::from_millis(500),
             ..TIMING
         },
     );
@@ -555,7 +561,7 @@ async fn open_fails_at_the_stream_limit() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(full, NetError::Full));
+    assert!(matches!(full, NetError::LimitReached));
     assert_eq!(streams.len(), 256);
     // Finished streams free capacity, which is announced to the peer in batches.
     for mut done in streams.drain(..64) {

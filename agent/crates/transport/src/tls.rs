@@ -72,7 +72,7 @@ impl TlsConfigs {
 
     /// Returns the configuration for accepted connections. Its handshake rejects any dialler
     /// without a member's certificate.
-    pub(super) fn server(&self) -> Result<ServerConfig, CertifyError> {
+    pub(super) fn server_config(&self) -> Result<ServerConfig, CertifyError> {
         let verifier = self.verifier(None);
         let mut config = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -88,7 +88,7 @@ impl TlsConfigs {
 
     /// Returns the configuration for a dial, which accepts only `expected`, and a slot that
     /// receives the reason if the peer's certificate is rejected.
-    pub(super) fn client(
+    pub(super) fn client_config(
         &self,
         expected: NodeId,
     ) -> Result<(ClientConfig, RefusalSlot), CertifyError> {
@@ -147,7 +147,7 @@ impl MemberVerifier {
             &self.dialled,
         ) {
             (Ok(signer), Some((expected, _))) if *expected != signer.node() => {
-                CertificateRefusal::Another {
+                CertificateRefusal::WrongMember {
                     expected: *expected,
                     found: signer.node(),
                 }
@@ -189,8 +189,8 @@ impl ServerCertVerifier for MemberVerifier {
     }
 
     /// Verifies the handshake's signature with the key whose membership tag was checked. Both
-    /// checks take the key from `identity::parse_claim`. If rustls parsed the certificate itself, a
-    /// crafted one could show the two parsers different keys.
+    /// checks take the key from `identity::parse_unverified_identity`. If rustls parsed the
+    /// certificate itself, a crafted one could show the two parsers different keys.
     fn verify_tls13_signature(
         &self,
         message: &[u8],
@@ -200,8 +200,8 @@ impl ServerCertVerifier for MemberVerifier {
         if signature.scheme != SignatureScheme::ED25519 {
             return Err(CertificateError::BadEncoding.into());
         }
-        let signer =
-            identity::parse_claim(certificate).map_err(|_| CertificateError::BadEncoding)?;
+        let signer = identity::parse_unverified_identity(certificate)
+            .map_err(|_| CertificateError::BadEncoding)?;
         let spki = rustls::sign::public_key_to_spki(&alg_id::ED25519, signer.public_key);
         verify_tls13_signature_with_raw_key(
             message,

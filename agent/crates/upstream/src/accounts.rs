@@ -28,8 +28,8 @@ use tokio::time::Instant;
 
 use crate::auth::Secret;
 use crate::credential_hash::CredentialHash;
-use crate::lockout::{Lockout, ROOT};
-use crate::session::{Accepted, ImagePullGuard, SignInSession};
+use crate::lockout::{API_ROOT_REPOSITORY, Lockout};
+use crate::session::{AcceptedAuthorization, ImagePullGuard, SignInSession};
 
 /// The number of sessions that are remembered. Beyond it the least recently used is forgotten, and
 /// the agent signs in again at that repository's next request.
@@ -114,13 +114,16 @@ impl Accounts {
     }
 
     /// Returns the `Authorization` that the registry last accepted in a session.
-    pub(crate) fn accepted(&self, key: &SignInSessionKey) -> Option<Accepted> {
+    pub(crate) fn accepted_authorization(
+        &self,
+        key: &SignInSessionKey,
+    ) -> Option<AcceptedAuthorization> {
         let mut accounts = lock(&self.0);
         let session = accounts.get_mut(&key.account)?.session(&key.repository)?;
         session.accepted.clone()
     }
 
-    pub(crate) fn record_accepted(&self, key: &SignInSessionKey, accepted: Accepted) {
+    pub(crate) fn record_accepted(&self, key: &SignInSessionKey, accepted: AcceptedAuthorization) {
         self.with_session(key, |session| session.accepted = Some(accepted));
     }
 
@@ -151,8 +154,9 @@ impl Accounts {
         let lockout = accounts
             .get(&key)
             .and_then(|account| account.lockout.as_ref());
-        // `ROOT` is the repository name for `/v2/`. A refusal there holds for all repositories.
-        lockout.is_some_and(|lockout| lockout.applies_to(ROOT))
+        // `API_ROOT_REPOSITORY` is the repository name for `/v2/`. A refusal there holds for all
+        // repositories.
+        lockout.is_some_and(|lockout| lockout.applies_to(API_ROOT_REPOSITORY))
     }
 
     /// Returns the refresh of the expired token that `key` names.
@@ -302,7 +306,7 @@ mod tests {
         let accounts = Accounts::new();
         accounts
             .lockout(&registry(), &password(0), LOCKOUT)
-            .record_refusal(ROOT);
+            .record_refusal(API_ROOT_REPOSITORY);
         for user in 0..SESSIONS_MAX + 10 {
             accounts.join_image_pull(&session(user, 0));
             accounts.token_refresh(session(user + 2 * SESSIONS_MAX, 0).account);
@@ -315,15 +319,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_oldest_session_goes_first_even_if_its_account_is_busy() {
         let accounts = Accounts::new();
-        let sign_in = |key| accounts.record_accepted(&key, Accepted::Password(password(0)));
+        let sign_in =
+            |key| accounts.record_accepted(&key, AcceptedAuthorization::Password(password(0)));
         for repository in 1..SESSIONS_MAX {
             sign_in(session(0, repository));
         }
         tokio::time::advance(Duration::from_secs(1)).await;
         sign_in(session(1, 0));
         sign_in(session(0, 0));
-        assert!(accounts.accepted(&session(1, 0)).is_some());
-        assert!(accounts.accepted(&session(0, 1)).is_none());
-        assert!(accounts.accepted(&session(0, 2)).is_some());
+        assert!(accounts.accepted_authorization(&session(1, 0)).is_some());
+        assert!(accounts.accepted_authorization(&session(0, 1)).is_none());
+        assert!(accounts.accepted_authorization(&session(0, 2)).is_some());
     }
 }

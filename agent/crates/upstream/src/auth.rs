@@ -80,7 +80,7 @@ pub struct Secret(HeaderValue);
 impl Auth {
     /// Returns the authentication for a host that a redirect has led to. That host gets no
     /// credentials of the client, the node or the operator.
-    pub(crate) fn after_redirect() -> Self {
+    pub(crate) fn without_credentials() -> Self {
         Self {
             credentials: Credentials::Anonymous,
             ..Self::default()
@@ -99,7 +99,7 @@ impl Auth {
 
     /// Returns the delegation that takes over when the client's token has expired.
     #[must_use]
-    pub fn token_refresh(&self) -> Option<&Delegation> {
+    pub fn refresh_delegation(&self) -> Option<&Delegation> {
         match &self.credentials {
             Credentials::Refreshable(delegation) => Some(delegation),
             _ => None,

@@ -56,7 +56,7 @@ impl ProxyBody {
 /// Holds back the body of a request with `Expect` until the upstream asks for it. If the body were
 /// sent at once, an upstream that refuses the upload would reset the connection, and its response
 /// would be lost.
-pub(super) fn await_continue(request: &mut Request<ProxyBody>) {
+pub(super) fn delay_body_until_continue(request: &mut Request<ProxyBody>) {
     if !request.headers().contains_key(EXPECT) {
         return;
     }

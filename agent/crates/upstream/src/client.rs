@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::headers::detach;
+use darter_common::headers::detach_from_read_buffer;
 use darter_common::host::{HostPattern, HostPort};
 use darter_common::metrics::Metrics;
 use darter_common::server::Server;
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::accounts::Accounts;
 use crate::auth::{Auth, Secret};
-use crate::body::{ProxyBody, await_continue};
+use crate::body::{ProxyBody, delay_body_until_continue};
 use crate::certificate::{CertificateId, ClientCertificate, ClientCertificates};
 use crate::credential_hash::CredentialHash;
 use crate::credentials_file::CredentialsFile;
@@ -51,9 +51,9 @@ const READ_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// activity. Committing a large upload to an object store takes minutes.
 const UPLOAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The size of [`Upstream::fetched_at`]. An entry shows that the upstream has granted a request at
-/// that time. The least recently used entry is evicted, and the proxy then has to ask the upstream
-/// again.
+/// The size of [`Upstream::last_granted_at`]. An entry shows that the upstream has granted a
+/// request at that time. The least recently used entry is evicted, and the proxy then has to ask
+/// the upstream again.
 const FETCH_TIMES_MAX: usize = 4096;
 
 /// The function that is called when a registry refuses a request even after a token refresh (see
@@ -69,7 +69,7 @@ pub struct ConnectionPolicy {
     /// Certificates trusted for this registry in addition to the system roots.
     pub authorities: Vec<CertificateDer<'static>>,
     /// The client certificate, for the requests whose [`Auth`] allows it.
-    pub client: Option<ClientCertificate>,
+    pub client_certificate: Option<ClientCertificate>,
 }
 
 /// The registry client's settings.
@@ -81,10 +81,10 @@ pub struct UpstreamSettings {
     /// or link-local address. An entry here does not allow that.
     pub extra_authorities: Vec<(HostPort, Vec<CertificateDer<'static>>)>,
     /// The addresses on which this agent listens. It never connects to them.
-    pub listeners: Vec<SocketAddr>,
+    pub own_listen_addresses: Vec<SocketAddr>,
     /// Configured hosts, which may have loopback or link-local addresses. The hosts in `policies`
     /// are included automatically.
-    pub local_hosts: BTreeSet<HostPattern>,
+    pub hosts_allowed_local_addresses: BTreeSet<HostPattern>,
     /// The resolv.conf that names the Kubernetes cluster's DNS, for hosts that are Services.
     pub cluster_resolv_conf: Option<PathBuf>,
 }
@@ -117,7 +117,7 @@ impl UpstreamSettings {
 pub struct Upstream {
     pub(crate) egress: Arc<Egress>,
     /// The hosts that are configured for plain HTTP.
-    pub(crate) insecure: Vec<HostPattern>,
+    pub(crate) plain_http_hosts: Vec<HostPattern>,
     pub(crate) pool: ClientPool,
     pub(crate) limits: UpstreamLimits,
     pub(crate) redirects: RedirectCache,
@@ -125,8 +125,9 @@ pub struct Upstream {
     pub(crate) accounts: Accounts,
     pub(crate) refused_refresh_listener: OnceLock<Box<RefusalListener>>,
     /// When an upstream last sent the content of a request, or a redirect to that content, by
-    /// [`UpstreamRequest::key`]. The proxy adds the times that other members have reported.
-    pub fetched_at: LruTable<blake3::Hash, Instant, FETCH_TIMES_MAX>,
+    /// [`UpstreamRequest::url_and_credentials_hash`]. The proxy adds the times that other members
+    /// have reported.
+    pub last_granted_at: LruTable<blake3::Hash, Instant, FETCH_TIMES_MAX>,
     pub(crate) metrics: Arc<Metrics>,
 }
 
@@ -147,12 +148,12 @@ impl Upstream {
     /// Creates a client with the proxies from the environment. Blocks briefly to load the system
     /// roots.
     pub fn new(settings: UpstreamSettings, metrics: Arc<Metrics>) -> Result<Self, SetupError> {
-        let proxies = Proxies::from_environment(&settings.listeners);
-        Self::through(proxies, settings, metrics)
+        let proxies = Proxies::from_environment(&settings.own_listen_addresses);
+        Self::with_proxies(proxies, settings, metrics)
     }
 
     /// Creates a client with the given proxies.
-    pub fn through(
+    pub fn with_proxies(
         proxies: Proxies,
         settings: UpstreamSettings,
         metrics: Arc<Metrics>,
@@ -172,8 +173,8 @@ impl Upstream {
         tls: RegistryTls,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let mut local_hosts = settings.local_hosts;
-        let mut insecure = Vec::new();
+        let mut local_hosts = settings.hosts_allowed_local_addresses;
+        let mut plain_http_hosts = Vec::new();
         let mut certificates = Vec::new();
         for (host, policy) in settings.policies {
             if policy.insecure_http {
@@ -181,17 +182,17 @@ impl Upstream {
                     registry = %host,
                     "using plain HTTP for this registry, as configured"
                 );
-                insecure.push(host.clone());
+                plain_http_hosts.push(host.clone());
             }
-            if let Some(certificate) = policy.client {
+            if let Some(certificate) = policy.client_certificate {
                 certificates.push((host.clone(), certificate));
             }
             local_hosts.insert(host);
         }
         // A pattern with a port is more specific, so it comes first.
-        insecure.sort_by_key(|pattern| pattern.host.port.is_none());
+        plain_http_hosts.sort_by_key(|pattern| pattern.host.port.is_none());
         let egress = Arc::new(Egress {
-            dialer: Dialer::new(&settings.listeners, local_hosts)
+            dialer: Dialer::new(&settings.own_listen_addresses, local_hosts)
                 .with_cluster_dns(settings.cluster_resolv_conf.as_deref()),
             proxies,
             tls,
@@ -199,14 +200,14 @@ impl Upstream {
         });
         Self {
             egress,
-            insecure,
+            plain_http_hosts,
             pool: ClientPool::default(),
             limits: UpstreamLimits::default(),
             redirects: RedirectCache::new(),
             credentials_files: Vec::new(),
             accounts: Accounts::new(),
             refused_refresh_listener: OnceLock::new(),
-            fetched_at: LruTable::default(),
+            last_granted_at: LruTable::default(),
             metrics,
         }
     }
@@ -271,7 +272,10 @@ impl Upstream {
     pub async fn dial(&self, host: &str, port: u16) -> Result<UpstreamStream, UpstreamError> {
         // A *raw* connection carries any bytes, as opposed to plain HTTP.
         let is_raw = true;
-        Ok(self.egress.open(host, port, is_raw).await?)
+        Ok(self
+            .egress
+            .connect_without_server_tls(host, port, is_raw)
+            .await?)
     }
 
     /// Returns whether requests for two URLs go to the same server.
@@ -286,7 +290,7 @@ impl Upstream {
     }
 
     pub(crate) fn target(&self, url: &Uri) -> Result<UpstreamTarget, TargetError> {
-        UpstreamTarget::new(url, &self.insecure)
+        UpstreamTarget::new(url, &self.plain_http_hosts)
     }
 
     /// Returns the private CA of the registry that has led to `target`, or else the CA that is
@@ -313,7 +317,7 @@ impl Upstream {
         }
         let send = || self.exchange(request, ProxyBody::new(Full::new(body.clone())));
         match send().await {
-            Err(UpstreamError::Exchange { source, .. }) if was_closed(&source) => send().await,
+            Err(UpstreamError::HttpTransport { source, .. }) if was_closed(&source) => send().await,
             response => response,
         }
     }
@@ -359,7 +363,7 @@ impl Upstream {
         *request.method_mut() = method.clone();
         *request.uri_mut() = target.uri.clone();
         *request.headers_mut() = headers;
-        await_continue(&mut request);
+        delay_body_until_continue(&mut request);
         let key = PoolKey {
             credentials,
             purpose,
@@ -380,7 +384,7 @@ impl Upstream {
             Some(Ok(mut response)) => {
                 // The values are copied, so that a cached header does not keep the connection's
                 // read buffer alive.
-                detach(response.headers_mut());
+                detach_from_read_buffer(response.headers_mut());
                 Ok(response)
             }
             Some(Err(error)) => Err(to_upstream_error(&target.server, error)),
@@ -410,7 +414,7 @@ fn to_upstream_error(server: &Server, error: hyper_util::client::legacy::Error) 
         cause(&error).and_then(|cause| client_certificate_error(host, server.port(), cause));
     match cause::<DialError>(&error).cloned().or(refusal) {
         Some(dial) => UpstreamError::Dial(dial),
-        None => UpstreamError::Exchange {
+        None => UpstreamError::HttpTransport {
             host: host.to_owned(),
             source: error,
         },

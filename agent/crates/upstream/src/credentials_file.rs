@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt as _;
 use super::auth::Secret;
 use super::credential_hash::CredentialHash;
 use super::error::UpstreamError;
-use super::lockout::ROOT;
+use super::lockout::API_ROOT_REPOSITORY;
 use super::target::UpstreamTarget;
 
 /// Maximum size of a credentials file.
@@ -82,7 +82,7 @@ impl CredentialsFile {
     }
 
     /// Returns the name of the target's repository below `via`, if the password may be sent there.
-    /// The API root has the name [`ROOT`].
+    /// The API root has the name [`API_ROOT_REPOSITORY`].
     pub(crate) fn covered_repository<'a>(&self, target: &'a UpstreamTarget) -> Option<&'a str> {
         if target.server != self.via.server {
             return None;
@@ -90,7 +90,7 @@ impl CredentialsFile {
         let path = target.uri.path();
         let prefix = format!("{}/", self.via.uri.path().trim_end_matches('/'));
         if path.ends_with("/v2/") && prefix.starts_with(path) {
-            return Some(ROOT);
+            return Some(API_ROOT_REPOSITORY);
         }
         // The registry may resolve dots and escapes to a path outside the prefix.
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:".contains(&byte);

@@ -63,7 +63,7 @@ pub enum DialError {
     /// The name may be a Kubernetes Service, but neither the cluster nor the node resolves it. May
     /// be retried.
     #[error("{host} does not resolve")]
-    Service {
+    ServiceUnresolved {
         /// The name.
         host: String,
         /// Why the cluster's DNS gave no address.
@@ -78,7 +78,7 @@ pub enum DialError {
     },
     /// The filter rejected all of its addresses. Never retried.
     #[error("{host} is {reason}, which the agent refuses to connect to")]
-    Refused {
+    AddressForbidden {
         /// The requested name.
         host: String,
         /// The reason its last address was rejected.
@@ -130,7 +130,7 @@ pub enum DialError {
         "{host} speaks HTTP, not HTTPS: set insecure_http in registries.\"{}\"",
         config_key(host, *port)
     )]
-    Plain {
+    ServerLacksTls {
         /// The name.
         host: String,
         /// The port.
@@ -164,26 +164,26 @@ pub enum DialError {
 impl DialError {
     /// Returns whether the agent itself refused to connect.
     pub fn is_refused_by_agent(&self) -> bool {
-        matches!(self, Self::Refused { .. })
+        matches!(self, Self::AddressForbidden { .. })
     }
 
     /// Returns the cause in the words that a client would show if it connected without the agent.
     /// It names no setting.
     #[must_use]
-    pub fn cause(&self) -> String {
+    pub fn cause_for_client(&self) -> String {
         match self {
             Self::Resolve { .. }
             | Self::NoAddress { .. }
-            | Self::Service {
+            | Self::ServiceUnresolved {
                 reason: ServiceError::NoClusterDns,
                 ..
             } => "no such host".to_owned(),
-            Self::Service { reason, .. } => format!("no such host: {reason}"),
-            Self::Refused { .. } => "the agent does not connect there".to_owned(),
+            Self::ServiceUnresolved { reason, .. } => format!("no such host: {reason}"),
+            Self::AddressForbidden { .. } => "the agent does not connect there".to_owned(),
             Self::Connect { source, .. } => source.kind().to_string(),
             Self::Untrusted { .. } => "certificate signed by unknown authority".to_owned(),
             Self::ClientCertificate { .. } => "no accepted client certificate".to_owned(),
-            Self::Plain { .. } => "HTTP response to a TLS handshake".to_owned(),
+            Self::ServerLacksTls { .. } => "HTTP response to a TLS handshake".to_owned(),
             Self::Proxy { .. } => "the agent's proxy did not connect".to_owned(),
             Self::Tls { source, .. } => format!("TLS: {source}"),
         }
@@ -195,7 +195,7 @@ impl DialError {
         matches!(
             self,
             Self::Resolve { .. }
-                | Self::Service { .. }
+                | Self::ServiceUnresolved { .. }
                 | Self::NoAddress { .. }
                 | Self::Connect { .. }
                 | Self::Proxy { .. }
@@ -223,7 +223,7 @@ pub(crate) fn authority(host: &str, port: u16) -> String {
 
 /// Returns the canonical form of a host: lower case, without brackets or a final dot, and with
 /// addresses in the standard library's format.
-pub fn canonical(host: &str) -> String {
+pub fn canonical_host(host: &str) -> String {
     let host = host
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'))
@@ -239,7 +239,7 @@ pub fn canonical(host: &str) -> String {
 fn split_url(url: &Uri) -> (bool, String, u16) {
     let https = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if https { 443 } else { 80 });
-    (https, canonical(url.host().unwrap_or_default()), port)
+    (https, canonical_host(url.host().unwrap_or_default()), port)
 }
 
 /// Opens connections to allowed addresses.
@@ -278,7 +278,7 @@ impl Dialer {
     /// # Errors
     /// See [`DialError`]. This function never returns the variants for TLS or for a proxy.
     pub async fn dial(&self, host: &str, port: u16) -> Result<TcpStream, DialError> {
-        let host = canonical(host);
+        let host = canonical_host(host);
         self.dial_checked(&host, port, self.is_configured(&host, port))
             .await
     }
@@ -311,7 +311,7 @@ impl Dialer {
                 self.allowed(host, may_be_local, vec![SocketAddr::new(address, port)])
                     .map(|_| ())
             }
-            Err(_) => filter::check_name(host).map_err(|reason| DialError::Refused {
+            Err(_) => filter::check_name(host).map_err(|reason| DialError::AddressForbidden {
                 host: host.to_owned(),
                 reason,
             }),
@@ -344,7 +344,7 @@ impl Dialer {
         }
         match refused {
             _ if !allowed.is_empty() => Ok(interleave_families(allowed)),
-            Some(reason) => Err(DialError::Refused {
+            Some(reason) => Err(DialError::AddressForbidden {
                 host: host.to_owned(),
                 reason,
             }),
@@ -356,7 +356,7 @@ impl Dialer {
 }
 
 /// Fails a step of a connection after [`ATTEMPT_TIMEOUT`].
-async fn in_time<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_attempt_timeout<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(ATTEMPT_TIMEOUT, step).await?
 }
 
@@ -388,7 +388,7 @@ where
     let mut waiting = addresses.into_iter().peekable();
     loop {
         if let Some(address) = waiting.next() {
-            attempts.spawn(in_time(connect(address)));
+            attempts.spawn(with_attempt_timeout(connect(address)));
         }
         let next_in = if waiting.peek().is_some() {
             ATTEMPT_DELAY
@@ -593,7 +593,7 @@ mod tests {
         assert!(
             matches!(
                 error,
-                DialError::Refused {
+                DialError::AddressForbidden {
                     reason: RefusedAddress::ThisAgent,
                     ..
                 }

@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 pub enum UpstreamError {
     /// The URL is not allowed. Nothing was sent, and a retry will not help.
     #[error(transparent)]
-    Target(#[from] TargetError),
+    UnusableUrl(#[from] TargetError),
     /// No connection could be opened; see [`DialError`]. Nothing was sent, except that with TLS 1.3
     /// a server refuses a client certificate only after the request has left.
     #[error(transparent)]
@@ -32,7 +32,7 @@ pub enum UpstreamError {
     /// The connection broke, or the response is not HTTP. May be retried, but the request may have
     /// taken effect.
     #[error("the exchange with {host} failed")]
-    Exchange {
+    HttpTransport {
         /// The upstream host.
         host: String,
         /// The HTTP client's error.
@@ -76,33 +76,33 @@ pub enum UpstreamError {
     },
     /// The response is invalid or unusable, for the reason given. A retry may help.
     #[error("the registry's reply is wrong: {0}")]
-    Broken(&'static str),
+    InvalidResponse(&'static str),
     /// The blob's length differs from an earlier response or a manifest. The client needs the
     /// registry's own response.
     #[error("the blob's length differs from the one reported earlier")]
-    OtherLength,
+    LengthMismatch,
     /// The file has changed since it was first checked. The client needs the upstream's own
     /// response.
     #[error("the file has changed at its source")]
-    Changed,
+    FileChanged,
     /// The upstream redirected from https to http, which is unsafe for a file without a digest. The
     /// client may follow the redirect itself.
     #[error("it redirected from https to http")]
-    Unprotected,
+    InsecureRedirect,
     /// The bytes of a response differ from the checksum in its `x-amz-checksum-*` header, which S3
     /// stores send. The last chunk is withheld.
     #[error("the bytes do not match the source's checksum")]
-    Mismatch,
+    WrongChecksum,
     /// The registry ignored the range, sent a different or encoded one, or responded with 416. It
     /// is also the error for a range other than the one that the client's signature covers.
     #[error("the registry does not serve ranges")]
-    NoRange,
+    RangeNotServed,
     /// The registry stopped sending. May be retried.
     #[error("the registry stopped sending")]
     Stalled,
     /// The registry answered with a server error. May be retried.
     #[error("the registry answered {0}")]
-    Failed(StatusCode),
+    ServerErrorStatus(StatusCode),
     /// The connection broke in the middle of a body. May be retried.
     #[error("the registry's reply broke off")]
     Interrupted(#[source] hyper::Error),
@@ -128,23 +128,27 @@ impl UpstreamError {
             } => ErrorClass::Overloaded(*retry_after),
             // This is a 429, or a token service's 503, whose `response` is `None`.
             Self::Busy { retry_after, .. } => ErrorClass::Limited(*retry_after),
-            Self::Failed(status) => ErrorClass::from_status(status.as_u16(), DEFAULT_PAUSE)
-                .unwrap_or(ErrorClass::Broken),
+            Self::ServerErrorStatus(status) => {
+                ErrorClass::from_status(status.as_u16(), DEFAULT_PAUSE)
+                    .unwrap_or(ErrorClass::InvalidResponse)
+            }
             Self::Dial(error) if error.is_down() => ErrorClass::Down,
-            Self::Exchange { .. }
+            Self::HttpTransport { .. }
             | Self::TimedOut { .. }
             | Self::Stalled
             | Self::Interrupted(_) => ErrorClass::Down,
-            Self::NoRange => ErrorClass::WholeOnly,
-            // `Unsuited` means that the agent cannot use the upstream, but that the client may be
-            // able to.
-            Self::Dial(error) if error.is_refused_by_agent() => ErrorClass::Unsuited,
-            Self::Target(_) | Self::OtherLength | Self::Changed | Self::Unprotected => {
-                ErrorClass::Unsuited
-            }
-            Self::Dial(_) | Self::CredentialsFile { .. } | Self::Broken(_) | Self::Mismatch => {
-                ErrorClass::Broken
-            }
+            Self::RangeNotServed => ErrorClass::WholeOnly,
+            // `UnusableByAgent` means that the agent cannot use the upstream, but that the client
+            // may be able to.
+            Self::Dial(error) if error.is_refused_by_agent() => ErrorClass::UnusableByAgent,
+            Self::UnusableUrl(_)
+            | Self::LengthMismatch
+            | Self::FileChanged
+            | Self::InsecureRedirect => ErrorClass::UnusableByAgent,
+            Self::Dial(_)
+            | Self::CredentialsFile { .. }
+            | Self::InvalidResponse(_)
+            | Self::WrongChecksum => ErrorClass::InvalidResponse,
         }
     }
 
@@ -177,8 +181,10 @@ impl UpstreamError {
     pub fn status(&self) -> StatusCode {
         match (self, self.error_class()) {
             (Self::Refused { response, .. }, _) => response.status(),
-            (Self::Busy { status, .. } | Self::Failed(status), _) => *status,
-            (Self::Dial(_) | Self::Target(_), ErrorClass::Unsuited) => StatusCode::FORBIDDEN,
+            (Self::Busy { status, .. } | Self::ServerErrorStatus(status), _) => *status,
+            (Self::Dial(_) | Self::UnusableUrl(_), ErrorClass::UnusableByAgent) => {
+                StatusCode::FORBIDDEN
+            }
             (_, ErrorClass::Down) => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_GATEWAY,
         }

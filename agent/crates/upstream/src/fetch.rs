@@ -61,14 +61,14 @@ impl Upstream {
         length: u64,
     ) -> Result<RangeBody, UpstreamError> {
         if bytes.is_empty() || bytes.end > length {
-            return Err(UpstreamError::Broken(
+            return Err(UpstreamError::InvalidResponse(
                 "the requested range is outside the blob",
             ));
         }
         // The client's signature covers its `Range` header, so only that whole range can be
         // fetched.
         if request.verbatim == Some(Verbatim::WithRange) && bytes != (0..length) {
-            return Err(UpstreamError::NoRange);
+            return Err(UpstreamError::RangeNotServed);
         }
         let (bytes, length) = match request.part {
             Some(FilePart { start, of }) => (start + bytes.start..start + bytes.end, of),
@@ -85,11 +85,16 @@ impl Upstream {
         check_range_response(&response, &bytes, length)?;
         // A request to a cached redirect target does not reach the upstream, and so does not show
         // that the client still has access. The grant, which is the upstream's confirmation of that
-        // access, therefore dates from the redirect. The proxy reads `fetched_at` as the time of a
-        // file's last grant.
+        // access, therefore dates from the redirect. The proxy reads `last_granted_at` as the time
+        // of a file's last grant.
         let granted_at = redirected_at.unwrap_or_else(Instant::now);
-        if self.fetched_at.get(&request.key()) < Some(granted_at) {
-            self.fetched_at.insert(request.key(), granted_at);
+        if self
+            .last_granted_at
+            .get(&request.url_and_credentials_hash())
+            < Some(granted_at)
+        {
+            self.last_granted_at
+                .insert(request.url_and_credentials_hash(), granted_at);
         }
         Ok(self.range_body(response, Some(bytes.end - bytes.start)))
     }
@@ -98,19 +103,22 @@ impl Upstream {
     /// slot like [`Self::fetch`].
     pub async fn fetch_all(&self, request: &UpstreamRequest) -> Result<RangeBody, UpstreamError> {
         let permit = self.acquire_permit(request).await?;
-        let followed = self.follow(&Method::GET, request, None).await?;
+        let followed = self.request_blob(&Method::GET, request, None).await?;
         let response = followed.require_success(request).await?;
         let headers = response.headers();
         if response.status() != StatusCode::OK || is_encoded(headers) {
-            return Err(UpstreamError::Broken("it is not the whole, unencoded file"));
+            return Err(UpstreamError::InvalidResponse(
+                "it is not the whole, unencoded file",
+            ));
         }
         let length = content_length(headers)?;
         if length.is_none() && !is_chunked(headers) {
-            return Err(UpstreamError::Broken(
+            return Err(UpstreamError::InvalidResponse(
                 "it has no length or chunking, so truncation would go unnoticed",
             ));
         }
-        self.fetched_at.insert(request.key(), Instant::now());
+        self.last_granted_at
+            .insert(request.url_and_credentials_hash(), Instant::now());
         Ok(RangeBody {
             idle_timeout: GENERATED_IDLE_TIMEOUT,
             _permit: permit,
@@ -140,10 +148,10 @@ impl FollowedResponse {
         self,
         request: &UpstreamRequest,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        if self.has_version(request) {
+        if self.is_success_with_version(request) {
             Ok(self.response)
         } else if self.response.status().is_success() {
-            Err(UpstreamError::Changed)
+            Err(UpstreamError::FileChanged)
         } else {
             Err(self.into_error().await)
         }
@@ -163,13 +171,13 @@ impl FollowedResponse {
             }
             // The agent requests only the first byte, or ranges within the stated length. So a 416
             // means that the registry serves no ranges, or that the blob is empty and has none.
-            _ if status == StatusCode::RANGE_NOT_SATISFIABLE => UpstreamError::NoRange,
+            _ if status == StatusCode::RANGE_NOT_SATISFIABLE => UpstreamError::RangeNotServed,
             Some(ErrorClass::Refused) => UpstreamError::Refused {
                 by_requested_server: self.by_requested_server,
                 response: Box::new(buffer_response(self.response).await),
             },
-            Some(_) => UpstreamError::Failed(status),
-            None => UpstreamError::Broken("its status is neither a success nor an error"),
+            Some(_) => UpstreamError::ServerErrorStatus(status),
+            None => UpstreamError::InvalidResponse("its status is neither a success nor an error"),
         }
     }
 }
@@ -183,29 +191,34 @@ fn check_range_response(
     let headers = response.headers();
     if is_encoded(headers) {
         // The range would refer to the encoded form, not to the blob.
-        return Err(UpstreamError::NoRange);
+        return Err(UpstreamError::RangeNotServed);
     }
     let size = content_length(headers)?;
     match response.status() {
         StatusCode::PARTIAL_CONTENT => {
-            let (range, total) = content_range(headers)
-                .ok_or(UpstreamError::Broken("its range is missing or malformed"))?;
+            let (range, total) = content_range(headers).ok_or(UpstreamError::InvalidResponse(
+                "its range is missing or malformed",
+            ))?;
             if total != length {
-                return Err(UpstreamError::OtherLength);
+                return Err(UpstreamError::LengthMismatch);
             }
             if range != *bytes {
-                return Err(UpstreamError::NoRange);
+                return Err(UpstreamError::RangeNotServed);
             }
             if size.is_some_and(|size| size != bytes.end - bytes.start) {
-                return Err(UpstreamError::Broken("its length does not fit its range"));
+                return Err(UpstreamError::InvalidResponse(
+                    "its length does not fit its range",
+                ));
             }
             Ok(())
         }
-        StatusCode::OK if *bytes != (0..length) => Err(UpstreamError::NoRange),
+        StatusCode::OK if *bytes != (0..length) => Err(UpstreamError::RangeNotServed),
         // Without a length the body is counted as it is read.
         StatusCode::OK if size.is_none_or(|size| size == length) => Ok(()),
-        StatusCode::OK => Err(UpstreamError::OtherLength),
-        _ => Err(UpstreamError::Broken("its status is not valid for a blob")),
+        StatusCode::OK => Err(UpstreamError::LengthMismatch),
+        _ => Err(UpstreamError::InvalidResponse(
+            "its status is not valid for a blob",
+        )),
     }
 }
 
@@ -235,12 +248,12 @@ pub fn content_length(headers: &HeaderMap) -> Result<Option<u64>, UpstreamError>
         return Ok(None);
     };
     if values.any(|value| value != first) {
-        return Err(UpstreamError::Broken("it has two lengths"));
+        return Err(UpstreamError::InvalidResponse("it has two lengths"));
     }
     let length = first.to_str().ok().and_then(parse_decimal);
     length
         .map(Some)
-        .ok_or(UpstreamError::Broken("its length is malformed"))
+        .ok_or(UpstreamError::InvalidResponse("its length is malformed"))
 }
 
 /// Parses `Content-Range` into its range and total (RFC 9110, 14.4). An unknown total is rejected.
@@ -294,9 +307,10 @@ impl RangeBody {
     /// Returns up to `buf_len` bytes, or `None` after exactly the requested length. Cancel safe.
     ///
     /// # Errors
-    /// [`UpstreamError::Broken`] if the body is too short or too long, [`UpstreamError::Stalled`]
-    /// after the idle timeout, [`UpstreamError::Interrupted`] if the connection breaks, and
-    /// [`UpstreamError::Mismatch`] if the body does not have its checksum.
+    /// [`UpstreamError::InvalidResponse`] if the body is too short or too long,
+    /// [`UpstreamError::Stalled`] after the idle timeout, [`UpstreamError::Interrupted`] if the
+    /// connection breaks, and [`UpstreamError::WrongChecksum`] if the body does not have its
+    /// checksum.
     pub async fn read(&mut self, buf_len: usize) -> Result<Option<Bytes>, UpstreamError> {
         while self.buffered.is_empty() {
             match timeout(self.idle_timeout, self.body.frame()).await {
@@ -306,7 +320,11 @@ impl RangeBody {
                     self.verify_checksum()?;
                     return Ok(None);
                 }
-                Ok(None) => return Err(UpstreamError::Broken("it sent fewer bytes than promised")),
+                Ok(None) => {
+                    return Err(UpstreamError::InvalidResponse(
+                        "it sent fewer bytes than promised",
+                    ));
+                }
                 // Trailers are irrelevant for a blob.
                 Ok(Some(Ok(frame))) => self.buffered = frame.into_data().unwrap_or_default(),
             }
@@ -315,7 +333,7 @@ impl RangeBody {
                 .remaining
                 .is_some_and(|remaining| self.buffered.len() as u64 > remaining)
             {
-                return Err(UpstreamError::Broken(
+                return Err(UpstreamError::InvalidResponse(
                     "it sent more bytes than were requested",
                 ));
             }
@@ -342,7 +360,7 @@ impl RangeBody {
         if self.checksum.take().is_none_or(Checksum::matches) {
             Ok(())
         } else {
-            Err(UpstreamError::Mismatch)
+            Err(UpstreamError::WrongChecksum)
         }
     }
 }

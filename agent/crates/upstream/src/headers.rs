@@ -123,7 +123,7 @@ pub fn strip_credentials(headers: &mut HeaderMap) {
 }
 
 /// Keeps only the headers that could identify the client.
-pub fn keep_credentials(headers: &mut HeaderMap) {
+pub fn retain_only_credentials(headers: &mut HeaderMap) {
     retain_headers(headers, is_credential);
 }
 

@@ -60,7 +60,7 @@ pub use darter_swarm::retry::ErrorClass;
 pub use error::{UpstreamError, error_class_of, rate_limit_reset};
 pub use fetch::{RangeBody, content_length, content_range, is_encoded, parse_decimal};
 pub use headers::{
-    RedactedHeaders, keep_credentials, retain_headers, strip_credentials, strip_hop_by_hop,
+    RedactedHeaders, retain_headers, retain_only_credentials, strip_credentials, strip_hop_by_hop,
 };
 pub use limit::FETCHES_MAX;
 pub use redirect::FollowedResponse;

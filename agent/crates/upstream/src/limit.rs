@@ -33,7 +33,7 @@ impl UpstreamLimits {
         // A URL that names no repository of a registry is a scope of its own.
         let repository =
             match RegistryPath::parse(target.uri.path()).filter(|path| !path.name.is_empty()) {
-                Some(path) => format!("{} {}", target.server, path.repository()),
+                Some(path) => format!("{} {}", target.server, path.prefixed_repository()),
                 None => target.uri.to_string(),
             };
         let scope = blake3::keyed_hash(credential.as_bytes(), repository.as_bytes());

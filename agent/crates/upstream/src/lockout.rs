@@ -33,7 +33,7 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The repository name that stands for the API root, `/v2/`. A password that the root refuses is
 /// wrong for all repositories.
-pub(crate) const ROOT: &str = "";
+pub(crate) const API_ROOT_REPOSITORY: &str = "";
 
 /// A registry's recent responses to one password.
 pub(crate) struct Lockout {
@@ -62,7 +62,7 @@ impl Lockout {
     /// caller's request is the next trial, and the others wait until the guard is dropped. `None`
     /// means that the password has just been accepted, or that the wait has timed out. In each
     /// case, the caller must then check [`Self::applies_to`].
-    pub(crate) async fn wait_for_trial(&self) -> Option<MutexGuard<'_, ()>> {
+    pub(crate) async fn wait_to_try_password(&self) -> Option<MutexGuard<'_, ()>> {
         if self.was_just_accepted() {
             return None;
         }
@@ -77,9 +77,9 @@ impl Lockout {
         trial.filter(|_| !self.was_just_accepted())
     }
 
-    /// Makes [`Self::wait_for_trial`] wait until the guard is dropped. Returns `None` if another
-    /// request is already checking the scope of a refusal.
-    pub(crate) fn begin_scope_check(&self) -> Option<MutexGuard<'_, ()>> {
+    /// Makes [`Self::wait_to_try_password`] wait until the guard is dropped. Returns `None` if
+    /// another request is already checking the scope of a refusal.
+    pub(crate) fn begin_refusal_scope_check(&self) -> Option<MutexGuard<'_, ()>> {
         self.scope_check.try_lock().ok()
     }
 
@@ -95,7 +95,7 @@ impl Lockout {
 
     /// Returns whether the password must not be sent to `repository` now.
     pub(crate) fn applies_to(&self, repository: &str) -> bool {
-        self.refused.get(ROOT).is_some() || self.refused.get(repository).is_some()
+        self.refused.get(API_ROOT_REPOSITORY).is_some() || self.refused.get(repository).is_some()
     }
 
     pub(crate) fn record_acceptance(&self) {
@@ -104,7 +104,7 @@ impl Lockout {
 
     pub(crate) fn record_refusal(&self, repository: &str) {
         self.refused.insert(repository.to_owned(), ());
-        if repository == ROOT {
+        if repository == API_ROOT_REPOSITORY {
             *lock(&self.accepted_at) = None;
         }
     }
@@ -124,14 +124,14 @@ mod tests {
             lockout.record_acceptance();
             tokio::time::advance(ACCEPTANCE_TTL).await;
             let began = Instant::now();
-            let _trial = lockout.wait_for_trial().await;
-            let scope_check = is_refused.then(|| lockout.begin_scope_check());
+            let _trial = lockout.wait_to_try_password().await;
+            let scope_check = is_refused.then(|| lockout.begin_refusal_scope_check());
             let first = async move {
                 sleep(slow).await;
                 drop(scope_check);
             };
             let second = async {
-                drop(lockout.wait_for_trial().await);
+                drop(lockout.wait_to_try_password().await);
                 began.elapsed()
             };
             assert_eq!(tokio::join!(first, second).1, wait);

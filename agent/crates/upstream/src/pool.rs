@@ -31,9 +31,9 @@ use crate::dial::link::UpstreamStream;
 use crate::dial::tls::PrivateCa;
 
 /// How long a registry may acknowledge nothing during a response that is forwarded to a client
-/// (`Purpose::Pass`). The client loses the response after that, so the timeout is long enough for
-/// the failover of a network switch. Fetches for the swarm can resume elsewhere, so they have the
-/// shorter [`PULL_ACK_TIMEOUT`].
+/// (`Purpose::ReadWithoutFailover`). The client loses the response after that, so the timeout is
+/// long enough for the failover of a network switch. Fetches for the swarm can resume elsewhere, so
+/// they have the shorter [`PULL_ACK_TIMEOUT`].
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of pools. The least recently used is evicted, which closes its idle connections.
@@ -65,15 +65,15 @@ const PULL_ACK_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
     /// A `GET` or `HEAD` that is forwarded or that a command sends, of any other kind than
-    /// [`Self::Manifest`].
-    Pass,
+    /// [`Self::ReadWithFailover`].
+    ReadWithoutFailover,
     /// A forwarded request for a manifest, a token or the API root. The cluster can answer these
     /// during an outage, so the agent must notice the outage before the client gives up; containerd
     /// waits 30 s.
-    Manifest,
+    ReadWithFailover,
     /// A request that the module `realm` sends. It goes to a token service, or is the agent's own
     /// request to the upstream, such as a probe of `/v2/`.
-    Token,
+    TokenOrProbe,
     /// A forwarded request with a body, or with a method other than `GET` and `HEAD`. It has no TCP
     /// timeout, because the kernel would treat a registry that pauses reading, as when it writes to
     /// an object store, as dead.
@@ -88,12 +88,14 @@ impl Purpose {
     pub(super) fn of_read(url: &Uri) -> Self {
         let mut parameters = url.query().unwrap_or_default().split('&');
         match RegistryPath::parse(url.path()) {
-            Some(path) if path.is_manifest() || path.resource == Resource::Root => Self::Manifest,
+            Some(path) if path.is_manifest() || path.resource == Resource::Root => {
+                Self::ReadWithFailover
+            }
             // This parameter marks a request for a token.
             _ if parameters.any(|parameter| parameter.starts_with("scope=repository")) => {
-                Self::Manifest
+                Self::ReadWithFailover
             }
-            _ => Self::Pass,
+            _ => Self::ReadWithoutFailover,
         }
     }
 
@@ -112,7 +114,7 @@ impl Purpose {
             .is_some_and(|path| path.resource == Resource::Root);
         let is_content = path.as_ref().is_some_and(RegistryPath::is_content);
         // A password at the API root (`/v2/`) goes to the registry itself, and fetches no token.
-        let requests_token = self == Self::Token && !is_root && has_only("basic ");
+        let requests_token = self == Self::TokenOrProbe && !is_root && has_only("basic ");
         let uses_token = is_content && has_only("bearer ");
         if requests_token || uses_token {
             headers.remove(AUTHORIZATION);
@@ -152,7 +154,10 @@ impl ClientPool {
     ) -> Client<Connector, ProxyBody> {
         // An image pull requests its token, manifest and blobs in turn, so these share a pool and
         // can reuse one connection. The three purposes have the same timeout.
-        if matches!(key.purpose, Purpose::Manifest | Purpose::Token) {
+        if matches!(
+            key.purpose,
+            Purpose::ReadWithFailover | Purpose::TokenOrProbe
+        ) {
             key.purpose = Purpose::Blob;
         }
         let build = || {
@@ -219,9 +224,11 @@ impl tower_service::Service<Uri> for Connector {
         let Self { egress, key } = self.clone();
         Box::pin(async move {
             let ack_timeout = match key.purpose {
-                Purpose::Pass => Some(ACK_TIMEOUT),
+                Purpose::ReadWithoutFailover => Some(ACK_TIMEOUT),
                 Purpose::Upload => None,
-                Purpose::Manifest | Purpose::Token | Purpose::Blob => Some(PULL_ACK_TIMEOUT),
+                Purpose::ReadWithFailover | Purpose::TokenOrProbe | Purpose::Blob => {
+                    Some(PULL_ACK_TIMEOUT)
+                }
             };
             let stream = egress
                 .connect(&uri, key.ca, key.certificate.is_some())
@@ -245,13 +252,16 @@ mod tests {
     #[test]
     fn only_requests_that_the_cluster_can_answer_give_up_early() {
         for (path, purpose) in [
-            ("/v2/", Purpose::Manifest),
-            ("/v2/team/app/manifests/1.2", Purpose::Manifest),
-            ("/v2/manifests/blobs/sha256:ab", Purpose::Pass),
-            ("/manifests/large.tar", Purpose::Pass),
+            ("/v2/", Purpose::ReadWithFailover),
+            ("/v2/team/app/manifests/1.2", Purpose::ReadWithFailover),
+            (
+                "/v2/manifests/blobs/sha256:ab",
+                Purpose::ReadWithoutFailover,
+            ),
+            ("/manifests/large.tar", Purpose::ReadWithoutFailover),
             (
                 "/token?service=a&scope=repository%3Aapp%3Apull",
-                Purpose::Manifest,
+                Purpose::ReadWithFailover,
             ),
         ] {
             assert_eq!(

@@ -49,7 +49,9 @@ impl Upstream {
     ) -> Result<Option<Secret>, UpstreamError> {
         let is_downgrade = registry.server.is_https() && !self.server_of(realm)?.is_https();
         if is_downgrade && !credentials.is_empty() {
-            return Err(UpstreamError::Broken("its token server has no TLS"));
+            return Err(UpstreamError::InvalidResponse(
+                "its token server has no TLS",
+            ));
         }
         let refresh_token = credentials.refresh_token();
         let mut password = credentials.password;
@@ -115,7 +117,7 @@ impl Upstream {
                 ..self.target(&head.uri)?
             };
             let request = Outgoing {
-                purpose: Purpose::Token,
+                purpose: Purpose::TokenOrProbe,
                 target: &realm,
                 method: &head.method,
                 headers: &head.headers,
@@ -140,7 +142,7 @@ impl Upstream {
             }
             head.uri = next;
         }
-        Err(UpstreamError::Broken(
+        Err(UpstreamError::InvalidResponse(
             "its token server redirected too often",
         ))
     }

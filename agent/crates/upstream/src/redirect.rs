@@ -6,7 +6,7 @@
 //! redirected the same request, usually a signed URL of its storage (see `redirect_cache`).
 //!
 //! A request's `Purpose` decides the timeouts of its connection. `Blob` has those for the agent's
-//! own requests for content, and `Pass` has those for most forwarded reads.
+//! own requests for content, and `ReadWithoutFailover` has those for most forwarded reads.
 
 use std::ops::Range;
 
@@ -50,7 +50,7 @@ impl FollowedResponse {
     /// Returns whether the response is successful and has the version and the destination that
     /// `request` requires, if any.
     #[must_use]
-    pub fn has_version(&self, request: &UpstreamRequest) -> bool {
+    pub fn is_success_with_version(&self, request: &UpstreamRequest) -> bool {
         let version = request.version.as_ref();
         let destination = request.destination.as_deref();
         self.response.status().is_success()
@@ -78,8 +78,8 @@ impl FollowedResponse {
 type FollowResult = Result<FollowedResponse, UpstreamError>;
 
 impl Upstream {
-    /// Requests a range like [`Self::follow`], and retries once if the redirect target refuses. A
-    /// signed URL may have expired, and the registry then issues a fresh one.
+    /// Requests a range like [`Self::request_blob`], and retries once if the redirect target
+    /// refuses. A signed URL may have expired, and the registry then issues a fresh one.
     pub async fn get_range(&self, request: &UpstreamRequest, range: &Range<u64>) -> FollowResult {
         self.get_ranges(request, std::slice::from_ref(range)).await
     }
@@ -118,7 +118,9 @@ impl Upstream {
             return self.get_ranges(request, ranges).await;
         };
         match self.get_ranges_from_target(request, target, ranges).await {
-            Ok(followed) if followed.has_version(request) || is_busy(&followed) => Ok(followed),
+            Ok(followed) if followed.is_success_with_version(request) || is_busy(&followed) => {
+                Ok(followed)
+            }
             _ => {
                 // The signed URL may have expired, so the upstream is asked for a new one.
                 self.redirects.forget(request);
@@ -204,7 +206,9 @@ impl Upstream {
         }
         target.ca = self.private_ca(&requested);
         let followed = self.get_ranges_from_target(request, target, ranges).await;
-        followed.ok().filter(|direct| direct.has_version(request))
+        followed
+            .ok()
+            .filter(|direct| direct.is_success_with_version(request))
     }
 
     /// Requests ranges from a host that a redirect has named, without the client's credentials.
@@ -232,7 +236,7 @@ impl Upstream {
     /// # Errors
     /// If there is no response, or a redirect cannot be followed. An error status is returned as a
     /// response.
-    pub async fn follow(
+    pub async fn request_blob(
         &self,
         method: &Method,
         request: &UpstreamRequest,
@@ -249,16 +253,21 @@ impl Upstream {
             .await
     }
 
-    /// Requests any file with exactly these headers. Redirects are handled as in [`Self::follow`]
-    /// for a file without a digest.
-    pub async fn get(&self, method: &Method, url: &Uri, headers: HeaderMap) -> FollowResult {
+    /// Requests any file with exactly these headers. Redirects are handled as in
+    /// [`Self::request_blob`] for a file without a digest.
+    pub async fn request_url(
+        &self,
+        method: &Method,
+        url: &Uri,
+        headers: HeaderMap,
+    ) -> FollowResult {
         let start = self.first_hop(url, &Auth::default())?;
-        self.follow_redirects(Purpose::Pass, false, method, start, headers)
+        self.follow_redirects(Purpose::ReadWithoutFailover, false, method, start, headers)
             .await
     }
 
     /// Follows a redirect that was the response to `request`. `redirect` holds the headers of that
-    /// response. Further redirects are handled as in [`Self::get`].
+    /// response. Further redirects are handled as in [`Self::request_url`].
     pub async fn follow_redirect(
         &self,
         method: &Method,
@@ -296,12 +305,16 @@ impl Upstream {
         headers: &mut HeaderMap,
     ) -> Result<Hop, UpstreamError> {
         let location = redirect.get(LOCATION).and_then(|value| value.to_str().ok());
-        let location = location.ok_or(UpstreamError::Broken("its redirect has no location"))?;
+        let location = location.ok_or(UpstreamError::InvalidResponse(
+            "its redirect has no location",
+        ))?;
         let mut target = target::resolve(&hop.target.uri, location)
             .and_then(|url| self.target(&url))
-            .map_err(|_| UpstreamError::Broken("it redirected to an invalid or non-HTTP URL"))?;
+            .map_err(|_| {
+                UpstreamError::InvalidResponse("it redirected to an invalid or non-HTTP URL")
+            })?;
         if !has_digest && loses_tls(&hop.target, &target) {
-            return Err(UpstreamError::Unprotected);
+            return Err(UpstreamError::InsecureRedirect);
         }
         if hop.by_requested_server && target.server == hop.target.server {
             return Ok(Hop { target, ..hop });
@@ -341,7 +354,7 @@ impl Upstream {
                 Err(error) => (error.status(), Some(error.error_class())),
             };
             if hop.has_left_api && error_class.is_some_and(ErrorClass::is_outage) {
-                return Err(UpstreamError::Broken(
+                return Err(UpstreamError::InvalidResponse(
                     "it redirected to a host that is down",
                 ));
             }
@@ -377,7 +390,7 @@ impl Upstream {
                 target: hop.target,
             });
         }
-        Err(UpstreamError::Broken("it redirected too often"))
+        Err(UpstreamError::InvalidResponse("it redirected too often"))
     }
 }
 
@@ -403,7 +416,7 @@ impl Hop {
             by_requested_server: false,
             has_left_api: false,
             storage_headers: HeaderMap::new(),
-            auth: Auth::after_redirect(),
+            auth: Auth::without_credentials(),
         }
     }
 }
@@ -442,7 +455,7 @@ pub(super) fn set_range(headers: &mut HeaderMap, ranges: &[Range<u64>]) {
 
 /// Returns whether a step leads from HTTPS to plain HTTP, at a host that is not configured for it.
 fn loses_tls(from: &UpstreamTarget, to: &UpstreamTarget) -> bool {
-    from.server.is_https() && !to.server.is_https() && !to.insecure
+    from.server.is_https() && !to.server.is_https() && !to.is_configured_for_http
 }
 
 /// Returns whether a redirect may lead from HTTPS to HTTP. It may if the request requires no

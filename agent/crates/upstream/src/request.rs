@@ -102,7 +102,7 @@ impl UpstreamRequest {
 
     /// Returns a hash of the URL and the credentials.
     #[must_use]
-    pub fn key(&self) -> blake3::Hash {
+    pub fn url_and_credentials_hash(&self) -> blake3::Hash {
         let url = self.url.to_string();
         blake3::keyed_hash(self.credential_hash().as_bytes(), url.as_bytes())
     }
@@ -195,7 +195,7 @@ impl UpstreamRequest {
     /// pull-through cache serves two registries under the same URL, whose repositories must stay
     /// apart.
     #[must_use]
-    pub fn name_suffix(&self) -> String {
+    pub fn repository_name_suffix(&self) -> String {
         match &self.namespace {
             Some(namespace) if namespace.is_ambiguous => format!("?ns={}", namespace.name),
             _ => String::new(),

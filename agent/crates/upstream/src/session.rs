@@ -18,7 +18,7 @@ const PULL_IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// An `Authorization` that a registry has accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Accepted {
+pub(crate) enum AcceptedAuthorization {
     /// The password itself, after a Basic challenge.
     Password(Secret),
     /// A token from the registry's token service.
@@ -35,7 +35,7 @@ type LastRequestEnd = Arc<Mutex<Option<Instant>>>;
 
 #[derive(Default)]
 pub(crate) struct SignInSession {
-    pub(crate) accepted: Option<Accepted>,
+    pub(crate) accepted: Option<AcceptedAuthorization>,
     last_request_end: LastRequestEnd,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct SignInSession {
 /// session keeps the token.
 pub struct ImagePullGuard(LastRequestEnd);
 
-impl Accepted {
+impl AcceptedAuthorization {
     pub(crate) fn secret(&self) -> &Secret {
         match self {
             Self::Password(secret) | Self::Token { token: secret, .. } => secret,
@@ -57,7 +57,7 @@ impl SignInSession {
         let has_open_request = Arc::strong_count(&self.last_request_end) > 1;
         let last_request_end = *lock(&self.last_request_end);
         let has_recent_request = last_request_end.is_some_and(|end| now < end + PULL_IDLE_MAX);
-        let has_token = matches!(self.accepted, Some(Accepted::Token { .. }));
+        let has_token = matches!(self.accepted, Some(AcceptedAuthorization::Token { .. }));
         if has_token && !has_open_request && !has_recent_request {
             self.accepted = None;
         }
@@ -81,8 +81,8 @@ mod tests {
     async fn a_token_is_forgotten_after_its_pull_but_a_password_is_not() {
         let now = Instant::now();
         let secret = Secret::new(HeaderValue::from_static("s"));
-        let password = Accepted::Password(secret.clone());
-        let token = Accepted::Token {
+        let password = AcceptedAuthorization::Password(secret.clone());
+        let token = AcceptedAuthorization::Token {
             token: secret,
             requested_at: now,
         };

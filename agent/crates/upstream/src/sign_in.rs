@@ -25,7 +25,10 @@ use http::{HeaderMap, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use tokio::time::Instant;
 
-use self::steps::{Next, Outcome, Reuse, Sent, Signer, Step, is_unavailable, next_step, reuse};
+use self::steps::{
+    CredentialKind, Next, Outcome, Reuse, SentAuthorization, Step, decide_reuse, is_unavailable,
+    next_step,
+};
 use crate::accounts::{AccountKey, SignInSessionKey};
 use crate::auth::{Auth, Credentials, Delegation, Owner, Secret};
 use crate::certificate::CertificateId;
@@ -33,12 +36,12 @@ use crate::client::{Outgoing, Upstream};
 use crate::credential_hash::CredentialHash;
 use crate::credentials_file::{CredentialsFile, may_reach_client};
 use crate::error::UpstreamError;
-use crate::headers::{keep_credentials, retain_headers};
-use crate::lockout::{Lockout, ROOT};
+use crate::headers::{retain_headers, retain_only_credentials};
+use crate::lockout::{API_ROOT_REPOSITORY, Lockout};
 use crate::pool::Purpose;
 use crate::realm::RealmCredentials;
 use crate::request::UpstreamRequest;
-use crate::session::{Accepted, ImagePullGuard};
+use crate::session::{AcceptedAuthorization, ImagePullGuard};
 use crate::target::{UpstreamTarget, resolve};
 use crate::token;
 
@@ -102,7 +105,13 @@ impl Upstream {
         let UpstreamRequest { headers, auth, .. } = request;
         // This read only names the session. It is never sent, so its purpose and method do not
         // matter.
-        let read = self.signed_in_read(Purpose::Pass, &target, &Method::GET, headers, auth)?;
+        let read = self.signed_in_read(
+            Purpose::ReadWithoutFailover,
+            &target,
+            &Method::GET,
+            headers,
+            auth,
+        )?;
         Some(self.accounts.join_image_pull(&read.session))
     }
 
@@ -120,9 +129,9 @@ impl Upstream {
             account: password.account(registry, &request.headers, request.auth.certificate),
             repository: repository.to_owned(),
         };
-        match self.accounts.accepted(&session)? {
-            Accepted::Token { requested_at, .. } => Some(requested_at),
-            Accepted::Password(_) => None,
+        match self.accounts.accepted_authorization(&session)? {
+            AcceptedAuthorization::Token { requested_at, .. } => Some(requested_at),
+            AcceptedAuthorization::Password(_) => None,
         }
     }
 
@@ -177,11 +186,13 @@ impl Upstream {
             Credentials::Anonymous => {
                 let path =
                     RegistryPath::parse(target.uri.path()).filter(RegistryPath::is_content)?;
-                Some((PasswordSource::None, path.repository()))
+                Some((PasswordSource::None, path.prefixed_repository()))
             }
             Credentials::Delegated(delegation) => {
                 let path = RegistryPath::parse(target.uri.path());
-                let repository = path.map(|path| path.repository()).unwrap_or_default();
+                let repository = path
+                    .map(|path| path.prefixed_repository())
+                    .unwrap_or_default();
                 Some((PasswordSource::Delegation(delegation), repository))
             }
         }
@@ -189,11 +200,11 @@ impl Upstream {
 }
 
 impl PasswordSource<'_> {
-    fn signer(self) -> Signer {
+    fn credential_kind(self) -> CredentialKind {
         match self {
-            Self::None => Signer::Anonymous,
-            Self::File(_) => Signer::File,
-            Self::Delegation(delegation) => Signer::Delegated {
+            Self::None => CredentialKind::Anonymous,
+            Self::File(_) => CredentialKind::File,
+            Self::Delegation(delegation) => CredentialKind::Delegated {
                 owner: delegation.owner,
                 has_password: delegation.password.is_some(),
             },
@@ -284,12 +295,21 @@ impl SignedInRead<'_> {
         Ok(response)
     }
 
-    /// Sends the read, beginning with the session's `Authorization` if [`reuse`] allows that.
+    /// Sends the read, beginning with the session's `Authorization` if [`decide_reuse`] allows
+    /// that.
     async fn send_in_session(&self) -> Result<Response<Incoming>, UpstreamError> {
         let is_manifest = self.path().is_some_and(|path| path.is_manifest());
         let judge_cached = || {
-            let cached = self.upstream.accounts.accepted(&self.session)?;
-            let decision = reuse(self.password.signer(), is_manifest, &cached, Instant::now());
+            let cached = self
+                .upstream
+                .accounts
+                .accepted_authorization(&self.session)?;
+            let decision = decide_reuse(
+                self.password.credential_kind(),
+                is_manifest,
+                &cached,
+                Instant::now(),
+            );
             Some((decision, cached))
         };
         let cached = match judge_cached() {
@@ -304,7 +324,9 @@ impl SignedInRead<'_> {
         // The cached token was too old for this read, and the registry has responded without a new
         // token replacing it. The password may have been revoked, so running downloads must not
         // keep that token either.
-        if !is_unavailable(response.status()) && matches!(judge_cached(), Some((Reuse::Skip, _))) {
+        if !is_unavailable(response.status())
+            && matches!(judge_cached(), Some((Reuse::SignInWithoutDiscarding, _)))
+        {
             self.forget_accepted();
         }
         Ok(response)
@@ -313,15 +335,15 @@ impl SignedInRead<'_> {
     /// Sends the read with `cached`, and then takes the steps that [`next_step`] chooses.
     async fn take_steps(
         &self,
-        cached: Option<&Accepted>,
+        cached: Option<&AcceptedAuthorization>,
     ) -> Result<Response<Incoming>, UpstreamError> {
-        let signer = self.password.signer();
+        let signer = self.password.credential_kind();
         let sent = match cached {
-            None => Sent::Nothing,
-            Some(Accepted::Password(_)) => Sent::Password,
-            Some(Accepted::Token { .. }) => Sent::Token,
+            None => SentAuthorization::Nothing,
+            Some(AcceptedAuthorization::Password(_)) => SentAuthorization::Password,
+            Some(AcceptedAuthorization::Token { .. }) => SentAuthorization::Token,
         };
-        let cached = cached.map(Accepted::secret);
+        let cached = cached.map(AcceptedAuthorization::secret);
         let mut response = self.send_with(cached).await?;
         let mut next = next_step(signer, Step::Send(sent), Outcome::Status(response.status()));
         while let Next::Take(step) = next {
@@ -355,24 +377,24 @@ impl SignedInRead<'_> {
                 self.forget_accepted();
                 self.send_with(None).await.map(Some)
             }
-            Step::AskRoot => match self.for_root() {
+            Step::FetchRootChallenge => match self.for_root() {
                 Some(root) => root.send_with(None).await.map(Some),
                 None => Ok(None),
             },
             Step::SignIn { rejected } => {
-                let rejected = cached.filter(|_| rejected != Sent::Nothing);
+                let rejected = cached.filter(|_| rejected != SentAuthorization::Nothing);
                 if rejected.is_some() {
                     self.forget_accepted();
                 }
                 self.sign_in(previous, rejected).await
             }
-            Step::FetchChallenge => self.send_with(None).await.map(Some),
+            Step::FetchChallengeForClient => self.send_with(None).await.map(Some),
         }
     }
 
     /// Answers a challenge, unless the password is locked out after a recent refusal (see
-    /// `lockout`). `rejected` is the `Authorization` that the registry has refused with this
-    /// challenge. Returns `None` if the read was not sent again.
+    /// `lockout_duration`). `rejected` is the `Authorization` that the registry has refused with
+    /// this challenge. Returns `None` if the read was not sent again.
     async fn sign_in(
         &self,
         challenge: &HeaderMap,
@@ -386,7 +408,10 @@ impl SignedInRead<'_> {
             }
             self.answer_challenge(challenge, password.as_ref()).await
         };
-        let (Some(password), Some(duration)) = (&password, self.password.signer().lockout()) else {
+        let (Some(password), Some(duration)) = (
+            &password,
+            self.password.credential_kind().lockout_duration(),
+        ) else {
             return attempt().await;
         };
         let lockout = self
@@ -395,7 +420,7 @@ impl SignedInRead<'_> {
             .lockout(&self.target.server, password, duration);
         // One request of a burst tries the password, as a *trial*, while the others wait. So a
         // wrong password causes few failed sign-ins.
-        let _trial = lockout.wait_for_trial().await;
+        let _trial = lockout.wait_to_try_password().await;
         if lockout.applies_to(&self.session.repository) {
             return Ok(None);
         }
@@ -409,15 +434,15 @@ impl SignedInRead<'_> {
         }
         // Other reads wait while this one finds out whether the password is refused for one
         // repository or for all.
-        let _scope_check = lockout.begin_scope_check();
+        let _scope_check = lockout.begin_refusal_scope_check();
         if let Some(scope) = self.scope_of_refusal(challenge, password, &lockout).await {
             lockout.record_refusal(scope);
         }
         Ok(response)
     }
 
-    /// Returns the repository that a refused password is locked out of, or [`ROOT`] for all.
-    /// Returns `None` if it is locked out of none, as when the API root accepts it.
+    /// Returns the repository that a refused password is locked out of, or [`API_ROOT_REPOSITORY`]
+    /// for all. Returns `None` if it is locked out of none, as when the API root accepts it.
     ///
     /// Registries also refuse a right password for a repository that is missing or that the user
     /// may not read, and any client can name such a repository. So the API root (`/v2/`) decides,
@@ -428,8 +453,8 @@ impl SignedInRead<'_> {
         password: &Secret,
         lockout: &Lockout,
     ) -> Option<&str> {
-        if self.is_root() || lockout.applies_to(ROOT) {
-            return Some(ROOT);
+        if self.is_root() || lockout.applies_to(API_ROOT_REPOSITORY) {
+            return Some(API_ROOT_REPOSITORY);
         }
         let root = self.for_root()?;
         let is_wrong = match root.send_with(None).await {
@@ -454,11 +479,12 @@ impl SignedInRead<'_> {
             _ => false,
         };
         if is_wrong {
-            return Some(ROOT);
+            return Some(API_ROOT_REPOSITORY);
         }
         // Nothing shows that the password is wrong everywhere. A path without a repository has the
-        // same empty name as `ROOT`, and must not lock it out of all.
-        Some(self.session.repository.as_str()).filter(|repository| *repository != ROOT)
+        // same empty name as `API_ROOT_REPOSITORY`, and must not lock it out of all.
+        Some(self.session.repository.as_str())
+            .filter(|repository| *repository != API_ROOT_REPOSITORY)
     }
 
     /// Signs in and sends the read again. Returns `None` if the sign-in yields no `Authorization`.
@@ -474,9 +500,9 @@ impl SignedInRead<'_> {
         let response = self.send_with(Some(&authorization)).await?;
         if !is_challenge(&response) && authorization.expose().len() <= TOKEN_BYTES_MAX {
             let accepted = if Some(&authorization) == password {
-                Accepted::Password(authorization)
+                AcceptedAuthorization::Password(authorization)
             } else {
-                Accepted::Token {
+                AcceptedAuthorization::Token {
                     token: authorization,
                     requested_at,
                 }
@@ -513,7 +539,7 @@ impl SignedInRead<'_> {
             && delegation.owner == Owner::ClientWithHeaders
         {
             headers.clone_from(&self.headers);
-            keep_credentials(&mut headers);
+            retain_only_credentials(&mut headers);
         }
         let credentials = RealmCredentials {
             password,
@@ -548,9 +574,9 @@ impl SignedInRead<'_> {
         let mut root = self.clone();
         root.target.uri = resolve(&self.target.uri, &format!("{prefix}/v2/")).ok()?;
         root.method = &Method::GET;
-        root.session.repository = ROOT.to_owned();
+        root.session.repository = API_ROOT_REPOSITORY.to_owned();
         // The purpose selects the connection's timeouts, and the root has those of a manifest.
-        root.purpose = Purpose::Manifest;
+        root.purpose = Purpose::ReadWithFailover;
         root.headers.remove(RANGE);
         Some(root)
     }

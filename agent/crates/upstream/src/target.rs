@@ -7,7 +7,7 @@ use http::uri::{PathAndQuery, Scheme};
 use http::{StatusCode, Uri};
 
 use crate::dial::tls::PrivateCa;
-use crate::dial::{authority, canonical};
+use crate::dial::{authority, canonical_host};
 
 /// Maximum number of redirects (security rule S25). Registries use one, or two behind a global load
 /// balancer.
@@ -41,7 +41,7 @@ pub(super) struct UpstreamTarget {
     /// The server that may get the credentials for this URL.
     pub(super) server: Server,
     /// Whether the host is configured for plain HTTP.
-    pub(super) insecure: bool,
+    pub(super) is_configured_for_http: bool,
     /// The private CA of the registry that has led here, by a redirect or by naming its token
     /// service. It is trusted for this host too.
     pub(super) ca: Option<PrivateCa>,
@@ -62,7 +62,7 @@ impl UpstreamTarget {
             Some(scheme) if *scheme == Scheme::HTTP => false,
             _ => return Err(TargetError::Scheme),
         };
-        let host = canonical(authority.host());
+        let host = canonical_host(authority.host());
         let explicit_port = authority.port_u16();
         // `port_u16` also returns `None` for an invalid port, which must not become the default.
         let after_host = authority.as_str().strip_prefix(authority.host());
@@ -83,7 +83,7 @@ impl UpstreamTarget {
         Ok(Self {
             server: Server::from_url(&uri).map_err(|_| TargetError::NoHost)?,
             uri,
-            insecure: pattern.is_some(),
+            is_configured_for_http: pattern.is_some(),
             ca: None,
             is_verbatim: false,
         })

@@ -42,7 +42,7 @@ pub(crate) fn url_for_pull(response: &HeaderMap, repository: &str) -> Option<Uri
 
 /// Returns whether a Bearer challenge reports this error (RFC 6750, 3.1).
 #[must_use]
-pub fn has_error(response: &HeaderMap, code: &str) -> bool {
+pub fn challenge_has_error(response: &HeaderMap, code: &str) -> bool {
     let parameters = challenge_parameters(response).unwrap_or_default();
     parameters.get("error").is_some_and(|error| error == code)
 }
@@ -71,7 +71,7 @@ pub(crate) async fn from_response(
     // The token service is down, or asks for a pause.
     if let Some(error_class) = error_class_of(&response).filter(|class| class.is_outage()) {
         let Some(retry_after) = error_class.pause() else {
-            return Err(UpstreamError::Failed(status));
+            return Err(UpstreamError::ServerErrorStatus(status));
         };
         let mut for_client = None;
         if status == StatusCode::TOO_MANY_REQUESTS {
@@ -90,7 +90,7 @@ pub(crate) async fn from_response(
     let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
     let body = timeout(RESPONSE_TIMEOUT, body.collect()).await;
     let body = body.ok().and_then(Result::ok);
-    let missing = UpstreamError::Broken("its token server answered without a token");
+    let missing = UpstreamError::InvalidResponse("its token server answered without a token");
     let token = body.and_then(|body| authorization_from_body(&body.to_bytes()));
     token.map(Some).ok_or(missing)
 }

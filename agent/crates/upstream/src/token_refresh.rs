@@ -65,7 +65,7 @@ impl Upstream {
         request: &UpstreamRequest,
         ranges: &[Range<u64>],
     ) -> Option<Result<FollowedResponse, UpstreamError>> {
-        let delegation = request.auth.token_refresh()?;
+        let delegation = request.auth.refresh_delegation()?;
         // The hash covers the expired token, so all requests with that token share one record.
         let refresh = self.accounts.token_refresh(AccountKey {
             registry: self.server_of(&request.url).ok()?,

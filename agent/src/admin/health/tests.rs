@@ -8,10 +8,10 @@ const GIB: u64 = 1 << 30;
 
 fn well() -> NodeHealth {
     let peers = PeerHealth {
-        members: 3,
+        peer_count: 3,
         alone: None,
         receives_foreign_gossip: false,
-        silent: Vec::new(),
+        addresses_without_member: Vec::new(),
         isolated: false,
         port: 15001,
         tcp_unreachable: Vec::new(),
@@ -19,23 +19,23 @@ fn well() -> NodeHealth {
     NodeHealth {
         ready: true,
         degradations: Vec::new(),
-        images: None,
-        hold: None,
-        credential_provider: None,
+        images_problem: None,
+        hold_problem: None,
+        credential_provider_problem: None,
         proxy: SocketAddr::from(([127, 0, 0, 1], 65001)),
-        draining: None,
+        draining_transfer_count: None,
         cluster: "dc1".to_owned(),
         peers: Some(peers),
-        certificates: None,
+        certificate_check: None,
         cache: store::CacheHealth {
             fault: None,
-            not_kept: 0,
-            held_bytes: GIB * 5 / 4,
+            slow_disk_drop_count: 0,
+            used_bytes: GIB * 5 / 4,
             max_bytes: 20 * GIB,
             free_bytes: Some(55 * GIB),
         },
-        tunnels: [("auth.example.org".to_owned(), 4096)].into(),
-        registries: ["registry.example.org", "quay.example.org"]
+        blind_tunnel_bytes: [("auth.example.org".to_owned(), 4096)].into(),
+        trusted_registries: ["registry.example.org", "quay.example.org"]
             .map(|host| HostPort {
                 host: host.to_owned(),
                 port: None,
@@ -46,9 +46,9 @@ fn well() -> NodeHealth {
         mirrors_with_credentials: Vec::new(),
         runtime_summary: Some("docker has used this agent for quay.io".to_owned()),
         is_runtime_configured: true,
-        is_bypassed: false,
+        has_runtime_skipped_agent: false,
         challenger: None,
-        runtime: None,
+        runtime_problems: None,
         missed: Vec::new(),
     }
 }
@@ -62,12 +62,12 @@ pub(crate) fn example_report(isolated: bool, tunnelled_bytes: u64) -> String {
     };
     let health = NodeHealth {
         peers: well().peers.map(|peers| PeerHealth {
-            members: 2,
+            peer_count: 2,
             isolated,
             ..peers
         }),
-        tunnels: [("files.example.org".to_owned(), tunnelled_bytes)].into(),
-        runtime_summary: runtime::describe(&[request]),
+        blind_tunnel_bytes: [("files.example.org".to_owned(), tunnelled_bytes)].into(),
+        runtime_summary: runtime::describe_last_use(&[request]),
         ..well()
     };
     health.to_string()
@@ -126,7 +126,7 @@ fn failed_checks_include_advice() {
         &RequestedItem {
             host: "registry.example.org".to_owned(),
             name,
-            is_image: true,
+            is_registry_request: true,
             is_unconfigured_host: false,
         },
         MissReason::Uncached,
@@ -152,7 +152,7 @@ fn failed_checks_include_advice() {
         (slow, "10.0.0.2:15001 come over QUIC"),
         (
             NodeHealth {
-                is_bypassed: true,
+                has_runtime_skipped_agent: true,
                 ..well()
             },
             "without this agent",
@@ -173,7 +173,7 @@ fn failed_checks_include_advice() {
         ),
         (
             NodeHealth {
-                tunnels: bypassed,
+                blind_tunnel_bytes: bypassed,
                 ..well()
             },
             "quay.example.org (1.0 GiB), registry.example.org (68.0 MiB) are not shared",
@@ -204,7 +204,7 @@ fn a_refusal_at_a_mirror_warns_against_credentials_for_it() {
 #[test]
 fn a_tunnel_to_an_unnamed_host_is_shown_and_fails_nothing() {
     let health = NodeHealth {
-        tunnels: [("other.example.org".to_owned(), GIB)].into(),
+        blind_tunnel_bytes: [("other.example.org".to_owned(), GIB)].into(),
         ..well()
     };
     assert!(failures(&health).is_empty(), "{health}");
@@ -216,7 +216,7 @@ fn layers_on_another_port_of_an_intercepted_host_fail_unless_its_entry_has_a_por
     for (entry, fails) in [("a.example", true), ("a.example:443", false)] {
         let health = NodeHealth {
             hijack_hosts: entry.parse().into_iter().collect(),
-            tunnels: [("a.example:5000".to_owned(), GIB)].into(),
+            blind_tunnel_bytes: [("a.example:5000".to_owned(), GIB)].into(),
             ..well()
         };
         let advice = "Add \"a.example:5000\" to hijack.hosts";
@@ -230,11 +230,14 @@ fn layers_on_another_port_of_an_intercepted_host_fail_unless_its_entry_has_a_por
 
 #[test]
 fn lines_stay_short_in_large_clusters() {
-    let silent = (1..=200)
+    let addresses_without_member = (1..=200)
         .map(|last| SocketAddr::from(([10, 0, 0, last], 8002)))
         .collect();
     let health = NodeHealth {
-        peers: well().peers.map(|peers| PeerHealth { silent, ..peers }),
+        peers: well().peers.map(|peers| PeerHealth {
+            addresses_without_member,
+            ..peers
+        }),
         ..well()
     };
     assert!(

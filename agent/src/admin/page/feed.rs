@@ -69,7 +69,7 @@ impl PageFeed {
     /// Returns the next events. There is always at least one, which serves as a heartbeat.
     async fn next(&mut self) -> Bytes {
         // `leaving` is cancelled when the agent begins to stop.
-        let leaving = self.admin.leaving.clone();
+        let leaving = self.admin.stop_clients.clone();
         tokio::select! {
             _ = self.tick.tick() => {}
             // Send this immediately, because the agent may exit soon.
@@ -84,7 +84,7 @@ impl PageFeed {
         self.push_if_changed(
             &mut text,
             "health",
-            &NodeHealth::collect(&self.admin).lines(),
+            &NodeHealth::collect(&self.admin).run_checks(),
         );
         let down = down_views(self.admin.metrics.outages.down_upstreams());
         self.push_if_changed(&mut text, "down", &down);
@@ -176,7 +176,7 @@ impl PageFeed {
 fn recent_rows(ended: &[EndedPull]) -> Vec<serde_json::Value> {
     let row = |summary: &PullSummary| {
         let mut row = json!(summary);
-        row["says"] = summary.outcome().into();
+        row["says"] = summary.describe_details().into();
         row
     };
     let running = [];

@@ -81,7 +81,7 @@ pub(crate) struct OpenChallenge {
 
 impl NodeActivity {
     /// Returns the activity of a node that knows nothing.
-    pub(super) fn of_node(name: &str) -> Self {
+    pub(super) fn empty_for_node(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             ..Self::default()
@@ -113,7 +113,7 @@ impl NodeActivity {
             pulls: PullSummary::group(&[], &select_pulls(query, pulls)),
             misses: missed.into_iter().filter(is_match).map(miss).collect(),
             outages: select_outages(query, outages),
-            ..Self::of_node("this node")
+            ..Self::empty_for_node("this node")
         }
     }
 
@@ -156,7 +156,7 @@ impl AdminState {
     /// Returns this node's records that match `query`.
     pub(super) async fn activity(&self, query: &WhyQuery<'_>) -> NodeActivity {
         // A running pull has the `EndedPull` that it would have if it ended now.
-        let running = select_pulls(query, self.pulls.unfinished().await);
+        let running = select_pulls(query, self.pulls.summaries_of_running().await);
         let ended = select_pulls(query, self.recent_pulls());
         let misses = &self.metrics.misses;
         let mut problems = NodeHealth::collect(self).failures();
@@ -167,7 +167,7 @@ impl AdminState {
             challenges: select_challenges(query, misses.challenges.unanswered()),
             outages: select_outages(query, OutagesView::from_log(&self.metrics.outages)),
             problems,
-            ..NodeActivity::of_node(&self.name)
+            ..NodeActivity::empty_for_node(&self.name)
         };
         if activity.pulls.is_empty() {
             activity.cached_bytes = self.cached_bytes(query);
@@ -182,7 +182,7 @@ impl AdminState {
         let mut tasks = tasks::list(&self.store, &self.pulls);
         tasks.retain(|task| {
             let name = task.name.as_deref().unwrap_or_default();
-            query.matches_entry(&task.task, name)
+            query.matches_task_or_name(&task.task, name)
         });
         // `held` is the number of a task's bytes that are in the cache.
         tasks.iter().map(|task| task.held).sum()
@@ -190,7 +190,7 @@ impl AdminState {
 }
 
 fn select_pulls(query: &WhyQuery<'_>, mut pulls: Vec<EndedPull>) -> Vec<EndedPull> {
-    pulls.retain(|pull| query.matches_entry(&pull.task, pull_name(pull)));
+    pulls.retain(|pull| query.matches_task_or_name(&pull.task, pull_name(pull)));
     pulls
 }
 
@@ -209,7 +209,7 @@ fn select_misses(query: &WhyQuery<'_>, records: &[MissRecord]) -> Vec<Miss> {
                 passed: record.reason.is_bypass(),
                 message: misses.message.clone(),
                 requests: misses.requests,
-                bytes: misses.bytes(),
+                bytes: misses.bypassed_bytes(),
                 last: timestamp(misses.last_at),
             });
         }
@@ -288,7 +288,7 @@ mod tests {
         };
         let activity = NodeActivity {
             misses: (0..500).map(miss).collect(),
-            ..NodeActivity::of_node("a")
+            ..NodeActivity::empty_for_node("a")
         };
         let json = activity.into_json(10_000);
         let sent: NodeActivity = serde_json::from_str(&json).unwrap();

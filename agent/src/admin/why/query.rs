@@ -1,7 +1,7 @@
 //! Matches the argument of `darter why` with the names under which an agent records images and
 //! files.
 
-use darter_common::host::DOCKER_HUB;
+use darter_common::host::DOCKER_HUB_HOSTS;
 use darter_common::image::ImageReference;
 use darter_common::model::{self, Model};
 
@@ -60,7 +60,7 @@ impl<'a> WhyQuery<'a> {
 
     /// Returns whether a pull or a cached task matches, by the ID of its `task` or by the `name` of
     /// its image or file.
-    pub(crate) fn matches_entry(&self, task: &str, name: &str) -> bool {
+    pub(crate) fn matches_task_or_name(&self, task: &str, name: &str) -> bool {
         let is_task = matches!(
             self,
             Self::Item(ItemName { digest: Some(digest), .. }) if task.starts_with(digest)
@@ -103,7 +103,7 @@ impl<'a> WhyQuery<'a> {
     pub(super) fn names_host(&self, host: &str) -> bool {
         match self {
             Self::Item(item) if item.host.is_some() => item.matches_host(host),
-            Self::Item(_) => !self.is_digest() && DOCKER_HUB.contains(&host),
+            Self::Item(_) => !self.is_digest() && DOCKER_HUB_HOSTS.contains(&host),
             Self::Model(_) | Self::S3Object(..) => false,
         }
     }
@@ -187,7 +187,7 @@ impl<'a> ItemName<'a> {
                 .is_some_and(|rest| rest.starts_with(':'))
         };
         queried == host
-            || DOCKER_HUB.contains(&queried) && DOCKER_HUB.contains(&host)
+            || DOCKER_HUB_HOSTS.contains(&queried) && DOCKER_HUB_HOSTS.contains(&host)
             || adds_port_to(queried, host)
             || adds_port_to(host, queried)
     }
@@ -259,7 +259,7 @@ mod tests {
                 "{wanted} {name}"
             );
         }
-        assert!(query(digest).matches_entry("sha256:0123456789abcdef", "b"));
+        assert!(query(digest).matches_task_or_name("sha256:0123456789abcdef", "b"));
     }
 
     #[test]

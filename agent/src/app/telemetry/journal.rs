@@ -15,7 +15,7 @@ const ERROR: u8 = 3;
 /// Returns whether stderr goes to the journal. The presence of `JOURNAL_STREAM` alone does not show
 /// that, because processes with a redirected stderr inherit the variable.
 #[must_use]
-pub fn is_stderr() -> bool {
+pub fn receives_stderr() -> bool {
     let stream = std::env::var("JOURNAL_STREAM").ok();
     let stderr = rustix::fs::fstat(io::stderr()).ok();
     stream
@@ -34,7 +34,7 @@ fn is_stream(named: &str, device: u64, inode: u64) -> bool {
 /// Formats a fatal message for stderr, so that the journal records each line as an error.
 #[must_use]
 pub fn format_fatal(text: &str) -> String {
-    if is_stderr() {
+    if receives_stderr() {
         with_priority(text, ERROR)
     } else {
         text.to_owned()

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use darter_common::readable::{ByteSize, abbreviated_list, indented, sanitized};
+use darter_common::readable::{ByteSize, abbreviated_list, sanitized, sanitized_and_indented};
 use darter_images::ImageListing;
 use darter_swarm::wire::{FailedCheck, NodeReport};
 use darter_tools::admin_client::AdminArgs;
@@ -120,7 +120,7 @@ fn add_pod_problems(nodes: &mut Vec<NodeView>, problems: &BTreeMap<String, PodPr
         node.state = NodeCondition::Failing;
         node.report.name.clone_from(name);
         node.report.problems.push(FailedCheck {
-            name: pods::CHECK.to_owned(),
+            name: pods::HEALTH_CHECK_NAME.to_owned(),
             says: problem.text.clone(),
         });
     }
@@ -224,8 +224,13 @@ fn traffic(nodes: &[NodeView]) -> [u64; 3] {
 fn problems(nodes: &[NodeView]) -> BTreeMap<String, Vec<String>> {
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for node in nodes {
-        let line =
-            |check: &FailedCheck| format!("{} {}", sanitized(&check.name), indented(&check.says));
+        let line = |check: &FailedCheck| {
+            format!(
+                "{} {}",
+                sanitized(&check.name),
+                sanitized_and_indented(&check.says)
+            )
+        };
         let silence = (node.state == NodeCondition::Silent).then(|| SILENT.to_owned());
         for problem in node.report.problems.iter().map(line).chain(silence) {
             found.entry(problem).or_default().push(name(node));

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::fmt::Write as _;
 
-use darter_common::readable::{ByteSize, INDENT, indented, sanitized};
+use darter_common::readable::{ByteSize, INDENT, sanitized, sanitized_and_indented};
 use darter_exchange::pull::EndedPull;
 use darter_exchange::traffic::TrafficTotals;
 use serde_json::{Value, json};
@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::pods::{self, PodProblems};
 use super::{StatusArgs, StatusView, cross_zone_line, savings};
 use crate::admin::pull_summary::PullSummary;
-use crate::admin::{CLIENTS_NOTE, MissView, OutagesView, TUNNELS_NOTE};
-use crate::cli::query::{missed, outages, parse_or_default};
+use crate::admin::{MissView, NOT_CONNECTED_PREFIX, OutagesView, UNSHARED_DOWNLOADS_PREFIX};
+use crate::cli::query::{fetch_misses, fetch_outages, parse_or_default};
 use crate::cli::words::{count, duration, short_name};
 
 /// The checks that rarely say anything of interest while they pass. `--verbose` always shows them.
@@ -49,9 +49,12 @@ struct ReadinessCheck<'a> {
 
 impl ReadinessCheck<'_> {
     /// Returns whether the check says nothing of interest. The check `tunnels` passes even if it
-    /// has found downloads that are not shared, and its message then begins with `TUNNELS_NOTE`.
+    /// has found downloads that are not shared, and its message then begins with
+    /// `UNSHARED_DOWNLOADS_PREFIX`.
     fn is_quiet(&self) -> bool {
-        self.ok && QUIET_CHECKS.contains(&self.name) && !self.message.starts_with(TUNNELS_NOTE)
+        self.ok
+            && QUIET_CHECKS.contains(&self.name)
+            && !self.message.starts_with(UNSHARED_DOWNLOADS_PREFIX)
     }
 }
 
@@ -61,14 +64,19 @@ pub(super) async fn view(args: &StatusArgs, pods: &PodProblems) -> anyhow::Resul
     let agent = &args.agent;
     let mut health = agent.text("/readyz?verbose").await?;
     for problem in pods.by_node.values() {
-        let _ = writeln!(health, "\n[-]{} {}", pods::CHECK, sanitized(&problem.text));
+        let _ = writeln!(
+            health,
+            "\n[-]{} {}",
+            pods::HEALTH_CHECK_NAME,
+            sanitized(&problem.text)
+        );
     }
     let state = NodeState {
         health,
         traffic: agent.get("/api/v1/sources").await?,
         pulls: agent.get("/api/v1/pulls").await?,
-        missed: missed(agent).await,
-        outages: outages(agent).await,
+        missed: fetch_misses(agent).await,
+        outages: fetch_outages(agent).await,
     };
     // `kubectl exec daemonset/darter` does not say which node it has chosen.
     let node = args.pod.pod_node.as_deref().unwrap_or("this node");
@@ -98,10 +106,10 @@ impl NodeState {
         let mut checks = checks(&self.health);
         let failures = checks.iter().filter(|check| !check.ok).count();
         // The check `clients` passes even if no runtime is connected, and its message then begins
-        // with `CLIENTS_NOTE`.
+        // with `NOT_CONNECTED_PREFIX`.
         let lacks_runtime = checks
             .iter()
-            .any(|check| check.message.starts_with(CLIENTS_NOTE));
+            .any(|check| check.message.starts_with(NOT_CONNECTED_PREFIX));
         let summary = match failures {
             0 => format!("All checks pass on {node}"),
             1 => format!("1 check fails on {node}"),
@@ -117,7 +125,7 @@ impl NodeState {
         checks.sort_by_key(|check| check.ok);
         for check in checks {
             let name = sanitized(check.name);
-            let message = indented(&check.message);
+            let message = sanitized_and_indented(&check.message);
             lines.push(if check.ok {
                 format!("[+]{name} ok: {message}")
             } else {
@@ -220,7 +228,7 @@ fn pull_line(pull: &PullSummary) -> String {
         short_name(&pull.name),
         ByteSize(pull.bytes),
         duration(pull.ms),
-        pull.outcome()
+        pull.describe_details()
     );
     if let Some(error) = &pull.error {
         line += &format!("; did not finish: {error}");

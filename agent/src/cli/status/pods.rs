@@ -11,7 +11,7 @@ use crate::rollout::problems::PodProblem;
 use crate::rollout::{self, problems};
 
 /// The name of the check.
-pub(super) const CHECK: &str = "pod";
+pub(super) const HEALTH_CHECK_NAME: &str = "pod";
 
 /// The shortest time between two requests to the API server with `--watch`. The list of a large
 /// cluster's pods has several megabytes.

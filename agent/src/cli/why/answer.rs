@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use darter_common::readable::{ByteSize, abbreviated_list, sanitized};
 
 use super::rollout::{self, NodePull};
-use crate::admin::pull_summary::{PullSummary, origin};
+use crate::admin::pull_summary::{PullSummary, describe_byte_sources};
 use crate::admin::why::{Miss, NodeActivity, WhyQuery, WhyView};
 use crate::cli::words::{count, duration, short_name};
 
@@ -75,7 +75,7 @@ impl<'a> WhyReport<'a> {
         let all = Vec::from_iter(view.nodes.iter().flat_map(of_node));
         let title = title(what, query, &all);
         let has_several_names = sole_name(&all).is_none();
-        let (mut pulls, pulls_outside_rollout) = rollout::split(query, all);
+        let (mut pulls, pulls_outside_rollout) = rollout::split_latest_from_others(query, all);
         pulls.sort_by_key(|(_, pull)| Reverse((pull.is_running, pull.ms)));
         Self {
             what,
@@ -229,7 +229,7 @@ impl<'a> WhyReport<'a> {
         let took = duration(slowest.ms);
         let from_peers = self.sum(|pull| pull.from_peers);
         let from_source = self.sum(|pull| pull.from_source);
-        let origin = origin(from_peers, from_source, &slowest.upstream);
+        let origin = describe_byte_sources(from_peers, from_source, &slowest.upstream);
         let nodes = BTreeSet::from_iter(self.pulls.iter().map(|(node, _)| node));
         let who = match nodes.len() {
             1 => node.to_owned(),

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use darter_common::readable::{ByteSize, abbreviated_list, indented, sanitized};
+use darter_common::readable::{ByteSize, abbreviated_list, sanitized, sanitized_and_indented};
 use darter_exchange::pull::Wait;
 use darter_tools::advice;
 
@@ -212,7 +212,11 @@ fn failed_checks(view: &WhyView) -> Vec<String> {
     let mut nodes_by_problem = BTreeMap::<_, Vec<_>>::new();
     for node in &view.nodes {
         for check in &node.problems {
-            let problem = format!("{} {}", sanitized(&check.name), indented(&check.says));
+            let problem = format!(
+                "{} {}",
+                sanitized(&check.name),
+                sanitized_and_indented(&check.says)
+            );
             let nodes = nodes_by_problem.entry(problem).or_default();
             nodes.push(sanitized(&node.name));
         }

@@ -18,7 +18,7 @@ const GAP_MAX: Duration = Duration::from_secs(5 * 60);
 pub(super) type NodePull<'a> = (&'a str, &'a PullSummary);
 
 /// Returns the pulls of the latest rollout, and then the others, each newest first.
-pub(super) fn split<'a>(
+pub(super) fn split_latest_from_others<'a>(
     query: &WhyQuery<'_>,
     mut pulls: Vec<NodePull<'a>>,
 ) -> (Vec<NodePull<'a>>, Vec<NodePull<'a>>) {

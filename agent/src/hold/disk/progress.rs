@@ -15,7 +15,7 @@ use crate::hold::record::HeldFile;
 
 impl FolderDisk {
     fn progress(&self, name: &str) -> PathBuf {
-        self.entry(name).join("progress")
+        self.entry_directory(name).join("progress")
     }
 
     /// Returns the files that earlier attempts have completed of the revision that `revision_id`
@@ -32,7 +32,7 @@ impl FolderDisk {
                 .filter_map(|line| serde_json::from_str(line).ok())
                 .collect());
         }
-        make_directory(&self.entry(name), PUBLIC_DIRECTORY_MODE)?;
+        make_directory(&self.entry_directory(name), PUBLIC_DIRECTORY_MODE)?;
         fs::write(self.progress(name), revision_id)?;
         Ok(Vec::new())
     }

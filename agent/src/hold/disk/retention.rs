@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     FolderDisk, PRIVATE_DIRECTORY_MODE, list, make_directory, remove_tree, unless_missing,
 };
-use crate::hold::mounts::{Mounts, Visibility};
+use crate::hold::mounts::{MountCoverage, Mounts};
 
 /// A random ID that the kernel chooses at each boot.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -86,11 +86,11 @@ impl Retention {
     fn usage(&self, id: &str, is_removed: bool, mounts: &Mounts) -> Usage {
         match mounts.visibility {
             _ if mounts.revisions.contains(id) => Usage::Mounted,
-            Visibility::Claims if self.has_claims => Usage::Unused,
+            MountCoverage::Claims if self.has_claims => Usage::Unused,
             // A program outside any container reads a folder without a mount. A replaced revision
             // may therefore be in use although nothing mounts it. The same is assumed of a removed
             // entry only if the operator has set `keep_old`.
-            Visibility::Containers if is_removed && self.keep_old.is_none() => Usage::Unused,
+            MountCoverage::Containers if is_removed && self.keep_old.is_none() => Usage::Unused,
             _ => Usage::Unknown,
         }
     }
@@ -161,9 +161,9 @@ impl fmt::Display for FolderSpace {
 
 impl FolderDisk {
     /// Marks an entry as one that this node holds, and saves its settings for old revisions.
-    pub(in crate::hold) fn activate(&self, entry: &HoldEntry) -> io::Result<()> {
-        let _revisions = lock(&self.revisions);
-        let directory = self.entry(&entry.name);
+    pub(in crate::hold) fn mark_entry_held(&self, entry: &HoldEntry) -> io::Result<()> {
+        let _revisions = lock(&self.revisions_lock);
+        let directory = self.entry_directory(&entry.name);
         unless_missing(fs::remove_file(directory.join("removed")))?;
         let retention = serde_json::to_vec(&Retention {
             // `namespaces` are the Kubernetes namespaces whose claims may mount the folder.
@@ -171,7 +171,7 @@ impl FolderDisk {
             keep_old: entry.keep_old,
         })?;
         let path = directory.join("retention");
-        if !entry.folder || fs::read(&path).is_ok_and(|saved| saved == retention) {
+        if !entry.wants_held_folder || fs::read(&path).is_ok_and(|saved| saved == retention) {
             return Ok(());
         }
         // An entry has no directory before its first fetch. The settings are then saved by the call
@@ -183,15 +183,15 @@ impl FolderDisk {
     pub(in crate::hold) fn mark_removed(&self, name: &str) -> io::Result<()> {
         self.unpublish(name)?;
         self.unstage(name)?;
-        unless_missing(fs::write(self.entry(name).join("removed"), ""))
+        unless_missing(fs::write(self.entry_directory(name).join("removed"), ""))
     }
 
     /// Deletes the old revisions that are due, and returns the space that the folders take then.
     pub(in crate::hold) fn sweep(&self) -> io::Result<FolderSpace> {
         // No room means that the disk has no more than `cache.min_free` left.
-        let needs_space = self.room().is_ok_and(|room| room == 0);
+        let needs_space = self.bytes_above_min_free().is_ok_and(|room| room == 0);
         let mut space = self.delete_due_revisions(needs_space)?;
-        let files = list(&self.files())?.into_iter();
+        let files = list(&self.stored_files_directory())?.into_iter();
         // A file with an extension is only the hash of another file.
         let files = files.filter(|path| path.extension().is_none());
         space.bytes = files
@@ -209,10 +209,10 @@ impl FolderDisk {
 
     /// Deletes old revisions. Returns the reasons why the others stay, without their sizes.
     fn delete_due_revisions(&self, needs_space: bool) -> io::Result<FolderSpace> {
-        let _revisions = lock(&self.revisions);
+        let _revisions = lock(&self.revisions_lock);
         let mounts = LazyCell::new(|| self.mount_table.read());
         let mut staying = FolderSpace::default();
-        for name in self.names()? {
+        for name in self.entry_names()? {
             if let Err(error) = self.sweep_entry(&name, needs_space, &mounts, &mut staying) {
                 tracing::warn!(entry = name, %error, "old revisions cannot be deleted");
             }
@@ -229,7 +229,7 @@ impl FolderDisk {
         mounts: &LazyCell<Mounts, impl FnOnce() -> Mounts>,
         staying: &mut FolderSpace,
     ) -> io::Result<()> {
-        let directory = self.entry(name);
+        let directory = self.entry_directory(name);
         let saved = fs::read(directory.join("retention")).unwrap_or_default();
         let retention: Retention = serde_json::from_slice(&saved).unwrap_or_default();
         let is_removed = directory.join("removed").exists();
@@ -267,30 +267,30 @@ impl FolderDisk {
     fn awaits_folder(&self, name: &str) -> bool {
         self.current_directory(name).is_none()
             && self
-                .record(name)
+                .read_record(name)
                 .is_some_and(|record| record.files_outside_cache().next().is_some())
     }
 
     /// Returns the directory of an entry's current revision.
     fn current_directory(&self, name: &str) -> Option<PathBuf> {
-        Some(self.root.join(self.current(name).ok()??))
+        Some(self.root.join(self.current_revision_path(name).ok()??))
     }
 
     fn old_revisions(&self, name: &str) -> io::Result<Vec<PathBuf>> {
-        let current = match self.current(name) {
+        let current = match self.current_revision_path(name) {
             Ok(current) => current.map(|revision| self.root.join(revision)),
             Err(super::DiskError::Io(error)) => return Err(error),
             // Something else has the folder's name, so none of the revisions is current.
             Err(_) => None,
         };
-        let mut revisions = list(&self.entry(name).join("revisions"))?;
+        let mut revisions = list(&self.entry_directory(name).join("revisions"))?;
         revisions.retain(|revision| Some(revision) != current.as_ref());
         Ok(revisions)
     }
 
     /// Returns the bytes of the files that old revisions have, and no current one.
     fn old_bytes(&self) -> io::Result<u64> {
-        let names = self.names()?;
+        let names = self.entry_names()?;
         let mut old = BTreeMap::new();
         for name in &names {
             for revision in self.old_revisions(name)? {
@@ -357,8 +357,8 @@ mod tests {
 
     #[test]
     fn a_revision_counts_as_unused_only_if_its_users_would_be_visible() {
+        use MountCoverage::{Claims, Containers, Nothing};
         use Usage::{Mounted, Unknown, Unused};
-        use Visibility::{Claims, Containers, Nothing};
         for (id, visibility, has_claims, is_removed, expected) in [
             ("mounted", Nothing, false, true, Mounted),
             ("mounted", Claims, true, false, Mounted),
@@ -388,7 +388,7 @@ mod tests {
     fn keep_old_protects_a_removed_entry_that_may_be_read_without_a_mount() {
         let mounts = Mounts {
             revisions: BTreeSet::new(),
-            visibility: Visibility::Containers,
+            visibility: MountCoverage::Containers,
         };
         let retention = Retention {
             has_claims: false,

@@ -29,8 +29,12 @@ impl Rig {
             let length = key.len() as u64;
             if let Some(mut file) = self.disk.stage(name, path, key, length)? {
                 file.write_all(key.as_bytes())?;
-                self.disk
-                    .finish(key, &file, length, &blake3::hash(key.as_bytes()))?;
+                self.disk.sync_and_mark_complete(
+                    key,
+                    &file,
+                    length,
+                    &blake3::hash(key.as_bytes()),
+                )?;
             }
             let path = path.to_string();
             let key = key.to_string();
@@ -57,7 +61,7 @@ impl Rig {
     fn configure(&self, name: &str, keys: &str) {
         let text = format!("hold: {{{name}: {{source: 'hf://a/b', folder: true, {keys}}}}}");
         let config = darter_config::Config::parse("f.yaml", &text, std::iter::empty());
-        self.disk.activate(&config.unwrap().hold[0]).unwrap();
+        self.disk.mark_entry_held(&config.unwrap().hold[0]).unwrap();
     }
 
     /// Writes a mount table that has these revisions.
@@ -82,7 +86,9 @@ impl Rig {
     }
 
     fn keys(&self) -> Vec<String> {
-        let files = list(&self.disk.files()).unwrap().into_iter();
+        let files = list(&self.disk.stored_files_directory())
+            .unwrap()
+            .into_iter();
         let files = files.filter(|path| path.extension().is_none());
         BTreeSet::from_iter(files.map(|path| fs::read_to_string(path).unwrap()))
             .into_iter()
@@ -112,7 +118,7 @@ fn an_old_revision_stays_until_the_node_restarts() {
         );
         assert_eq!(fs::read_to_string(old.join("b")).unwrap(), "old");
     }
-    let mark = list(&rig.disk.entry("m").join("retired"))
+    let mark = list(&rig.disk.entry_directory("m").join("retired"))
         .unwrap()
         .remove(0);
     fs::write(&mark, vec![b'0'; fs::read(&mark).unwrap().len()]).unwrap();
@@ -213,7 +219,7 @@ fn a_mounted_revision_outlasts_its_replacement_and_its_entry() {
     assert!(space.mounted.contains("m") && !rig.root.path().join("m").is_symlink());
     rig.mount(&[]);
     assert_eq!(rig.disk.sweep().unwrap(), FolderSpace::default());
-    assert!(rig.disk.names().unwrap().is_empty());
+    assert!(rig.disk.entry_names().unwrap().is_empty());
 }
 
 #[test]
@@ -236,7 +242,9 @@ fn a_resumed_download_reserves_what_its_unfinished_files_lack() {
     rig.disk.begin_revision("m", 3 * 4096).unwrap();
     let done = rig.disk.stage("m", "a", "done", 4096).unwrap().unwrap();
     let hash = blake3::hash(&[0; 4096]);
-    rig.disk.finish("done", &done, 4096, &hash).unwrap();
+    rig.disk
+        .sync_and_mark_complete("done", &done, 4096, &hash)
+        .unwrap();
     rig.disk.stage("m", "b", "begun", 4096).unwrap();
     rig.disk.release_reservation("m").unwrap();
     rig.disk.begin_revision("m", 2 * 4096).unwrap();
@@ -254,7 +262,7 @@ fn a_damaged_revision_is_unpublished_and_its_good_files_await_the_next() {
     for _ in 0..2 {
         rig.disk.sweep().unwrap();
     }
-    assert!(rig.disk.current("m").unwrap().is_none());
-    assert!(rig.disk.current("other").unwrap().is_some());
+    assert!(rig.disk.current_revision_path("m").unwrap().is_none());
+    assert!(rig.disk.current_revision_path("other").unwrap().is_some());
     assert_eq!(rig.keys(), ["good", "own"]);
 }

@@ -77,7 +77,7 @@ impl<'a> SharedApi<'a> {
                     None => self.client.call_hub(url).await,
                 };
                 // An empty text clears the note, which ends the wait of the other nodes.
-                self.pulls.note(note, Some(Vec::new())).await;
+                self.pulls.read_or_write_note(note, Some(Vec::new())).await;
                 return response;
             }
             while Instant::now() < deadline && self.is_claimed(note).await {
@@ -91,7 +91,7 @@ impl<'a> SharedApi<'a> {
     /// from a node that has died.
     async fn is_claimed(&self, note: TaskId) -> bool {
         // Without a new text, the note is only read.
-        let (text, age) = self.pulls.note(note, None).await;
+        let (text, age) = self.pulls.read_or_write_note(note, None).await;
         !text.is_empty() && age < WAIT_MAX
     }
 
@@ -102,9 +102,9 @@ impl<'a> SharedApi<'a> {
         }
         // A random text tells this node's note from those of other nodes.
         let own = rand::random::<[u8; 16]>().to_vec();
-        self.pulls.note(note, Some(own.clone())).await;
+        self.pulls.read_or_write_note(note, Some(own.clone())).await;
         sleep(SETTLE_TIME).await;
-        let (last, _age) = self.pulls.note(note, None).await;
+        let (last, _age) = self.pulls.read_or_write_note(note, None).await;
         // The note is empty if its home does not respond, or if another node has cleared it.
         last == own || last.is_empty()
     }
@@ -125,7 +125,7 @@ impl HubApi for SharedApi<'_> {
         };
         let response = self.document(url).await.inspect_err(|error| {
             self.has_met_outage
-                .fetch_or(error.is_outage(), Ordering::Relaxed);
+                .fetch_or(error.is_outage_or_rate_limit(), Ordering::Relaxed);
         })?;
         let body = &response.body;
         if let Some(task) = names.task(sha256(body), body.len() as u64) {
@@ -135,7 +135,7 @@ impl HubApi for SharedApi<'_> {
     }
 
     fn is_outage(error: &FetchError) -> bool {
-        error.is_outage()
+        error.is_outage_or_rate_limit()
     }
 }
 

@@ -540,7 +540,7 @@ impl CorpusWorld {
         let to = self.registry.address;
         let (status, stream) = wire::tunnel(self.proxy(), &to.to_string()).await;
         assert_eq!(status, 200);
-        let tls = TlsConnector::from(over_http2(&self.stage.agent(0).tls()));
+        let tls = TlsConnector::from(over_http2(&self.stage.agent(0).client_tls_config()));
         let stream = tls
             .connect(ServerName::IpAddress(to.ip().into()), stream)
             .await

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use bytes::Buf as _;
-use darter_common::headers::FILE_REQUEST;
+use darter_common::headers::FILE_REQUEST_HEADER;
 use http::header::RANGE;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 
@@ -25,7 +25,7 @@ impl ModelClient<'_, '_> {
         if let Some(claimed) = &twists.claim {
             insert(
                 &mut headers,
-                FILE_REQUEST,
+                FILE_REQUEST_HEADER,
                 format!("digest={}", claimed.digest),
             );
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use darter_config::WhenRegistryDown;
-use darter_swarm::retry::FIRST_BYTES_TIMEOUT;
+use darter_swarm::retry::HEADERS_DELAY_MAX;
 
 use super::history::SETTLING;
 use super::{Breach, Finding, Trial};
@@ -173,7 +173,7 @@ fn is_faithful(trial: &Trial<'_>, letdown: &Letdown, direct: &Letdown) -> bool {
 fn has_begun(trial: &Trial<'_>) -> bool {
     let is_late = |visit: &Visit| {
         let fault = visit.hiccup.map(|hiccup| hiccup.fault);
-        matches!(fault, Some(Fault::Slow(delay)) if delay >= FIRST_BYTES_TIMEOUT)
+        matches!(fault, Some(Fault::Slow(delay)) if delay >= HEADERS_DELAY_MAX)
     };
     trial.counts.shared_bytes > 0 || trial.visits.iter().any(is_late)
 }

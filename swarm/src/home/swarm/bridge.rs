@@ -41,7 +41,7 @@ const RIVAL_MEMBERS_MAX: usize = 1024;
 
 /// The state of other homes.
 #[derive(Debug, Default)]
-pub(super) struct Bridge {
+pub(super) struct OtherHomes {
     /// The highest-ranked members other than this one, to which this home sends its updates.
     ranked: BTreeMap<NodeId, UpdatesSent>,
     /// When `ranked` was computed.
@@ -83,7 +83,7 @@ impl RivalHome {
     }
 }
 
-impl Bridge {
+impl OtherHomes {
     /// Whether an active rival has a claim on `piece` that still counts.
     pub(super) fn claims(&self, piece: PieceIndex, now: Instant) -> bool {
         let since = self.claimed_at.get(piece.0 as usize).copied().flatten();
@@ -96,7 +96,7 @@ impl Bridge {
 
     /// Returns members of other homes to introduce to `node`, the same ones each time. They are
     /// added to its neighbours, so fabricated ids displace no real member.
-    pub(super) fn foreign_members(
+    pub(super) fn members_to_introduce(
         &self,
         node: NodeId,
         eligible: impl Fn(&NodeId) -> bool,
@@ -160,7 +160,7 @@ impl Swarm {
             && self
                 .members
                 .values()
-                .any(|member| member.registered && !member.is_complete())
+                .any(|member| member.has_registered_since_stall && !member.is_complete())
     }
 
     /// Returns the updates that are due. `rank` returns the members in rank order, excluding this
@@ -175,20 +175,20 @@ impl Swarm {
         }
         // Ranking hashes every member, so the result is reused for `times::BACKOFF`.
         if self
-            .bridge
+            .other_homes
             .ranked_at
             .is_none_or(|at| now.saturating_duration_since(at) >= times::BACKOFF)
         {
-            self.bridge.ranked_at = Some(now);
-            let before = std::mem::take(&mut self.bridge.ranked);
+            self.other_homes.ranked_at = Some(now);
+            let before = std::mem::take(&mut self.other_homes.ranked);
             let carry_over = |node: NodeId| (node, before.get(&node).copied().unwrap_or_default());
-            self.bridge.ranked = rank()
+            self.other_homes.ranked = rank()
                 .into_iter()
                 .take(self.tuning.homes_told)
                 .map(carry_over)
                 .collect();
         }
-        let due = self.bridge.take_due(now);
+        let due = self.other_homes.take_due(now);
         due.into_iter()
             .filter_map(|node| Some((node, self.build_update(node, now)?)))
             .collect()
@@ -205,12 +205,12 @@ impl Swarm {
             held.insert(PieceIndex(piece));
         }
         let mut open = Bitmap::new(geometry.pieces());
-        for run in self.leases.open() {
+        for run in self.leases.outstanding_pieces() {
             open.add_all(run);
         }
         // Not all ids fit in one update, so each continues where the previous one ended.
         let first = self
-            .bridge
+            .other_homes
             .next_member
             .unwrap_or(NodeId::from_bytes([0; NodeId::BYTES]));
         let ring = self
@@ -218,10 +218,10 @@ impl Swarm {
             .range(first..)
             .chain(self.members.range(..first));
         let ids = ring
-            .filter(|(_, member)| member.registered)
+            .filter(|(_, member)| member.has_registered_since_stall)
             .map(|(node, _)| *node);
         let mut members: Vec<NodeId> = ids.take(MEMBER_IDS_MAX + 1).collect();
-        self.bridge.next_member = if members.len() > MEMBER_IDS_MAX {
+        self.other_homes.next_member = if members.len() > MEMBER_IDS_MAX {
             members.pop()
         } else {
             None
@@ -229,8 +229,8 @@ impl Swarm {
         let relayable = |(home, rival): &(&NodeId, &RivalHome)| {
             **home != to && rival.direct && rival.is_active(now)
         };
-        let others = self
-            .bridge
+        let other_homes = self
+            .other_homes
             .rivals
             .iter()
             .filter(relayable)
@@ -242,7 +242,7 @@ impl Swarm {
             held,
             leased: PieceRange::gather(open.iter()),
             members,
-            others,
+            other_homes,
         })
     }
 
@@ -258,7 +258,7 @@ impl Swarm {
     ) -> bool {
         let total = self.holder_counts.len();
         let fits = self.geometry == Some(update.geometry) && update.held.pieces() as usize == total;
-        if !fits || !self.is_active(now) || !self.bridge.admit(from, now) {
+        if !fits || !self.is_active(now) || !self.other_homes.admit(from, now) {
             return false;
         }
         let mut claims = update.held.clone();
@@ -273,11 +273,11 @@ impl Swarm {
         self.cede_to(from, claims, &held, me, true, now);
         // A fetcher that the rival lists, and that has stopped renewing its lease here, has moved
         // to the rival.
-        self.leases.release_moved(
+        self.leases.release_moved_fetchers(
             &update.members[..update.members.len().min(MEMBER_IDS_MAX)],
             now,
         );
-        let bridge = &mut self.bridge;
+        let bridge = &mut self.other_homes;
         if let Some(sent) = bridge.ranked.get_mut(&from) {
             sent.unanswered = 0;
         }
@@ -291,16 +291,16 @@ impl Swarm {
             );
         }
         // A rival's own update is more recent than what a third home relays about it.
-        for (other, claims) in update.others.into_iter().take(RIVALS_MAX) {
+        for (other, claims) in update.other_homes.into_iter().take(RIVALS_MAX) {
             let has_direct = self
-                .bridge
+                .other_homes
                 .rivals
                 .get(&other)
                 .is_some_and(|rival| rival.direct && rival.is_active(now));
             if other != me
                 && !has_direct
                 && claims.pieces() as usize == total
-                && self.bridge.admit(other, now)
+                && self.other_homes.admit(other, now)
             {
                 let none = Bitmap::new(claims.pieces());
                 self.cede_to(other, claims, &none, me, false, now);
@@ -322,7 +322,7 @@ impl Swarm {
         direct: bool,
         now: Instant,
     ) {
-        let bridge = &mut self.bridge;
+        let bridge = &mut self.other_homes;
         bridge.claimed_at.resize(self.holder_counts.len(), None);
         let mut new = Bitmap::new(claims.pieces());
         for piece in claims.iter() {
@@ -342,10 +342,10 @@ impl Swarm {
                 // Some members may be here only because the higher-ranked home seemed silent to
                 // them. They retry that home periodically, so the delay gives them time to return
                 // to it.
-                self.deferred_until = Some(now + times::GONE);
+                self.leasing_deferred_until = Some(now + times::GONE);
             }
             // Any overlapping lease here was granted before the homes knew of each other.
-            self.leases.cede(&new, held);
+            self.leases.cede_to_other_home(&new, held);
         }
         let members = bridge
             .rivals

@@ -74,13 +74,13 @@ impl<'a> Exporters<'a> {
     }
 
     /// Lets the holders of the whole blob export every piece.
-    pub(super) fn stop_sparing(&mut self) {
+    pub(super) fn allow_complete_holders(&mut self) {
         self.spared = None;
     }
 
     /// Whether only spared members hold `piece`, so that the caller must wait for it.
-    pub(super) fn is_held_back(&self, piece: PieceIndex) -> bool {
-        let holders = self.swarm.usable_holders(piece, self.call.distrusted);
+    pub(super) fn has_only_spared_holders(&self, piece: PieceIndex) -> bool {
+        let holders = self.swarm.usable_holder_count(piece, self.call.distrusted);
         self.spared.is_some_and(|spared| holders <= spared.count) && self.is_spared(piece)
     }
 
@@ -93,7 +93,7 @@ impl<'a> Exporters<'a> {
         is_eligible: impl Fn(NodeId) -> bool,
         rng: &mut impl Rng,
     ) -> Option<NodeId> {
-        if self.is_held_back(piece) || self.is_crowded(piece) {
+        if self.has_only_spared_holders(piece) || self.is_crowded(piece) {
             return None;
         }
         let is_spared = self.is_spared(piece);
@@ -111,8 +111,8 @@ impl<'a> Exporters<'a> {
 
     /// Whether the holders of `piece` are busy with the imports of other zones.
     fn is_crowded(&self, piece: PieceIndex) -> bool {
-        let holders = self.swarm.usable_holders(piece, self.call.distrusted);
-        self.swarm.zones.importing(piece, self.call.now) >= holders * IMPORTS_PER_HOLDER
+        let holders = self.swarm.usable_holder_count(piece, self.call.distrusted);
+        self.swarm.zones.importing_zone_count(piece, self.call.now) >= holders * IMPORTS_PER_HOLDER
     }
 
     /// Whether the holders of the whole blob need not export `piece`, because another member has it
@@ -127,8 +127,8 @@ impl<'a> Exporters<'a> {
             return false;
         }
         spared.serve_own_zone
-            || self.swarm.usable_holders(piece, self.call.distrusted) > spared.count
-            || self.swarm.zones.importing(piece, self.call.now) > 0
+            || self.swarm.usable_holder_count(piece, self.call.distrusted) > spared.count
+            || self.swarm.zones.importing_zone_count(piece, self.call.now) > 0
     }
 }
 
@@ -138,7 +138,7 @@ fn is_pulling_in(swarm: &Swarm, zone: Zone, call: &ZoneRequest<'_>) -> bool {
         .zones
         .members(zone)
         .filter_map(|node| swarm.members.get(&node));
-    // `reads_in_part` means that the member's last `PullPiece` asked for only some pieces, or said
-    // that the upstream may allow it just one more request.
-    members.any(|member| member.is_pulling(call.now) && !member.reads_in_part)
+    // `may_pull_partially` means that the member's last `PullPiece` asked for only some pieces, or
+    // said that the upstream may allow it just one more request.
+    members.any(|member| member.is_pulling(call.now) && !member.may_pull_partially)
 }

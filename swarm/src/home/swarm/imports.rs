@@ -70,8 +70,8 @@ struct Candidates {
 }
 
 impl Swarm {
-    /// Gathers in `local` the pieces that the caller holds, or can get within its zone. Returns
-    /// `None` if all members share a zone, or if `from` is not one of them.
+    /// Gathers in `available_in_zone` the pieces that the caller holds, or can get within its zone.
+    /// Returns `None` if all members share a zone, or if `from` is not one of them.
     pub(super) fn zone_request<'a>(
         &self,
         from: NodeId,
@@ -89,25 +89,27 @@ impl Swarm {
             .filter(|member| member.zone == caller.zone)
             .filter_map(|member| member.have.as_ref())
             .collect();
-        let mut local = self.zones.held(caller.zone, &ignored, self.pieces() as u32);
+        let mut available_in_zone =
+            self.zones
+                .pieces_in_zone(caller.zone, &ignored, self.piece_count() as u32);
         if let Some(have) = &caller.have {
-            local.add_all(have);
+            available_in_zone.add_all(have);
         }
         Some(ZoneRequest {
             from,
             request,
             distrusted,
             zone: caller.zone,
-            local,
+            available_in_zone,
             now,
         })
     }
 
     /// Returns the pieces that the caller can get only from other zones.
-    pub(super) fn remote_pieces(&self, call: &ZoneRequest<'_>) -> Bitmap {
-        let mut remote = Bitmap::new(call.local.pieces());
-        for piece in call.local.missing() {
-            if self.usable_holders(piece, call.distrusted) > 0 {
+    pub(super) fn pieces_only_in_other_zones(&self, call: &ZoneRequest<'_>) -> Bitmap {
+        let mut remote = Bitmap::new(call.available_in_zone.pieces());
+        for piece in call.available_in_zone.missing() {
+            if self.usable_holder_count(piece, call.distrusted) > 0 {
                 remote.insert(piece);
             }
         }
@@ -120,7 +122,7 @@ impl Swarm {
         call: &ZoneRequest<'_>,
         rng: &mut impl Rng,
     ) -> Vec<PieceSource> {
-        let mut unassigned = self.remote_pieces(call);
+        let mut unassigned = self.pieces_only_in_other_zones(call);
         let Some(zone) = self.zones.get_mut(call.zone) else {
             return Vec::new();
         };
@@ -143,13 +145,13 @@ impl Swarm {
         // piece from them and pass it on may be slow, or may not want it.
         let starves = candidates
             .urgent
-            .is_some_and(|piece| exporters.is_held_back(piece));
+            .is_some_and(|piece| exporters.has_only_spared_holders(piece));
         if starves || status.is_starved || candidates.is_partial_read {
-            exporters.stop_sparing();
+            exporters.allow_complete_holders();
         }
         let sources = choose_sources(&candidates, &status, &exporters, rng);
         self.record_assignments(call, &sources, starves);
-        import_mark::put(sources)
+        import_mark::add_to_each(sources)
     }
 
     /// Selects the `unassigned` pieces that the caller may import.
@@ -208,7 +210,7 @@ impl Swarm {
                 let import = Import {
                     importer: call.from,
                     exporter: source.node,
-                    named_at: call.now,
+                    exporter_assigned_at: call.now,
                     expires_at: earlier.map_or(expires_at, |import| import.expires_at),
                 };
                 zone.imports.insert(piece, import);
@@ -246,7 +248,7 @@ impl Swarm {
         let piece = upstream_trial::requested_run(&call.request.lacking)?.first;
         // If the piece was fetched from the upstream under a lease, slow peers only show that the
         // upstream or all links are slow.
-        if self.fetched_at(piece).is_some() || !call.local.contains(piece) {
+        if self.fetched_at(piece).is_some() || !call.available_in_zone.contains(piece) {
             return None;
         }
         // If the member asks again within `times::STALE`, the other zone was no faster, so the
@@ -255,10 +257,10 @@ impl Swarm {
         if escaped_at.is_some_and(|at| call.now < at + times::STALE) {
             return None;
         }
-        let mut wanted = Bitmap::new(call.local.pieces());
+        let mut wanted = Bitmap::new(call.available_in_zone.pieces());
         wanted.insert(piece);
         let mut exporters = Exporters::find(self, call, &wanted);
-        exporters.stop_sparing();
+        exporters.allow_complete_holders();
         let node = exporters.choose(piece, None, |_| true, rng)?;
         self.members.get_mut(&call.from)?.zone_escaped_at = Some(call.now);
         let pieces = batch::single(piece);
@@ -279,8 +281,8 @@ fn update_imports(zone: &mut ZoneState, call: &ZoneRequest<'_>) -> ImportStatus 
         if call.now >= import.expires_at {
             return false;
         }
-        let is_late = call.now >= import.named_at + times::SILENCE;
-        if call.local.contains(*piece) {
+        let is_late = call.now >= import.exporter_assigned_at + times::SILENCE;
+        if call.available_in_zone.contains(*piece) {
             // An import that has arrived stays recorded until its importer calls, because it widens
             // that member's window (`WINDOW_GROWTH`).
             status.arrived += usize::from(is_own && !is_late);

@@ -53,7 +53,7 @@ impl LeaseRequest<'_> {
     fn urgent_run(&self) -> Option<PieceRange> {
         let leases = &self.swarm.leases;
         let ignored = self.with_stuck(self.distrusted);
-        let scattered = scatter::runs(&self.request.lacking);
+        let scattered = scatter::runs_if_scattered(&self.request.lacking);
         let awaited = self.awaited_by_partial_read(scattered);
         let mut needed = self
             .request
@@ -69,8 +69,8 @@ impl LeaseRequest<'_> {
         // every member with a waiting reader could start a long run. It is longer for a partial
         // read, for the last request of a member that has no lease yet, and in place of a stuck
         // fetcher, which delivers none of its run.
-        let takes_over = leases.covers_excluding(first, self.distrusted)
-            && !leases.covers_excluding(first, &ignored);
+        let takes_over = leases.is_leased_excluding(first, self.distrusted)
+            && !leases.is_leased_excluding(first, &ignored);
         let is_only_request = self.is_last_request && !leases.has(self.from);
         let needs_more = takes_over || self.is_partial_read || is_only_request;
         let is_single_piece = self.is_deferring || self.banned.contains(&self.from) || !needs_more;
@@ -199,8 +199,8 @@ impl LeaseRequest<'_> {
     fn is_missing(&self, piece: PieceIndex, ignored_holders: &BTreeSet<NodeId>) -> bool {
         self.geometry.contains(piece)
             && !self.swarm.holds(self.from, piece)
-            && self.swarm.usable_holders(piece, ignored_holders) == 0
-            && !self.swarm.bridge.claims(piece, self.now)
+            && self.swarm.usable_holder_count(piece, ignored_holders) == 0
+            && !self.swarm.other_homes.claims(piece, self.now)
     }
 
     /// Whether `piece` is missing, and is leased to none but the `ignored_fetchers`.
@@ -210,7 +210,10 @@ impl LeaseRequest<'_> {
         ignored_fetchers: &BTreeSet<NodeId>,
         ignored_holders: &BTreeSet<NodeId>,
     ) -> bool {
-        !self.swarm.leases.covers_excluding(piece, ignored_fetchers)
+        !self
+            .swarm
+            .leases
+            .is_leased_excluding(piece, ignored_fetchers)
             && self.is_missing(piece, ignored_holders)
     }
 
@@ -233,7 +236,7 @@ impl Swarm {
     ) -> Option<PieceRange> {
         let geometry = self.geometry?;
         let Added(registry) = request.registry;
-        let stuck = self.leases.stuck_elsewhere(registry, now);
+        let stuck = self.leases.fetchers_stuck_on_other_registry(registry, now);
         let asked_max = run_length::BYTES_MAX / u64::from(geometry.piece_size().bytes());
         let lease_request = LeaseRequest {
             swarm: self,
@@ -243,8 +246,8 @@ impl Swarm {
             distrusted,
             banned: self.banned(now),
             stuck: stuck.filter(|node| *node != from).collect(),
-            asked_length: run_length::requested(&request.lacking).min(asked_max as u32),
-            is_deferring: self.deferred_until.is_some_and(|until| now < until),
+            asked_length: run_length::requested_piece_count(&request.lacking).min(asked_max as u32),
+            is_deferring: self.leasing_deferred_until.is_some_and(|until| now < until),
             // A `Mark` is a flag that the member has encoded in its list of lacking pieces.
             is_partial_read: Mark::Only.is_on(&request.lacking),
             is_last_request: Mark::Last.is_on(&request.lacking),
@@ -283,7 +286,7 @@ impl Swarm {
         let is_free = |piece: &PieceIndex| {
             geometry.contains(*piece)
                 && !self.holds(from, *piece)
-                && !self.leases.covers_excluding(*piece, &BTreeSet::new())
+                && !self.leases.is_leased_excluding(*piece, &BTreeSet::new())
                 && self.fetched_at(*piece).is_none_or(|at| at < registered_at)
         };
         let count = run.iter().take_while(is_free).count() as u32;
@@ -306,7 +309,7 @@ impl Swarm {
         let downloaders = self
             .members
             .values()
-            .filter(|member| member.registered && !member.is_complete());
+            .filter(|member| member.has_registered_since_stall && !member.is_complete());
         match downloaders.take(total_max).count() {
             0 | 1 => (RUNS_ALONE_MAX, RUNS_ALONE_MAX),
             count => (total_max, total_max / count),
@@ -357,10 +360,12 @@ impl Swarm {
 
     /// Whether the first fetcher is still fetching the first piece alone. Every client waits for
     /// that piece, so no other run should share the upstream's link with it. The rule does not
-    /// apply if another home may have granted leases (`deferred_until` is then set), because
-    /// members may have pieces that they have not reported to this home yet.
+    /// apply if another home may have granted leases (`leasing_deferred_until` is then set),
+    /// because members may have pieces that they have not reported to this home yet.
     fn is_first_alone(&self, now: Instant) -> bool {
-        self.deferred_until.is_none() && !self.has_holders() && self.leases.is_first_alone(now)
+        self.leasing_deferred_until.is_none()
+            && !self.has_holders()
+            && self.leases.is_in_lone_fetcher_period(now)
     }
 
     /// The retry delay for a member that got no lease.
@@ -379,6 +384,6 @@ impl Swarm {
         // The member asks sooner if the limit on concurrent runs may be about to rise.
         let base = base.min(self.leases.retry_delay_max(now).unwrap_or(base));
         // Longer delays in a large swarm bound the rate of calls to this home.
-        base.max(times::PER_MEMBER * self.members.len() as u32)
+        base.max(times::POLL_INTERVAL_PER_MEMBER * self.members.len() as u32)
     }
 }

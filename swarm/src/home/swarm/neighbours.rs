@@ -47,12 +47,12 @@ impl Swarm {
         let registered = |node: &NodeId| {
             self.members
                 .get(node)
-                .is_some_and(|member| member.registered)
+                .is_some_and(|member| member.has_registered_since_stall)
         };
-        neighbours.extend(
-            self.bridge
-                .foreign_members(from, |node| !registered(node) && !distrusted.contains(node)),
-        );
+        neighbours
+            .extend(self.other_homes.members_to_introduce(from, |node| {
+                !registered(node) && !distrusted.contains(node)
+            }));
         neighbours
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct Import {
     /// The holder that the importer was last sent to.
     pub(super) exporter: NodeId,
     /// When the importer was sent to that holder.
-    pub(super) named_at: Instant,
+    pub(super) exporter_assigned_at: Instant,
     /// When the assignment ends, so that the piece can get another importer.
     pub(super) expires_at: Instant,
 }
@@ -49,7 +49,7 @@ pub(super) struct ZoneRequest<'a> {
     /// The zone of `from`.
     pub(super) zone: Zone,
     /// The pieces that `from` holds, or can get from a member of its zone.
-    pub(super) local: Bitmap,
+    pub(super) available_in_zone: Bitmap,
     pub(super) now: Instant,
 }
 
@@ -78,7 +78,7 @@ impl Zones {
     }
 
     /// The approximate memory use for a task of that many `pieces`.
-    pub(super) fn bytes(&self, pieces: usize) -> usize {
+    pub(super) fn memory_bytes(&self, pieces: usize) -> usize {
         let imports: usize = self.0.values().map(|state| state.imports.len()).sum();
         self.count() * pieces * size_of::<u32>() + imports * size_of::<(PieceIndex, Import)>()
     }
@@ -114,7 +114,7 @@ impl Zones {
 
     /// Returns the pieces that members of `zone` hold, out of `total`. The members whose bitmaps
     /// are in `ignored` do not count.
-    pub(super) fn held(&self, zone: Zone, ignored: &[&Bitmap], total: u32) -> Bitmap {
+    pub(super) fn pieces_in_zone(&self, zone: Zone, ignored: &[&Bitmap], total: u32) -> Bitmap {
         let mut held = Bitmap::new(total);
         let counts = self.0.get(&zone).map(|state| &state.holder_counts);
         for (index, count) in (0..).zip(counts.into_iter().flatten()) {
@@ -129,7 +129,7 @@ impl Zones {
     }
 
     /// Counts the zones into which `piece` is on its way.
-    pub(super) fn importing(&self, piece: PieceIndex, now: Instant) -> usize {
+    pub(super) fn importing_zone_count(&self, piece: PieceIndex, now: Instant) -> usize {
         self.0
             .values()
             .filter(|state| !state.holds(piece))

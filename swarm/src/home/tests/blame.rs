@@ -94,7 +94,7 @@ fn reported_silence_counts_if_confirmed_or_repeated() {
     assert!(is_named(&mut rig), "something has just come from it");
     rig.now += times::SILENCE;
     assert!(!is_named(&mut rig), "it is silent to the home as well");
-    assert!(rig.home.watched(rig.now).contains(&node(1)));
+    assert!(rig.home.members_to_watch(rig.now).contains(&node(1)));
     rig.home.handle_alive(node(1), rig.now);
     assert!(is_named(&mut rig));
     complain_both(&mut rig);

@@ -102,7 +102,7 @@ fn a_lease_without_progress_expires_and_is_reassigned() {
         rig.now += Duration::from_millis(100);
         rig.home.handle_alive(node(1), rig.now);
         rig.home.handle_alive(node(2), rig.now);
-        assert_eq!(rig.home.watched(rig.now).len(), 2);
+        assert_eq!(rig.home.members_to_watch(rig.now).len(), 2);
     }
     rig.now = lapse - Duration::from_millis(1);
     assert_eq!(

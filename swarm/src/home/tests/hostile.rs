@@ -122,14 +122,14 @@ fn a_fake_home_delays_a_client_by_ten_seconds_in_total() {
             held.insert(PieceIndex(next));
             let leased = Vec::new();
             let members = Vec::new();
-            let others = Vec::new();
+            let other_homes = Vec::new();
             let update = HomeUpdate {
                 task: task(),
                 geometry: geometry(),
                 held,
                 leased,
                 members,
-                others,
+                other_homes,
             };
             rig.home.exchange_updates(node(LIAR), update, rig.now);
         });
@@ -193,11 +193,11 @@ fn fabricated_members_stay_within_the_memory_limit() {
             let request = RegisterRequest::new(invented, Some(most), None);
             rig.home.register(name(member), request, rig.now).unwrap();
         }
-        unbounded += rig.home.tasks[&invented].bytes();
+        unbounded += rig.home.tasks[&invented].memory_bytes();
         rig.now += times::PULSE;
         rig.pull(1, None, false);
     }
-    let bytes: usize = rig.home.tasks.values().map(Swarm::bytes).sum();
+    let bytes: usize = rig.home.tasks.values().map(Swarm::memory_bytes).sum();
     println!("many names: {} MiB of {}", bytes >> 20, unbounded >> 20);
     assert!(
         bytes <= BYTES_MAX && unbounded > BYTES_MAX && rig.home.knows(&task()),

@@ -107,7 +107,7 @@ fn a_partial_read_imports_only_its_pieces() {
         node: node(HOLDER),
         pieces: wanted,
     };
-    let expected = PullPieceResponse::Pieces(import_mark::put(vec![source]));
+    let expected = PullPieceResponse::Pieces(import_mark::add_to_each(vec![source]));
     assert_eq!(response, expected);
 }
 

@@ -28,7 +28,7 @@ fn fabricate(rng: &mut StdRng) -> Vec<SwimIdentity> {
         SwimIdentity::from_member(&Member {
             id,
             gossip,
-            peer: gossip,
+            peer_address: gossip,
             epoch: 1,
             role: Role::Node,
             zone: 0,

@@ -21,7 +21,7 @@ struct MembershipNode {
     news: Vec<MembershipEvent>,
     cluster: &'static str,
     alive: bool,
-    families: Families,
+    families: AddressFamilies,
     /// The time of its entry in the network's timers.
     wake: Option<Instant>,
     /// Bytes sent, with UDP and IPv4 headers.
@@ -126,11 +126,11 @@ impl VirtualNetwork {
         key_seed[..8].copy_from_slice(&self.starts.to_le_bytes());
         let node = Arc::new(NodeKey::new(&keys, &key_seed, epoch).unwrap());
         let gossip = address(claims, 8002);
-        let peer = address(claims, 15001);
+        let peer_address = address(claims, 15001);
         let me = Member {
             id: node.id(),
             gossip,
-            peer,
+            peer_address,
             epoch,
             role: Role::Node,
             zone: 0,
@@ -145,7 +145,7 @@ impl VirtualNetwork {
                 news: Vec::new(),
                 cluster,
                 alive: true,
-                families: Families::BOTH,
+                families: AddressFamilies::BOTH,
                 wake: None,
                 sent_bytes: 0,
             },
@@ -155,7 +155,7 @@ impl VirtualNetwork {
 
     /// Starts a member on a host that lacks an address family. Its bootstrap member is number 0, at
     /// an address that it can reach.
-    pub(super) fn start_with_families(&mut self, number: usize, families: Families) {
+    pub(super) fn start_with_families(&mut self, number: usize, families: AddressFamilies) {
         let bootstrap = if families.v4 {
             address(0, 8002)
         } else {

@@ -37,7 +37,7 @@ fn measure(members: usize, minutes: u32) -> Vec<Minute> {
         network.start(number, "lab");
         network.run_for(TICK);
         announcers.push((Announcer::new(network.now), BTreeMap::new()));
-        announcers[number].0.set_members(members);
+        announcers[number].0.set_member_count(members);
     }
     while network.views().iter().any(|view| *view < members - 1) {
         network.run_for(secs(1));
@@ -68,7 +68,7 @@ fn measure(members: usize, minutes: u32) -> Vec<Minute> {
         for (number, (announcer, published)) in announcers.iter_mut().enumerate() {
             for news in network.take_news(number) {
                 if matches!(news, MembershipEvent::Event(_)) {
-                    announcer.handle_event(now);
+                    announcer.charge_peer_event(now);
                 }
             }
             while let Some(body) = announcer.poll_event(now) {

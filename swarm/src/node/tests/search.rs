@@ -74,7 +74,7 @@ impl NodeBench {
             registry: Added::default(),
         }));
         match reply.or_else(|| replies(self.wait(times::PULSE * 2, true)).pop()) {
-            Some(Reply::Pulled(response)) => response,
+            Some(Reply::PullPiece(response)) => response,
             other => unreachable!("{other:?}"),
         }
     }
@@ -90,7 +90,7 @@ fn the_first_member_is_introduced_to_the_holders_that_are_found() {
     // Member 9 is unknown.
     [2, 3, 9].into_iter().for_each(|it| bench.find(holder(it)));
     assert!(replies(bench.outputs()).is_empty());
-    bench.find(SearchProgress::Settled);
+    bench.find(SearchProgress::ResponsiveMembersAnswered);
     assert!(matches!(
         &replies(bench.outputs())[..],
         [Reply::Registered(response)] if response.neighbours == [2, 3].map(member)
@@ -134,7 +134,7 @@ fn a_lease_waits_for_the_search_but_not_for_long() {
 #[test]
 fn late_answers_are_awaited_once_the_registry_has_failed() {
     let mut bench = NodeBench::searching();
-    bench.find(SearchProgress::Settled);
+    bench.find(SearchProgress::ResponsiveMembersAnswered);
     let PullPieceResponse::Lease(lease) = bench.pull_piece() else {
         unreachable!("nobody has answered");
     };
@@ -195,7 +195,7 @@ fn searches_in_vain_become_rare_until_a_member_joins() {
     }
     assert_eq!(searches, 5, "after 2, 4, 8, 16 and 30 s");
     bench.find(SearchProgress::Over);
-    bench.node.handle_members(&bench.view, bench.now);
+    bench.node.handle_membership_change(&bench.view, bench.now);
     bench.call(register(1));
     assert!(bench.has_searched());
 }
@@ -211,7 +211,7 @@ fn a_home_searches_again_when_a_fetcher_has_gone() {
         request.runs = vec![PieceRange { count: 2, ..ALL }];
         bench.call(Call::Register(request));
         bench.node.handle_member_down(member(gone));
-        bench.node.handle_members(&bench.view, bench.now);
+        bench.node.handle_membership_change(&bench.view, bench.now);
         bench.call(register(1));
         assert_eq!(bench.has_searched(), searches, "member {gone}");
     }

@@ -8,7 +8,7 @@ impl NodeBench {
     fn read_at(&mut self, piece: u32) {
         let now = self.now;
         self.node.with_downloader(&task(1), now, |it| {
-            it.handle_reader(ReaderId(1), PieceIndex(piece), now)
+            it.handle_reader_waiting(ReaderId(1), PieceIndex(piece), now)
         });
     }
 
@@ -31,14 +31,14 @@ impl NodeBench {
                     });
                 }
                 NodeOutput::Send { to, message, .. } => match message {
-                    NodeMessage::Ask(_) if is_holder_up => {
+                    NodeMessage::RequestTurn(_) if is_holder_up => {
                         self.node.handle_turn(to, &id, TurnTicket(7), None, now)
                     }
-                    NodeMessage::Ask(_) => {
+                    NodeMessage::RequestTurn(_) => {
                         let refusal = Some(darter_tracker::ErrorKind::NotFound);
                         self.node.handle_no_turn(to, &id, refusal, &self.view, now);
                     }
-                    NodeMessage::Take(_, pieces) => {
+                    NodeMessage::TakeTurn(_, pieces) => {
                         counts[1] += pieces.count;
                         self.node.handle_pieces(to, &id, pieces, now);
                     }
@@ -46,7 +46,7 @@ impl NodeBench {
                         Call::Register(first) => assert_eq!(first.have, None),
                         other => assert!(matches!(other, Call::ServiceDown(_)), "{other:?}"),
                     },
-                    other => assert!(!matches!(other, NodeMessage::Offer(..))),
+                    other => assert!(!matches!(other, NodeMessage::OfferSession(..))),
                 },
                 other => assert!(matches!(other, NodeOutput::Upstream(..)), "{other:?}"),
             }

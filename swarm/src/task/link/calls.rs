@@ -31,7 +31,7 @@ pub(in crate::task) struct PullPieceCalls {
     pub(in crate::task) is_due_at_once: bool,
     /// The runs that the last call has listed, if the pull is *scattered*: its readers want many
     /// short runs, which one lease covers (`scatter`).
-    pub(in crate::task) scattered: Vec<PieceRange>,
+    pub(in crate::task) scattered_runs: Vec<PieceRange>,
 }
 
 /// The state of ReportPiece calls.
@@ -56,7 +56,7 @@ impl PullPieceCalls {
             next_at: now,
             is_at_run_limit: false,
             is_due_at_once: false,
-            scattered: Vec::new(),
+            scattered_runs: Vec::new(),
         }
     }
 

@@ -57,7 +57,7 @@ fn a_slow_batch_is_followed_by_a_single_piece() {
 #[test]
 fn all_pieces_of_an_ended_request_are_wanted_again() {
     let now = Instant::now();
-    let missing = |task: &Downloader| PieceRange::gather(task.wanted().iter());
+    let missing = |task: &Downloader| PieceRange::gather(task.pieces_to_request().iter());
     let mut task = at_full_speed(now);
     assert_eq!(missing(&task), [range(32, 480)]);
     task.handle_piece_failed(PEER, PieceIndex(16), Some(ErrorKind::Mismatch), now);
@@ -73,7 +73,7 @@ fn all_pieces_of_an_ended_request_are_wanted_again() {
     let peer = PEER;
     let piece = PieceIndex(16);
     let mut actions = std::iter::from_fn(|| task.poll_action());
-    assert!(actions.any(|action| action == Action::Cancel { peer, piece }));
+    assert!(actions.any(|action| action == Action::CancelBatch { peer, piece }));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::net::Net;
 use super::*;
 use crate::upload::{QUEUE_PER_TASK, TURNS_AHEAD, TurnTicket, UploadStep, Uploads};
 use darter_tracker::{Added, Digest, PieceSize, PieceSource};
-use neighbour::PIPELINE;
+use neighbour::BATCHES_PER_PEER_MAX;
 
 fn node(byte: u8) -> NodeId {
     NodeId::from_bytes([byte; 16])
@@ -22,7 +22,7 @@ fn reading(seed: u64, now: Instant) -> Downloader {
     });
     let id = TaskId::blob(Digest::Sha256([1; 32]));
     let mut task = Downloader::new(id, geometry, have, vec![node(99)], seed, now);
-    task.handle_reader(ReaderId(1), PieceIndex(10), now);
+    task.handle_reader_waiting(ReaderId(1), PieceIndex(10), now);
     while task.poll_action().is_some() {}
     task
 }
@@ -78,7 +78,7 @@ fn the_rarest_piece_is_taken_first() {
         }
         task.handle_neighbour_up(node(1), holding(10..100), start);
         let taken = taken(&mut task, node(1), start);
-        assert_eq!(taken.len(), PIPELINE, "seed {seed}");
+        assert_eq!(taken.len(), BATCHES_PER_PEER_MAX, "seed {seed}");
         for piece in taken {
             assert_eq!(piece % 5, 0, "seed {seed}: {piece} is held by four");
             chosen[piece as usize] += 1;
@@ -87,7 +87,7 @@ fn the_rarest_piece_is_taken_first() {
     // All eighteen rare pieces are equally likely, within four standard deviations. Neighbours that
     // all chose alike would have nothing to exchange.
     let rare: Vec<u32> = (10..100).step_by(5).collect();
-    let expected = f64::from(SEEDS as u32 * PIPELINE as u32) / rare.len() as f64;
+    let expected = f64::from(SEEDS as u32 * BATCHES_PER_PEER_MAX as u32) / rare.len() as f64;
     for piece in rare {
         let times = f64::from(chosen[piece as usize]);
         assert!(
@@ -150,8 +150,9 @@ fn requests_per_peer_are_bounded() {
         while net.nodes.iter().any(|node| node.done_at.is_none()) {
             net.step();
             for core in &net.cores {
-                let neighbours = core.tasks().flat_map(|task| task.neighbours.values());
-                let in_flight = neighbours.map(|neighbour| neighbour.requested().count());
+                let neighbours = core.downloaders().flat_map(|task| task.neighbours.values());
+                let in_flight =
+                    neighbours.map(|neighbour| neighbour.requested_batch_starts().count());
                 let in_flight: Vec<usize> = in_flight.collect();
                 peer_most = in_flight.iter().copied().max().unwrap_or(0).max(peer_most);
                 all_most = in_flight.iter().sum::<usize>().max(all_most);
@@ -159,7 +160,7 @@ fn requests_per_peer_are_bounded() {
             }
         }
         assert!(
-            peer_most <= PIPELINE
+            peer_most <= BATCHES_PER_PEER_MAX
                 && all_most <= Tuning::DEFAULT.downloads
                 && uploads_most <= Tuning::DEFAULT.uploads,
             "{count} nodes"
@@ -179,7 +180,7 @@ fn a_prefetch_keeps_few_pieces_in_flight() {
     let start = Instant::now();
     let mut task = reading(1, start);
     task.handle_reader_gone(ReaderId(1), start);
-    task.handle_background(true, start);
+    task.set_is_prefetch(true, start);
     for peer in 1..=8 {
         task.handle_neighbour_up(node(peer), holding(10..100), start);
     }
@@ -203,7 +204,7 @@ fn a_prefetch_keeps_few_pieces_in_flight() {
         8
     );
     assert_eq!(all(&mut task), 2);
-    task.handle_background(false, start);
+    task.set_is_prefetch(false, start);
     let asked: Vec<Action> = std::iter::from_fn(|| task.poll_action()).collect();
     assert_eq!(
         asked
@@ -240,7 +241,7 @@ fn a_free_slot_triggers_two_turn_requests() {
     assert!(task.is_waiting_for_slot() && asked(&mut task).is_empty());
     let mut ever = std::collections::BTreeSet::new();
     let mut now = start + Tuning::DEFAULT.reader_priority_delay;
-    assert!(task.handle_capacity(now));
+    assert!(task.handle_free_download_slot(now));
     let two = asked(&mut task);
     assert!(two.len() == 2 && two.contains(&node(8)), "{two:?}");
     ever.extend(two.clone());
@@ -286,7 +287,7 @@ fn a_node_waiting_for_one_peer_still_requests_leases() {
         task.handle_alive(idle, now);
         task.handle_timeout(now);
         while let Some(action) = task.poll_action() {
-            let Action::Pull { request, .. } = action else {
+            let Action::CallPullPiece { request, .. } = action else {
                 continue;
             };
             let answer = if request.urgent == Some(awaited) {
@@ -306,7 +307,7 @@ fn a_node_waiting_for_one_peer_still_requests_leases() {
                     paused: Added::default(),
                 }
             };
-            task.handle_pulled(home, answer, now);
+            task.handle_pull_piece_response(home, answer, now);
         }
     }
     assert!((2..=4).contains(&urgent), "{urgent}: about once a second");
@@ -340,7 +341,7 @@ fn uploads_stay_within_their_caps() {
                 if states[&ticket] == "offered" {
                     states.insert(ticket, "ready");
                 }
-                uploads.take(
+                uploads.take_turn(
                     ticket,
                     crate::batch::single(PieceIndex(0)),
                     1,
@@ -349,7 +350,11 @@ fn uploads_stay_within_their_caps() {
             }
             _ => {
                 let id = TaskId::blob(Digest::Sha256([rng.random_range(0..6_u8); 32]));
-                match uploads.request(id, node(rng.random_range(0..90)), rng.random_range(0..9)) {
+                match uploads.queue_turn_request(
+                    id,
+                    node(rng.random_range(0..90)),
+                    rng.random_range(0..9),
+                ) {
                     Some((ticket, steps)) => {
                         states.insert(ticket, "waiting");
                         steps

@@ -23,7 +23,7 @@ fn busy(count: usize, seed: u64, pause: Duration) -> Net {
 
 #[test]
 fn no_requests_are_sent_during_a_registry_pause() {
-    for seed in seeds(60) {
+    for seed in random_seeds(60) {
         let count = [1, 2, 5, 16][seed as usize % 4];
         let pause = Duration::from_secs(1 + seed % 9);
         let net = busy(count, seed, pause);
@@ -57,7 +57,7 @@ fn no_requests_are_sent_during_a_registry_pause() {
 
 #[test]
 fn a_long_pause_is_confirmed_once() {
-    for seed in seeds(20) {
+    for seed in random_seeds(20) {
         let pause = times::STALE * 3;
         let net = busy(16, seed, pause);
         // After the single report expires, the next fetchers see the response and add a second one.
@@ -81,7 +81,7 @@ fn a_long_pause_is_confirmed_once() {
 fn the_rest_finish_when_a_fifth_of_the_members_are_faulty() {
     let mut copies = Vec::new();
     let mut stalls = Vec::new();
-    for seed in seeds(100) {
+    for seed in random_seeds(100) {
         let mut net = Net::new(20, 200, seed);
         for (node, bad) in [
             (3, Misbehaviour::Lies),

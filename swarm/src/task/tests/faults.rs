@@ -35,7 +35,7 @@ impl DownloaderRig {
         let homes = homes.iter().map(|home| node(*home)).collect();
         let id = TaskId::blob(Digest::Sha256([7; 32]));
         let mut task = Downloader::new(id, geometry, Bitmap::new(64), homes, 1, now);
-        task.handle_reader(ReaderId(1), PieceIndex(0), now);
+        task.handle_reader_waiting(ReaderId(1), PieceIndex(0), now);
         Self { task, now }
     }
 
@@ -84,7 +84,7 @@ impl DownloaderRig {
             lapse: Duration::from_secs(2),
         };
         self.task
-            .handle_pulled(node(home), PullPieceResponse::Lease(lease), self.now);
+            .handle_pull_piece_response(node(home), PullPieceResponse::Lease(lease), self.now);
     }
 
     fn named(&mut self, home: u8, peer: u8, pieces: PieceRange) {
@@ -92,8 +92,11 @@ impl DownloaderRig {
             node: node(peer),
             pieces,
         }];
-        self.task
-            .handle_pulled(node(home), PullPieceResponse::Pieces(sources), self.now);
+        self.task.handle_pull_piece_response(
+            node(home),
+            PullPieceResponse::Pieces(sources),
+            self.now,
+        );
     }
 
     fn unreachable(&mut self, home: u8) {
@@ -108,15 +111,19 @@ impl DownloaderRig {
             lease: state,
             advertise: false,
         };
-        self.task
-            .handle_reported(node(home), Some(LeaseId(lease)), response, self.now);
+        self.task.handle_report_piece_response(
+            node(home),
+            Some(LeaseId(lease)),
+            response,
+            self.now,
+        );
     }
 
     /// The client reads the available pieces and waits for the next.
     fn read(&mut self) {
         let next = self.task.have().prefix().min(63);
         self.task
-            .handle_reader(ReaderId(1), PieceIndex(next), self.now);
+            .handle_reader_waiting(ReaderId(1), PieceIndex(next), self.now);
     }
 
     fn pass(&mut self, time: Duration) {
@@ -157,8 +164,7 @@ fn runs_of_a_former_home_do_not_block_new_ones() {
         .handle_upstream_piece(RunId(2), PieceIndex(1), rig.now);
     rig.actions();
     rig.registered(SPARE);
-    let can_fetch =
-        |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
+    let can_fetch = |action: &Action| matches!(action, Action::CallPullPiece { request, .. } if request.can_fetch);
     assert_eq!(rig.count(can_fetch), 1, "both runs are over");
 }
 
@@ -174,26 +180,28 @@ fn a_node_at_its_run_limit_fetches_awaited_pieces_first() {
         neighbours: Vec::new(),
         paused: Added::default(),
     };
-    let can_fetch =
-        |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
-    let asks =
-        |action: &Action| matches!(action, Action::Pull { request, .. } if !request.can_fetch);
+    let can_fetch = |action: &Action| matches!(action, Action::CallPullPiece { request, .. } if request.can_fetch);
+    let asks = |action: &Action| matches!(action, Action::CallPullPiece { request, .. } if !request.can_fetch);
     assert_eq!(rig.count(asks), 1, "others may have it");
-    rig.task.handle_pulled(node(HOME), wait(), rig.now);
+    rig.task
+        .handle_pull_piece_response(node(HOME), wait(), rig.now);
     rig.pass(times::GONE);
     assert_eq!(rig.count(can_fetch), 0);
-    rig.task.handle_pulled(node(HOME), wait(), rig.now);
+    rig.task
+        .handle_pull_piece_response(node(HOME), wait(), rig.now);
     rig.task.handle_runs_of_other_pulls(0, 1, rig.now);
     assert_eq!(rig.count(can_fetch), 1, "another run has ended");
     assert_eq!(
-        rig.task.active_runs(),
+        rig.task.run_count_towards_limit(),
         1,
         "it counts before the answer comes"
     );
     rig.task
         .handle_runs_of_other_pulls(Tuning::DEFAULT.runs_per_node, 1, rig.now);
-    rig.task.handle_pulled(node(HOME), wait(), rig.now);
-    rig.task.handle_reader(ReaderId(1), PieceIndex(0), rig.now);
+    rig.task
+        .handle_pull_piece_response(node(HOME), wait(), rig.now);
+    rig.task
+        .handle_reader_waiting(ReaderId(1), PieceIndex(0), rig.now);
     rig.pass(times::SILENCE + times::PULSE);
     assert_eq!(rig.count(can_fetch), 1, "a reader waits");
 }
@@ -222,10 +230,10 @@ fn a_trial_ends_once_the_peers_would_have_been_faster() {
     for (piece, stops) in [(8, 0), (9, 0), (10, 1)] {
         rig.task
             .handle_upstream_piece(RunId(1), PieceIndex(piece), rig.now);
-        assert_eq!(rig.count(|it| matches!(it, Action::Stop { .. })), stops);
+        assert_eq!(rig.count(|it| matches!(it, Action::StopRun { .. })), stops);
         rig.now += 2 * times::PULSE;
     }
-    assert_eq!(rig.task.poll_trial(rig.now), Some(false));
+    assert_eq!(rig.task.poll_upstream_won_trial(rig.now), Some(false));
 }
 
 #[test]
@@ -234,8 +242,7 @@ fn a_node_without_neighbours_soon_fetches_awaited_pieces() {
     rig.task
         .handle_runs_of_other_pulls(Tuning::DEFAULT.runs_per_node, 1, rig.now);
     rig.registered(HOME);
-    let can_fetch =
-        |action: &Action| matches!(action, Action::Pull { request, .. } if request.can_fetch);
+    let can_fetch = |action: &Action| matches!(action, Action::CallPullPiece { request, .. } if request.can_fetch);
     assert_eq!(rig.count(can_fetch), 0, "somebody may come yet");
     let wake = rig.task.poll_timeout(rig.now);
     assert!(
@@ -254,9 +261,9 @@ fn the_end_of_a_former_lease_does_not_stop_the_run() {
     rig.adopted(HOME, 2, run_of(1, 3));
     rig.actions();
     rig.reported(HOME, 1, LeaseState::Over);
-    assert!(!rig.actions().contains(&Action::Stop { run: RunId(1) }));
+    assert!(!rig.actions().contains(&Action::StopRun { run: RunId(1) }));
     rig.reported(HOME, 2, LeaseState::Over);
-    assert!(rig.actions().contains(&Action::Stop { run: RunId(1) }));
+    assert!(rig.actions().contains(&Action::StopRun { run: RunId(1) }));
 }
 
 #[test]
@@ -268,7 +275,7 @@ fn a_lease_for_an_ended_run_is_released() {
     let returned = |action: &Action| {
         matches!(
             action,
-            Action::Report { request, .. } if request.release && request.lease == Some(LeaseId(2))
+            Action::CallReportPiece { request, .. } if request.release && request.lease == Some(LeaseId(2))
         )
     };
     assert_eq!(rig.count(returned), 1);
@@ -300,20 +307,21 @@ fn a_lease_is_renewed_whatever_else_happens() {
         rig.task.handle_alive(node(HOME), pulse);
         for action in rig.actions() {
             match action {
-                Action::Report { request, .. } => {
+                Action::CallReportPiece { request, .. } => {
                     match request.lease {
                         Some(_) => renewals.push(turn),
                         None => signs += 1,
                     }
                     rig.reported(HOME, 1, LeaseState::Held);
                 }
-                Action::Pull { .. } => {
+                Action::CallPullPiece { .. } => {
                     let wait = PullPieceResponse::Wait {
                         retry_after: times::GONE,
                         neighbours: Vec::new(),
                         paused: Added::default(),
                     };
-                    rig.task.handle_pulled(node(HOME), wait, rig.now);
+                    rig.task
+                        .handle_pull_piece_response(node(HOME), wait, rig.now);
                 }
                 _ => {}
             }
@@ -375,7 +383,7 @@ fn an_out_of_range_lease_is_clamped() {
         );
         let pulls = actions
             .iter()
-            .filter(|action| matches!(action, Action::Pull { .. }))
+            .filter(|action| matches!(action, Action::CallPullPiece { .. }))
             .count();
         assert!(
             expected.is_some() || pulls == 0,
@@ -409,7 +417,7 @@ fn fetching_without_a_lease_ends_when_a_home_responds() {
     rig.registered(home.as_bytes()[0]);
     let mut fetched = 0;
     for piece in pieces.first.0 + 4..64 {
-        if rig.actions().contains(&Action::Stop { run }) {
+        if rig.actions().contains(&Action::StopRun { run }) {
             break;
         }
         fetched += 1;
@@ -428,7 +436,7 @@ fn fetching_without_a_lease_ends_when_a_home_responds() {
 fn reconnecting_to_a_departed_peer_is_delayed() {
     let mut rig = DownloaderRig::new(&[HOME, 1]);
     rig.registered(HOME);
-    let connects = |action: &Action| matches!(action, Action::Connect { .. });
+    let connects = |action: &Action| matches!(action, Action::OpenSession { .. });
     rig.named(HOME, 2, run_of(0, 1));
     assert_eq!(rig.count(connects), 1);
     rig.task.handle_unreachable(node(2), rig.now);
@@ -490,7 +498,7 @@ fn a_busy_reply_does_not_shorten_a_mismatch_backoff() {
         .handle_neighbour_up(node(2), Bitmap::full(64), rig.now);
     let asked = |action: &Action| *action == Action::RequestTurn { peer: node(2) };
     let mut taken = Vec::new();
-    for _ in 0..neighbour::PIPELINE {
+    for _ in 0..neighbour::BATCHES_PER_PEER_MAX {
         assert_eq!(rig.count(asked), 1);
         taken.extend(rig.task.handle_turn(node(2), None, true, rig.now));
         if rig.actions().iter().any(asked) {
@@ -537,7 +545,7 @@ fn a_recent_holder_is_not_blamed_for_withholding() {
             }
             for action in rig.actions() {
                 match action {
-                    Action::Pull { .. } => rig.named(HOME, 2, run_of(0, 1)),
+                    Action::CallPullPiece { .. } => rig.named(HOME, 2, run_of(0, 1)),
                     Action::Blame { request, .. } => blamed.push(request.peer),
                     _ => {}
                 }
@@ -563,7 +571,10 @@ fn neighbours_are_bounded_and_useless_ones_are_evicted() {
     }
     assert_eq!(rig.task.neighbours.len(), neighbour::NEIGHBOURS_MAX);
     rig.named(HOME, 2, run_of(0, 1));
-    assert!(rig.actions().contains(&Action::Connect { peer: node(2) }));
+    assert!(
+        rig.actions()
+            .contains(&Action::OpenSession { peer: node(2) })
+    );
 }
 
 #[test]
@@ -584,17 +595,16 @@ fn a_late_reply_from_a_former_home_does_not_block_the_current_one() {
     rig.registered(HOME);
     rig.unreachable(HOME);
     rig.registered(SPARE);
-    let pulls =
-        |action: &Action| matches!(action, Action::Pull { home, .. } if *home == node(SPARE));
+    let pulls = |action: &Action| matches!(action, Action::CallPullPiece { home, .. } if *home == node(SPARE));
     let wait = |retry_after| PullPieceResponse::Wait {
         retry_after,
         neighbours: Vec::new(),
         paused: Added::default(),
     };
     rig.task
-        .handle_pulled(node(SPARE), wait(times::PULSE), rig.now);
+        .handle_pull_piece_response(node(SPARE), wait(times::PULSE), rig.now);
     rig.task
-        .handle_pulled(node(HOME), wait(times::GONE), rig.now);
+        .handle_pull_piece_response(node(HOME), wait(times::GONE), rig.now);
     rig.actions();
     rig.pass(times::PULSE + Duration::from_millis(1));
     assert_eq!(rig.count(pulls), 1);
@@ -607,9 +617,10 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
     for turn in 0..200 {
         let actions = rig.actions();
         assert!(
-            !actions
-                .iter()
-                .any(|action| matches!(action, Action::Register { .. } | Action::Connect { .. }))
+            !actions.iter().any(|action| matches!(
+                action,
+                Action::Register { .. } | Action::OpenSession { .. }
+            ))
         );
         begun.extend(fetches(&actions));
         let Some((run, pieces)) = begun.last().copied() else {
@@ -622,7 +633,8 @@ fn without_any_home_everything_comes_from_the_registry_at_once() {
         {
             // The response aborts once, while no reader is waiting for a missing piece.
             Some(_) if turn == 20 => {
-                rig.task.handle_reader(ReaderId(1), PieceIndex(0), rig.now);
+                rig.task
+                    .handle_reader_waiting(ReaderId(1), PieceIndex(0), rig.now);
                 rig.task
                     .handle_upstream_failed(run, ErrorClass::Down, rig.now);
             }
@@ -645,7 +657,7 @@ fn an_unshared_piece_comes_before_an_awaited_one() {
     let rig = |awaited: u32| {
         let mut rig = DownloaderRig::new(&[HOME]);
         rig.task
-            .handle_reader(ReaderId(1), PieceIndex(awaited), rig.now);
+            .handle_reader_waiting(ReaderId(1), PieceIndex(awaited), rig.now);
         let mut has = Bitmap::new(64);
         has.insert(PieceIndex(awaited));
         rig.task.handle_neighbour_up(node(2), has.clone(), rig.now);
@@ -693,7 +705,7 @@ fn a_partial_read_fetches_only_its_parts() {
     };
     let asked = |rig: &mut DownloaderRig| {
         let pull = |action| {
-            if let Action::Pull { request, .. } = action {
+            if let Action::CallPullPiece { request, .. } = action {
                 Some(request)
             } else {
                 None
@@ -702,7 +714,8 @@ fn a_partial_read_fetches_only_its_parts() {
         rig.actions().into_iter().find_map(pull)
     };
     let mut rig = DownloaderRig::new(&[HOME, 1]);
-    rig.task.handle_reader(ReaderId(1), PieceIndex(7), rig.now);
+    rig.task
+        .handle_reader_waiting(ReaderId(1), PieceIndex(7), rig.now);
     rig.task.set_wanted_pieces(part(&[7]), rig.now);
     rig.registered(HOME);
     let request = asked(&mut rig).unwrap();
@@ -726,14 +739,17 @@ fn a_partial_read_fetches_only_its_parts() {
         .set_wanted_pieces(part(&[20, 21, 22, 23, 24, 25]), rig.now);
     rig.lease(HOME, 2, run_of(20, 6));
     rig.task.set_wanted_pieces(part(&[]), rig.now);
-    assert_eq!(rig.count(|action| matches!(action, Action::Stop { .. })), 0);
+    assert_eq!(
+        rig.count(|action| matches!(action, Action::StopRun { .. })),
+        0
+    );
     for piece in [20, 21] {
         rig.task
             .handle_upstream_piece(RunId(2), PieceIndex(piece), rig.now);
     }
     let actions = rig.actions();
     assert!(
-        actions.contains(&Action::Stop { run: RunId(2) }),
+        actions.contains(&Action::StopRun { run: RunId(2) }),
         "{actions:?}"
     );
 

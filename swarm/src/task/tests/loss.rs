@@ -86,7 +86,7 @@ fn play(disturb: impl Fn(&mut Net) -> Vec<usize>) -> LossStats {
         stalls: Vec::new(),
     };
     let only = number_from(SEED_VARIABLE);
-    let all = number_from(SEEDS_VARIABLE).map_or_else(|| seeds(SEEDS), |count| 0..count);
+    let all = number_from(SEEDS_VARIABLE).map_or_else(|| random_seeds(SEEDS), |count| 0..count);
     for seed in only.map_or(all, |seed| seed..seed + 1) {
         let mut net = Net::new(NODES, PIECES, seed);
         net.is_traced = only.is_some();

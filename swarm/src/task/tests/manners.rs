@@ -7,7 +7,7 @@ use super::*;
 /// A cold cache starts a full transfer for every request, whatever its range.
 #[test]
 fn a_registry_without_ranges_serves_the_blob_once() {
-    for seed in seeds(40) {
+    for seed in random_seeds(40) {
         let count = [1, 2, 5, 16, 40][seed as usize % 5];
         let mut net = Net::new(count, 200, seed);
         net.whole_only = true;
@@ -41,7 +41,7 @@ fn a_registry_without_ranges_may_halt_within_the_blob() {
 
 #[test]
 fn another_node_takes_over_when_the_whole_blob_fetcher_dies() {
-    for seed in seeds(20) {
+    for seed in random_seeds(20) {
         let mut net = Net::new(5, 200, seed);
         net.whole_only = true;
         let reader = net.run_until(50);
@@ -59,7 +59,7 @@ fn another_node_takes_over_when_the_whole_blob_fetcher_dies() {
 /// Nexus does not respond until it has the whole layer.
 #[test]
 fn a_preparing_registry_gets_one_request() {
-    for seed in seeds(20) {
+    for seed in random_seeds(20) {
         let count = [1, 2, 5, 16, 40][seed as usize % 5];
         let mut net = Net::new(count, 200, seed);
         net.prepare_time = Duration::from_secs(45);
@@ -87,7 +87,7 @@ fn a_preparing_registry_gets_one_request() {
 /// they would without the swarm.
 #[test]
 fn a_pull_finishes_when_all_credentials_expire() {
-    for seed in seeds(40) {
+    for seed in random_seeds(40) {
         let count = [1, 2, 5, 16, 40][seed as usize % 5];
         let mut net = Net::new(count, 400, seed);
         net.run_until(40);

@@ -156,7 +156,7 @@ fn tuning() -> Tuning {
         .iter()
         .flat_map(|rules| rules.split(','))
     {
-        tuning.without(rule).expect("a rule");
+        tuning.disable_rule(rule).expect("a rule");
     }
     tuning
 }
@@ -278,7 +278,7 @@ impl Net {
 
     /// The pieces that a node holds.
     pub(super) fn have(&self, node: usize) -> &Bitmap {
-        let pull = self.cores[node].pull(&self.id);
+        let pull = self.cores[node].pull_of(&self.id);
         pull.map_or(&self.nodes[node].stored, |pull| pull.downloader.have())
     }
 

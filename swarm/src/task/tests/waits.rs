@@ -19,7 +19,7 @@ fn waiting(now: Instant) -> Downloader {
     let geometry = Geometry::new(u64::from(PIECES) << 18, size).unwrap();
     let mut task = Downloader::new(id, geometry, Bitmap::new(PIECES), vec![home], 1, now);
     task.handle_neighbour_up(holder, Bitmap::full(PIECES), now);
-    task.handle_reader(ReaderId(1), PieceIndex(0), now);
+    task.handle_reader_waiting(ReaderId(1), PieceIndex(0), now);
     task
 }
 
@@ -32,7 +32,7 @@ fn a_holder_is_not_blamed_for_the_receivers_disk() {
         task.handle_turn(holder, None, true, start).unwrap();
         for now in (1..80).map(|it| start + times::PULSE * it) {
             if is_storing {
-                task.handle_storing(holder, now);
+                task.handle_batch_awaiting_disk(holder, now);
                 assert!(!task.waits_for_peers(now));
             }
             task.handle_timeout(now);
@@ -40,7 +40,7 @@ fn a_holder_is_not_blamed_for_the_receivers_disk() {
         let is_cancelled = task
             .actions
             .iter()
-            .any(|it| matches!(it, Action::Cancel { .. }));
+            .any(|it| matches!(it, Action::CancelBatch { .. }));
         assert_eq!(is_cancelled, !is_storing);
     }
 }
@@ -56,15 +56,17 @@ fn a_live_holder_that_gives_no_turn_does_not_cost_a_wait_for_each_piece() {
     for now in (1..70).map(|it| start + times::PULSE * it) {
         task.handle_alive(holder, now);
         let next = task.have().missing().next().unwrap_or(PieceIndex(0));
-        task.handle_reader(ReaderId(1), next, now);
+        task.handle_reader_waiting(ReaderId(1), next, now);
         while let Some(action) = task.poll_action() {
             match action {
-                Action::Pull { request, .. } => {
-                    task.handle_pulled(at, home.pull_piece(me, &request, now).unwrap(), now)
-                }
-                Action::Report { request, .. } => {
+                Action::CallPullPiece { request, .. } => task.handle_pull_piece_response(
+                    at,
+                    home.pull_piece(me, &request, now).unwrap(),
+                    now,
+                ),
+                Action::CallReportPiece { request, .. } => {
                     let response = home.report_piece(me, &request, now).unwrap();
-                    task.handle_reported(at, request.lease, response, now);
+                    task.handle_report_piece_response(at, request.lease, response, now);
                 }
                 Action::Fetch { run, pieces, .. } => task.handle_upstream_pieces(run, pieces, now),
                 _ => {}

@@ -58,7 +58,7 @@ impl Downloader {
         // which are the redundant ones, were handled above.
         if self.is_optional_run(run) {
             self.trial = TrialState::BackingOff(now + times::BACKOFF_MAX);
-            self.has_won_trial = Some(false);
+            self.has_upstream_won_trial = Some(false);
             // The node still learns of a pause that the upstream has asked for.
             self.upstream.sample.record_failure(error_class);
             self.upstream.abandon(run);
@@ -68,14 +68,19 @@ impl Downloader {
             .record_failure(run, error_class, has_other_client, now);
         if error_class == ErrorClass::WholeOnly {
             // The upstream ignores ranges, so this asks the home for a lease of the whole blob.
-            self.request_whole();
+            self.request_whole_blob_lease();
         }
         self.advance(now);
     }
 
     /// Handles a run that failed with one client's credentials, while another client's are left to
     /// try.
-    pub fn handle_client_failed(&mut self, run: RunId, error_class: ErrorClass, now: Instant) {
+    pub fn handle_failed_with_credentials_left(
+        &mut self,
+        run: RunId,
+        error_class: ErrorClass,
+        now: Instant,
+    ) {
         let has_other_client = true;
         self.upstream
             .record_failure(run, error_class, has_other_client, now);
@@ -86,7 +91,7 @@ impl Downloader {
     /// for the credentials of this node's client. This only lets a long pause count as a failure of
     /// the upstream. The home's reply, which carries the pause, is what delays the requests.
     pub fn handle_upstream_paused(&mut self, pause: std::time::Duration, now: Instant) {
-        self.upstream.policy.on_pause(pause, now);
+        self.upstream.policy.mark_failing_if_long_pause(pause, now);
     }
 
     /// Decides whether the pull gives up without its blob. Call this regularly.
@@ -95,19 +100,19 @@ impl Downloader {
         conditions: PullConditions,
         now: Instant,
     ) -> Option<GiveUpReason> {
-        // The policy is copied, because `is_offered` below borrows all of `self`.
+        // The policy is copied, because `is_wanted_piece_offered` below borrows all of `self`.
         let mut policy = self.upstream.policy;
         let pull = PullState {
             conditions,
-            held: self.have().count(),
-            is_idle: self.has_all_wanted_pieces()
+            stored_piece_count: self.have().count(),
+            has_reason_not_to_fetch: self.has_all_wanted_pieces()
                 || self.is_prefetch_suspended()
-                || self.stalled.is_queued(now),
+                || self.stalled.is_behind_other_pulls(now),
             is_receiving: self.upstream.is_receiving(now),
-            is_preparing: self.upstream.waits_for_registry(now),
-            is_awaited: self.is_awaited(),
+            is_preparing: self.upstream.is_preparing_for_any_member(now),
+            has_waiting_reader: self.has_waiting_reader(),
             is_home_awaited: self.link.is_unanswered(),
-            is_offered: &|| {
+            is_wanted_piece_offered: &|| {
                 self.have()
                     .missing()
                     .any(|piece| self.wants(piece) && self.is_offered(piece))
@@ -142,21 +147,21 @@ impl Downloader {
     /// runs that count towards the node's limit on runs are considered, which a run that is about
     /// to end does not.
     #[must_use]
-    pub fn is_upstream_in_use(&self) -> bool {
-        self.upstream.open_count() + self.upstream.fetching_elsewhere > 0
+    pub fn node_has_open_run(&self) -> bool {
+        self.upstream.open_count() + self.upstream.other_pulls_run_count > 0
     }
 
     /// Whether the home has yet to name the holders.
     #[must_use]
     pub fn awaits_holders(&self) -> bool {
-        !self.link.has_named_holders()
+        !self.link.had_chance_to_name_holders()
     }
 
     /// Whether a client of this pull would meet the upstream's rate limit without the agent too.
     /// That is so if the pull is waiting out that limit, this node has no other request there, and
     /// no peer is likely to deliver the pieces that readers have `awaited`.
     #[must_use]
-    pub fn is_rate_limited_alone(&self, awaited: &[PieceIndex], now: Instant) -> bool {
+    pub fn is_rate_limited_without_agent_too(&self, awaited: &[PieceIndex], now: Instant) -> bool {
         // A neighbour in a whole download will get every piece sooner or later. Among readers of
         // ranges, a neighbour may want none of this node's pieces, so only its offers count.
         let is_missing_everywhere =
@@ -164,9 +169,9 @@ impl Downloader {
         let has_no_help = self.neighbours.is_empty()
             || self.is_partial_read() && awaited.iter().all(is_missing_everywhere);
         self.upstream.policy.waits_for_rate_limit(now)
-            && !self.is_upstream_in_use()
+            && !self.node_has_open_run()
             && has_no_help
-            && self.link.has_named_holders()
+            && self.link.had_chance_to_name_holders()
     }
 
     /// Returns the ranges that a new run of a *scattered* pull consists of. Such a pull fetches
@@ -174,7 +179,7 @@ impl Downloader {
     /// [`crate::task::Action::ReadBatch`], and its pieces may arrive in any order.
     #[must_use]
     pub fn scattered_run(&self, run: RunId) -> Option<Vec<PieceRange>> {
-        self.upstream.scattered(run)
+        self.upstream.scattered_ranges(run)
     }
 
     /// Ends the backoff from the upstream, because requests now use another client's credentials.

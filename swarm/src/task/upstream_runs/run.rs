@@ -21,13 +21,13 @@ pub(super) struct Run {
     pub(super) pieces: PieceRange,
     /// The outstanding pieces of a scattered run, which consists of many short ranges (`scatter`).
     /// Such a run may read all of them at once.
-    pub(super) scattered: Option<BTreeSet<PieceIndex>>,
-    pub(super) purpose: Purpose,
+    pub(super) scattered_pieces_left: Option<BTreeSet<PieceIndex>>,
+    pub(super) purpose: RunPurpose,
     /// The next piece to arrive.
-    pub(super) next: u32,
+    pub(super) next_piece: u32,
     /// The number of pieces that `Action::ReadBatch` has allowed to be read, and that have not
     /// arrived.
-    pub(super) credit: u32,
+    pub(super) credited_piece_count: u32,
     /// Whether pieces have arrived since the last report to the home.
     pub(super) unreported: bool,
     pub(super) reported_at: Instant,
@@ -39,8 +39,8 @@ pub(super) struct Run {
     /// The start of the current measurement of the run's rate, which decides whether a second
     /// request is sent for its remaining pieces (`hedge`).
     pub(super) measured_since: Instant,
-    /// The value of `next` at that time.
-    pub(super) measured_from: u32,
+    /// The value of `next_piece` at that time.
+    pub(super) measured_from_piece: u32,
     /// When the run last received bytes, started, or was kept from reading because it has no lease.
     /// While the response is `Preparing`, this node's periodic notices that it still awaits the
     /// headers renew this time too. The timeout counts from this time.
@@ -51,7 +51,7 @@ pub(super) struct Run {
 
 /// The reason for a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum RunPurpose {
     /// It is neither a hedge nor a tail run.
     Regular,
     /// It is a second request for the rest of this slow run, and takes over that run's lease once
@@ -85,30 +85,31 @@ pub(super) enum ResponseExtent {
 
 impl Run {
     /// The timeout for silence from the registry.
-    pub(super) fn timeout(&self) -> Duration {
+    pub(super) fn silence_timeout(&self) -> Duration {
         match self.response {
             // This registry ignores ranges, so another response would begin at the first byte
             // again. A longer wait is cheaper.
-            ResponseState::Streaming if self.is_whole() => STALL_TIMEOUT,
+            ResponseState::Streaming if self.reads_whole_blob() => STALL_TIMEOUT,
             ResponseState::Streaming => times::TIMEOUT,
             ResponseState::Awaited | ResponseState::Preparing => FIRST_BYTE_TIMEOUT,
         }
     }
 
     /// Whether the run counts towards the limit on runs. It does not once its last few pieces are
-    /// being read from the response (`credit`), so that the next request overlaps with its end. A
-    /// scattered run never counts.
+    /// being read from the response (`credited_piece_count`), so that the next request overlaps
+    /// with its end. A scattered run never counts.
     pub(super) fn counts_towards_limit(&self) -> bool {
-        self.scattered.is_none()
-            && self.next + self.credit.min(READ_AHEAD_PIECES) < self.pieces.end()
+        self.scattered_pieces_left.is_none()
+            && self.next_piece + self.credited_piece_count.min(READ_AHEAD_PIECES)
+                < self.pieces.end()
     }
 
     /// The pieces per second that the run has delivered, as of its latest piece.
-    pub(super) fn rate(&self) -> f64 {
+    pub(super) fn pieces_per_second(&self) -> f64 {
         let elapsed = self
             .last_piece_at
             .saturating_duration_since(self.started_at);
-        speedup::run_rate(self.next - self.pieces.first.0, elapsed)
+        speedup::run_rate(self.next_piece - self.pieces.first.0, elapsed)
     }
 
     /// Returns the number of pieces that are stored and announced together. Such a *batch* has the
@@ -116,19 +117,19 @@ impl Run {
     /// no piece until the whole batch has arrived, so a run that is new or slow stores single
     /// pieces instead.
     pub(super) fn batch_size(&self, geometry: &Geometry, tuning: &Tuning, count_min: u32) -> u32 {
-        let in_time = (self.rate() * tuning.run_batch_time.as_secs_f64()) as u32;
+        let in_time = (self.pieces_per_second() * tuning.run_batch_time.as_secs_f64()) as u32;
         if in_time == 0 {
             return 1;
         }
         let count = in_time.max(count_min);
-        batch::size(geometry, count.min(batch::run_count_max(geometry)))
+        batch::allowed_piece_count(geometry, count.min(batch::count_max_within_run(geometry)))
     }
 
     pub(super) fn will_deliver(&self, piece: PieceIndex) -> bool {
         self.pieces.contains(piece)
-            && piece.0 >= self.next
+            && piece.0 >= self.next_piece
             && self
-                .scattered
+                .scattered_pieces_left
                 .as_ref()
                 .is_none_or(|outstanding| outstanding.contains(&piece))
     }
@@ -136,11 +137,11 @@ impl Run {
     /// Whether this is a hedge or a tail run. Another run then covers its pieces, and it needs no
     /// lease of its own.
     pub(super) fn is_redundant(&self) -> bool {
-        self.purpose != Purpose::Regular
+        self.purpose != RunPurpose::Regular
     }
 
     /// Whether the response is the whole blob, because the registry ignores ranges.
-    pub(super) fn is_whole(&self) -> bool {
+    pub(super) fn reads_whole_blob(&self) -> bool {
         self.extent == ResponseExtent::WholeBlob
     }
 
@@ -154,8 +155,9 @@ impl Run {
         let Some(unwanted) = unwanted else {
             return true;
         };
-        let mut remaining = (self.next + self.credit..self.pieces.end()).map(PieceIndex);
-        if self.is_whole() {
+        let mut remaining =
+            (self.next_piece + self.credited_piece_count..self.pieces.end()).map(PieceIndex);
+        if self.reads_whole_blob() {
             !unwanted.is_full()
         } else {
             remaining.any(|piece| !unwanted.contains(piece))

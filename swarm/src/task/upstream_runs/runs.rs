@@ -26,7 +26,7 @@ const PARTIAL_READ_RETRY: Duration = times::PULSE;
 
 impl Downloader {
     /// Starts the run of a new lease and returns when to ask the home for the next lease.
-    pub(in crate::task) fn start_lease(
+    pub(in crate::task) fn start_leased_run(
         &mut self,
         home: NodeId,
         lease: Lease,
@@ -36,14 +36,14 @@ impl Downloader {
         if self.upstream.whole_only() {
             // The upstream serves no ranges, so this lease is useless. It shows that no member is
             // fetching the whole blob any more, so this node asks to do that.
-            self.request_whole();
+            self.request_whole_blob_lease();
             return now;
         }
         if self.is_scattered
             && let Some(span) = self.clamp_range(lease.pieces)
         {
             // Within its span, the lease covers the ranges that the last call has listed.
-            let pieces = scatter::leased(span, &self.link.pull_calls.scattered).collect();
+            let pieces = scatter::leased(span, &self.link.pull_calls.scattered_runs).collect();
             let actions = self.upstream.start_scattered(granted, span, pieces, now);
             self.actions.extend(actions);
             return now;
@@ -79,12 +79,12 @@ impl Downloader {
         let Some(run) = upstream
             .runs
             .get_mut(&run)
-            .filter(|run| run.scattered.is_none())
+            .filter(|run| run.scattered_pieces_left.is_none())
         else {
             return;
         };
         let first_piece_at = *run.first_piece_at.get_or_insert(now);
-        let further = run.next.saturating_sub(run.pieces.first.0 + 1);
+        let further = run.next_piece.saturating_sub(run.pieces.first.0 + 1);
         let elapsed = now.saturating_duration_since(first_piece_at);
         let Some(piece_time) = elapsed.checked_div(further) else {
             return;
@@ -110,8 +110,8 @@ impl Downloader {
         self.actions.extend(ended);
         for (id, run) in &mut self.upstream.runs {
             let size = run.batch_size(&self.geometry, &self.tuning, self.batch_count_min);
-            while run.credit < READ_AHEAD_PIECES
-                && run.next + run.credit < run.pieces.end()
+            while run.credited_piece_count < READ_AHEAD_PIECES
+                && run.next_piece + run.credited_piece_count < run.pieces.end()
                 && run.is_wanted(self.pieces.unwanted())
             {
                 // A run without a lease, unless it is a hedge or a tail run, continues only while
@@ -124,9 +124,9 @@ impl Downloader {
                 // The pieces of one `ReadBatch` are stored together. They end at a multiple of
                 // `size`, as the batches that peers send each other do (`batch`). A peer can then
                 // take them with one request.
-                let first = run.next + run.credit;
+                let first = run.next_piece + run.credited_piece_count;
                 let count = (size - first % size).min(run.pieces.end() - first);
-                run.credit += count;
+                run.credited_piece_count += count;
                 self.actions
                     .push_back(Action::ReadBatch { run: *id, count });
             }
@@ -136,13 +136,13 @@ impl Downloader {
         // A finished run is kept until its last pieces have been reported to the home that granted
         // its lease.
         self.upstream.runs.retain(|id, run| {
-            let finished = run.next >= run.pieces.end();
+            let finished = run.next_piece >= run.pieces.end();
             // A former home gets no reports.
             let reported = !run.unreported || run.lease.is_none_or(|(to, _)| Some(to) != home);
             // A new home's lease has shortened such a run, so its response has further bytes.
             if finished && run.extent == ResponseExtent::BeyondRun {
                 run.extent = ResponseExtent::Exact;
-                actions.push_back(Action::Stop { run: *id });
+                actions.push_back(Action::StopRun { run: *id });
             }
             !(finished && reported)
         });
@@ -173,7 +173,7 @@ impl Downloader {
             .find(|(_, run)| run.will_deliver(last))
         {
             self.upstream.abandon(run);
-            self.actions.push_back(Action::Stop { run });
+            self.actions.push_back(Action::StopRun { run });
         }
     }
 
@@ -188,7 +188,8 @@ impl Downloader {
             .runs
             .iter()
             .filter(|(_, run)| {
-                run.credit > 0 && now.saturating_duration_since(run.last_active) >= run.timeout()
+                run.credited_piece_count > 0
+                    && now.saturating_duration_since(run.last_active) >= run.silence_timeout()
             })
             .map(|(id, _)| *id)
             .collect();
@@ -197,7 +198,7 @@ impl Downloader {
             let switches_credentials = false;
             self.upstream
                 .record_failure(run, ErrorClass::Down, switches_credentials, now);
-            self.actions.push_back(Action::Stop { run });
+            self.actions.push_back(Action::StopRun { run });
         }
     }
 

@@ -14,7 +14,7 @@ use std::time::Instant;
 use darter_tracker::{PieceIndex, PieceRange};
 
 use super::UpstreamRuns;
-use super::run::{Purpose, ResponseExtent, Run};
+use super::run::{ResponseExtent, Run, RunPurpose};
 use crate::retry::ErrorClass;
 use crate::task::Downloader;
 use crate::times;
@@ -29,7 +29,7 @@ impl UpstreamRuns {
     pub(super) fn record_tail_failure(&mut self, error_class: ErrorClass, now: Instant) {
         match error_class {
             // The file has changed, its URL has expired, or the upstream serves no ranges.
-            ErrorClass::Refused | ErrorClass::Unsuited | ErrorClass::WholeOnly => {
+            ErrorClass::Refused | ErrorClass::UnusableByAgent | ErrorClass::WholeOnly => {
                 self.refuses_tails = true;
             }
             _ => {
@@ -51,20 +51,25 @@ impl Downloader {
     /// Starts as many tail runs as the node's limit on runs allows. That limit stays low unless
     /// more connections gain something (`concurrency`).
     pub(super) fn start_tail_runs(&mut self, now: Instant) {
-        // `may_replace_slow` is false if the agent's own bandwidth limit may be what slows the run.
-        // A pull with a `window` fetches only that many pieces ahead of its readers. `keeps_up` is
-        // false while a fetched piece has waited too long for a neighbour to take it.
+        // `may_replace_slow_sources` is false if the agent's own bandwidth limit may be what slows
+        // the run. A pull with a `window` fetches only that many pieces ahead of its readers.
+        // `are_pieces_taken_within` is false while a fetched piece has waited too long for a
+        // neighbour to take it.
         let is_allowed = self.upstream.may_fetch_tails
-            && self.upstream.may_replace_slow
+            && self.upstream.may_replace_slow_sources
             && !self.upstream.refuses_tails
             && self.readers.window.is_none()
             && !self.is_partial_read()
-            && self.upstream.keeps_up(self.tuning.taken_within, now);
+            && self
+                .upstream
+                .are_pieces_taken_within(self.tuning.taken_within, now);
         while is_allowed
             && self.upstream.may_request(now)
             && let Some(pieces) = self.next_tail(now)
         {
-            let actions = self.upstream.start_for(Purpose::Tail, pieces, now);
+            let actions = self
+                .upstream
+                .start_redundant_run(RunPurpose::Tail, pieces, now);
             self.actions.extend(actions);
         }
     }
@@ -73,8 +78,9 @@ impl Downloader {
     /// long run will soon reach them.
     fn next_tail(&self, now: Instant) -> Option<PieceRange> {
         let long = self.upstream.runs.values().find(|run| self.is_long(run))?;
-        // `credit` counts the pieces from `next` on that the long run has been allowed to read.
-        let position = long.next + long.credit;
+        // `credited_piece_count` counts the pieces from `next_piece` on that the long run has been
+        // allowed to read.
+        let position = long.next_piece + long.credited_piece_count;
         let mut end = long.pieces.end();
         while end > position
             && let Some(first) = self.start_of_covered(PieceIndex(end - 1))
@@ -111,7 +117,8 @@ impl Downloader {
             return Some(piece);
         }
         let mut runs = self.upstream.runs.values();
-        let tail = runs.find(|run| run.purpose == Purpose::Tail && run.pieces.contains(piece))?;
+        let tail =
+            runs.find(|run| run.purpose == RunPurpose::Tail && run.pieces.contains(piece))?;
         Some(tail.pieces.first)
     }
 

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use darter_tracker::Digest;
 use serde::{Deserialize, Serialize};
 
-use crate::host::{DOCKER_HUB, HostPort};
+use crate::host::{DOCKER_HUB_HOSTS, HostPort};
 use crate::registry::{RegistryPath, Resource};
 
 /// Maximum length of a name. It leaves room for a repository of 255 bytes (per the distribution
@@ -73,9 +73,9 @@ impl ImageReference {
     pub fn full_name(&self) -> ImageName {
         let registry = match &self.registry {
             Some(registry) => registry.image_name_host(),
-            None => DOCKER_HUB[0].to_owned(),
+            None => DOCKER_HUB_HOSTS[0].to_owned(),
         };
-        let is_official = registry == DOCKER_HUB[0] && !self.path.contains('/');
+        let is_official = registry == DOCKER_HUB_HOSTS[0] && !self.path.contains('/');
         let namespace = if is_official { OFFICIAL_NAMESPACE } else { "" };
         ImageName {
             repository: format!("{registry}/{namespace}{}", self.path),
@@ -148,7 +148,7 @@ impl ImageName {
         let mark = if reference.contains(':') { '@' } else { ':' };
         let name: Self = format!("{registry}/{path}{mark}{reference}").parse().ok()?;
         // A separator inside one argument could make a part of it pass for another argument.
-        (name.path() == path && name.reference == reference).then_some(name)
+        (name.repository_path() == path && name.reference == reference).then_some(name)
     }
 
     /// Returns the name for a manifest or blob path under a registry's `/v2/`.
@@ -157,7 +157,7 @@ impl ImageName {
         let reference = match &path.resource {
             // An image name cannot express a path before `/v2/`.
             _ if !path.prefix.is_empty() => return None,
-            Resource::Blob(digest) | Resource::Manifest(digest) => digest.to_string(),
+            Resource::Blob(digest) | Resource::ManifestByDigest(digest) => digest.to_string(),
             Resource::Tag(tag) => tag.clone(),
             _ => return None,
         };
@@ -166,7 +166,7 @@ impl ImageName {
 
     /// Returns the registry and repository, such as `docker.io/library/alpine`.
     #[must_use]
-    pub fn repository(&self) -> &str {
+    pub fn qualified_repository(&self) -> &str {
         &self.repository
     }
 
@@ -179,7 +179,7 @@ impl ImageName {
 
     /// Returns the repository within the registry, such as `library/alpine`.
     #[must_use]
-    pub fn path(&self) -> &str {
+    pub fn repository_path(&self) -> &str {
         let (_, path) = split_suffix(&self.repository, '/');
         path.unwrap_or_default()
     }
@@ -210,10 +210,10 @@ impl ImageName {
     pub fn manifest_url(&self) -> String {
         let server = match self.registry() {
             // Docker Hub serves its API under another name than the one in image names.
-            registry if registry == DOCKER_HUB[0] => DOCKER_HUB[1],
+            registry if registry == DOCKER_HUB_HOSTS[0] => DOCKER_HUB_HOSTS[1],
             registry => registry,
         };
-        let path = self.path();
+        let path = self.repository_path();
         let reference = &self.reference;
         format!("https://{server}/v2/{path}/manifests/{reference}")
     }

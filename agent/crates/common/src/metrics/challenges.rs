@@ -73,7 +73,7 @@ impl ChallengeLog {
 
     /// Forgets the challenge of `host` that names no image. The connection test of
     /// `darter node configure` causes such a challenge, which is no sign of a failed pull.
-    pub fn close_nameless(&self, host: &str) {
+    pub fn forget_challenge_without_image(&self, host: &str) {
         lock(&self.0).retain(|known| known.host != host || !known.name.is_empty());
     }
 

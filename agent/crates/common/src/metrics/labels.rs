@@ -45,7 +45,7 @@ impl FallbackReason {
 
 /// The reason a stream used QUIC instead of TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum TcpFallback {
+pub enum FallbackToQuicReason {
     /// The member is not listening on the port.
     Closed,
     /// The member did not respond.
@@ -113,7 +113,7 @@ pub struct FallbackLabel {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct TcpFallbackLabel {
     /// The value of the label `reason`.
-    pub reason: TcpFallback,
+    pub reason: FallbackToQuicReason,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -60,7 +60,7 @@ impl MirrorChallenges {
     }
 
     /// Forgets the open challenge of `host`, so that its client does not count as rejected.
-    pub fn close(&self, host: &str) {
+    pub fn forget_challenge(&self, host: &str) {
         lock(&self.0).remove(host);
     }
 

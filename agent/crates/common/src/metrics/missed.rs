@@ -81,7 +81,7 @@ impl MissReason {
 
     /// Returns the text for a miss, preferring the specific error to the general reason.
     #[must_use]
-    pub fn with_detail(self, detail: &str) -> String {
+    pub fn message_with_detail(self, detail: &str) -> String {
         match self {
             _ if detail.is_empty() => self.to_string(),
             Self::Uncached => format!("{self}: {detail}"),
@@ -137,7 +137,7 @@ pub struct RequestedItem {
     pub name: String,
     /// Whether the request was for a registry's API or its token service. A failed TLS handshake
     /// counts too.
-    pub is_image: bool,
+    pub is_registry_request: bool,
     /// Whether the host is known to be missing from the configuration. A client may then have made
     /// it up. It is `false` if the request has failed before the host was looked up.
     pub is_unconfigured_host: bool,
@@ -201,7 +201,7 @@ pub struct NamedMisses {
 impl NamedMisses {
     /// Returns the bytes that clients received from the upstream.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn bypassed_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 }
@@ -229,7 +229,7 @@ impl MissRecord {
 
     /// Returns the bytes that clients received from the upstream.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn bypassed_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
@@ -242,7 +242,7 @@ impl MissRecord {
     #[must_use]
     pub fn is_problem(&self, fits_any_blob: bool) -> bool {
         let is_over = self.is_resolved && (fits_any_blob || !self.reason.is_bypass());
-        self.reason.is_problem() && self.item.is_image && !is_over && !self.is_excused
+        self.reason.is_problem() && self.item.is_registry_request && !is_over && !self.is_excused
     }
 }
 
@@ -301,12 +301,17 @@ impl MissLog {
     /// Records a request that its host has not answered, and for which the cluster has refused a
     /// stale response on purpose. That refusal is right in an outage, so the miss is no problem
     /// unless [`Self::record_outage_extent`] says that the host fails only this node.
-    pub fn record_stale_refused(&self, item: &RequestedItem, reason: MissReason, detail: &str) {
+    pub fn record_stale_response_withheld(
+        &self,
+        item: &RequestedItem,
+        reason: MissReason,
+        detail: &str,
+    ) {
         self.record(item, reason, detail, Circumstance::Withheld);
     }
 
     /// Records whether `host` is down for other members too. If it is not, the misses from
-    /// [`Self::record_stale_refused`] for that host count as a problem of this node.
+    /// [`Self::record_stale_response_withheld`] for that host count as a problem of this node.
     pub fn record_outage_extent(&self, host: &str, is_down_for_others: bool) {
         for record in lock(&self.records).iter_mut() {
             if record.item.host == host && record.circumstance == Circumstance::Withheld {
@@ -332,7 +337,7 @@ impl MissLog {
     }
 
     /// Forgets the denials that have led up to an accepted push.
-    pub fn record_push(&self, repository: &str) {
+    pub fn forget_denials_before_push(&self, repository: &str) {
         let before_push = Circumstance::BeforePush(repository.to_owned());
         lock(&self.records).retain(|record| record.circumstance != before_push);
     }
@@ -350,7 +355,7 @@ impl MissLog {
         let is_same = |record: &MissRecord| {
             record.reason == reason
                 && record.item.host == item.host
-                && record.item.is_image == item.is_image
+                && record.item.is_registry_request == item.is_registry_request
                 && record.circumstance == circumstance
         };
         let known = records
@@ -359,11 +364,15 @@ impl MissLog {
             .and_then(|index| records.remove(index));
         let mut record = known.unwrap_or_else(|| {
             if reason.is_bypass() {
-                let what = if item.is_image { "blobs" } else { "files" };
+                let what = if item.is_registry_request {
+                    "blobs"
+                } else {
+                    "files"
+                };
                 tracing::info!(
                     "{what} of {} bypass the swarm: {}",
                     item.host,
-                    reason.with_detail(detail)
+                    reason.message_with_detail(detail)
                 );
             }
             MissRecord {
@@ -381,7 +390,7 @@ impl MissLog {
                 bytes: Arc::default(),
             }
         });
-        record.message = reason.with_detail(detail);
+        record.message = reason.message_with_detail(detail);
         record.requests += 1;
         record.is_resolved = false;
         record.last_at = SystemTime::now();
@@ -414,7 +423,7 @@ impl MissLog {
     /// Returns the registry that has last asked for credentials, unless it has accepted a client
     /// since.
     #[must_use]
-    pub fn last_challenger(&self) -> Option<String> {
+    pub fn last_host_demanding_credentials(&self) -> Option<String> {
         self.challenges.last_host()
     }
 
@@ -427,18 +436,18 @@ impl MissLog {
     /// Returns the bytes that bypassed the swarm, excluding the `CONNECT` tunnels that the agent
     /// only relays.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn bypassed_bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
     /// Records that a client has sent this agent a request.
-    pub fn record_request(&self) {
+    pub fn record_client_seen(&self) {
         self.has_requests.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether any client has sent a request.
     #[must_use]
-    pub fn has_requests(&self) -> bool {
+    pub fn has_seen_client(&self) -> bool {
         self.has_requests.load(Ordering::Relaxed)
     }
 }
@@ -460,7 +469,7 @@ mod tests {
         RequestedItem {
             host: host.to_owned(),
             name: format!("{host}/{name}"),
-            is_image: true,
+            is_registry_request: true,
             is_unconfigured_host: false,
         }
     }
@@ -486,7 +495,7 @@ mod tests {
                 (
                     record.reason,
                     record.requests,
-                    record.bytes(),
+                    record.bypassed_bytes(),
                     record.names.len(),
                 )
             })
@@ -499,7 +508,11 @@ mod tests {
             ]
         );
         assert_eq!(
-            (&*all[1].message, &*all[0].item.name, misses.bytes()),
+            (
+                &*all[1].message,
+                &*all[0].item.name,
+                misses.bypassed_bytes()
+            ),
             ("a cannot be reached", "a/x:2", 12)
         );
         for at in 0..10 * RECORDS_MAX {
@@ -514,7 +527,7 @@ mod tests {
             (RECORDS_MAX, 2 + 10 * RECORDS_MAX as u64, NAMES_MAX)
         );
         assert_eq!(all[0].by_name.len(), NAMES_MAX);
-        assert_eq!(misses.bytes(), 12 + 10 * RECORDS_MAX as u64);
+        assert_eq!(misses.bypassed_bytes(), 12 + 10 * RECORDS_MAX as u64);
     }
 
     #[test]

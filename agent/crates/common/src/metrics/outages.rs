@@ -73,7 +73,7 @@ pub struct StaleRecord {
     pub last_at: WallTime,
     /// The greatest age that one of these responses had when it was served. The age is the time
     /// since the upstream last confirmed the response. A challenge or a token has none.
-    pub max_age: Option<Duration>,
+    pub oldest_response_age: Option<Duration>,
 }
 
 /// The current outages, and the stale responses since startup.
@@ -133,7 +133,7 @@ impl OutageLog {
             reason,
             requests: 1,
             last_at: WallTime::now(),
-            max_age: age,
+            oldest_response_age: age,
         };
         let mut records = lock(&self.stale_records);
         let position = records.iter().rposition(|known| {
@@ -141,7 +141,7 @@ impl OutageLog {
         });
         if let Some(earlier) = position.and_then(|index| records.remove(index)) {
             record.requests += earlier.requests;
-            record.max_age = age.max(earlier.max_age);
+            record.oldest_response_age = age.max(earlier.oldest_response_age);
         }
         push_bounded(&mut records, record, STALE_RECORDS_MAX);
     }
@@ -227,6 +227,6 @@ mod tests {
         let all = log.stale_records();
         assert_eq!(all.len(), STALE_RECORDS_MAX);
         assert_eq!(all[0].requests, STALE_RECORDS_MAX as u64 + 1);
-        assert_eq!(all[0].max_age, oldest);
+        assert_eq!(all[0].oldest_response_age, oldest);
     }
 }

@@ -32,7 +32,7 @@ pub struct RuntimeRequest {
 impl RuntimeRequest {
     /// Returns whether the request has arrived at `time` or later.
     #[must_use]
-    pub fn is_since(&self, time: SystemTime) -> bool {
+    pub fn has_arrived_since(&self, time: SystemTime) -> bool {
         self.at_ms >= unix_ms(time)
     }
 }

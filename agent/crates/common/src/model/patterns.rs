@@ -75,7 +75,7 @@ impl FilePatterns {
 
     /// Returns the patterns of `include` and those of `exclude`.
     #[must_use]
-    pub fn to_texts(&self) -> [Vec<String>; 2] {
+    pub fn to_include_and_exclude(&self) -> [Vec<String>; 2] {
         [&self.include, &self.exclude]
             .map(|patterns| patterns.iter().map(ToString::to_string).collect())
     }

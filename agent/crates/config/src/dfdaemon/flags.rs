@@ -57,7 +57,7 @@ impl Importer<'_> {
                 (None, false) => match words.next() {
                     Some((node, value)) => (node, value),
                     None => {
-                        self.reader.problem_at(
+                        self.reader.report_problem_at(
                             &flag_node.location,
                             PATH,
                             format!("{name} has no value"),
@@ -92,7 +92,9 @@ impl Importer<'_> {
                 // With 0, v1 chooses a port by itself, so `peer.listen` is left as it is.
                 Ok(0) => {}
                 Ok(port) => self.set("peer.listen", &key, value_node, format!("0.0.0.0:{port}")),
-                Err(message) => self.reader.problem_at(&value_node.location, key, message),
+                Err(message) => self
+                    .reader
+                    .report_problem_at(&value_node.location, key, message),
             },
             "--expiretime" => {
                 self.set("cache.idle", &key, value_node, value);

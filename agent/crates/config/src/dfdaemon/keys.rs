@@ -23,7 +23,7 @@ const SUPPORTED: [&str; 12] = [
 ];
 
 /// The note for `insecure`. v1 could ignore certificate errors, but this agent never does.
-pub(super) const INSECURE: &str = "left out: certificates are always checked. Use certs for a private CA, or \
+pub(super) const INSECURE_NOTE: &str = "left out: certificates are always checked. Use certs for a private CA, or \
      registries.HOST.insecure_http for plain HTTP";
 
 /// The notes for unsupported keys and `dfget_flags`. Any others are unknown.
@@ -79,7 +79,7 @@ const UNSUPPORTED: [(&[&str], &str); 18] = [
         &["--cacerts"],
         "left out: name the registry in registries, with ca_file",
     ),
-    (&["--insecure"], INSECURE),
+    (&["--insecure"], INSECURE_NOTE),
     (
         &["notbs", "--notbs"],
         "left out: the agent always falls back to the registry",
@@ -88,7 +88,7 @@ const UNSUPPORTED: [(&[&str], &str); 18] = [
 ];
 
 /// The note for an unknown key.
-pub(super) const UNKNOWN: &str = "left out: not a known key of dfdaemon v1";
+pub(super) const UNKNOWN_KEY_NOTE: &str = "left out: not a known key of dfdaemon v1";
 
 /// The keys of v2's dfdaemon, in its Go or its Rust version, that neither v1 nor this agent has.
 const V2_KEYS: [&str; 13] = [
@@ -124,7 +124,7 @@ pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
         .collect();
     if keys.is_empty() {
         return Some(Problem::new(
-            ConfigLocation::Whole,
+            ConfigLocation::NoPosition,
             "",
             "the file is empty: there is nothing to import",
         ));
@@ -137,7 +137,7 @@ pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     }
     // This agent has a key `proxy` too, but no `proxy.registryMirror`.
     let is_v2_key = |key: &str| {
-        V2_KEYS.contains(&key) || (key == "proxy" && map.at("proxy.registryMirror").is_some())
+        V2_KEYS.contains(&key) || (key == "proxy" && map.at_path("proxy.registryMirror").is_some())
     };
     if let Some(entry) = map.entries().iter().find(|entry| is_v2_key(&entry.key)) {
         let message = "this is a file of Dragonfly v2, and only v1's dfdaemon.yml can be imported. Start \
@@ -156,5 +156,5 @@ pub(super) fn detect_other_format(map: &YamlNode) -> Option<Problem> {
     } else {
         "this is not a Dragonfly v1 dfdaemon.yml: it has none of its keys"
     };
-    Some(Problem::new(ConfigLocation::Whole, "", message))
+    Some(Problem::new(ConfigLocation::NoPosition, "", message))
 }

@@ -211,7 +211,7 @@ fn rules_keep_their_order_and_settings() {
         ]
     );
     assert_eq!(
-        config.rules[1].redirect,
+        config.rules[1].replacement_host,
         Some("new.example:5000".parse().unwrap())
     );
 }
@@ -255,7 +255,7 @@ dfget_flags: ["-s", "20M", "-n", "a,b", "--notbs", "--callsystem=com_ops", "--ex
     let config = config(&imported.yaml);
     assert_eq!(
         (
-            config.cache.idle.unwrap().as_secs(),
+            config.cache.idle_timeout.unwrap().as_secs(),
             config.registry_mirror.direct
         ),
         (180, true)
@@ -297,7 +297,7 @@ fn the_url_filter_is_copied_to_each_swarm_rule() {
         let filters: Vec<_> = config(&imported.yaml)
             .rules
             .into_iter()
-            .map(|rule| rule.filter)
+            .map(|rule| rule.ignored_query_params)
             .collect();
         assert_eq!(
             filters,

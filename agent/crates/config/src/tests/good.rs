@@ -66,7 +66,7 @@ fn the_printed_defaults_are_the_defaults() {
 
 #[test]
 fn blobs_do_not_expire_by_default() {
-    let idle = |text: &str| parse(text).unwrap().cache.idle;
+    let idle = |text: &str| parse(text).unwrap().cache.idle_timeout;
     assert_eq!(idle("node: {role: node}"), None);
     assert_eq!(idle("node: {role: seed}"), None);
     assert_eq!(idle("cache: {idle: 2h}"), Some(Duration::from_secs(7200)));
@@ -237,7 +237,7 @@ verify: before_stream
         (config.cache.max_size, config.cache.min_free),
         (DiskSpace::Percent(40), DiskSpace::Bytes(1 << 30))
     );
-    assert_eq!(config.cache.idle, Some(Duration::from_secs(5400)));
+    assert_eq!(config.cache.idle_timeout, Some(Duration::from_secs(5400)));
     assert_eq!(
         config.limits,
         LimitsConfig {
@@ -259,7 +259,12 @@ verify: before_stream
     );
     assert!(
         config.rules[1].use_https
-            && config.rules[1].redirect.as_ref().unwrap().to_string() == "b:5000"
+            && config.rules[1]
+                .replacement_host
+                .as_ref()
+                .unwrap()
+                .to_string()
+                == "b:5000"
     );
     assert!(config.rules[2].direct && !config.rules[2].use_https);
     let identity = config.hijack.identity.as_ref().unwrap();
@@ -270,11 +275,11 @@ verify: before_stream
     assert!(config.hijack.hosts[0].matches("registry.example.org", 443));
     let plain = &config.registries[&"10.77.0.1:5000".parse().unwrap()];
     let expected = RegistryConfig {
-        credentials_file: None,
+        via_credentials_file: None,
         insecure_http: true,
         ca_file: None,
-        client: None,
-        authorities: Vec::new(),
+        client_tls_identity: None,
+        ca_certificates: Vec::new(),
         tag_ttl: None,
         via: None,
         when_registry_down: None,
@@ -282,7 +287,7 @@ verify: before_stream
     assert_eq!(*plain, expected);
     let private = &config.registries[&"registry.example.org".parse().unwrap()];
     assert_eq!(
-        (private.ca_file.as_deref(), private.authorities.len()),
+        (private.ca_file.as_deref(), private.ca_certificates.len()),
         (Some(Path::new(&cert)), 1)
     );
     assert_eq!(config.when_registry_down, WhenRegistryDown::Deny);
@@ -332,7 +337,10 @@ fn the_environment_overrides_single_values() {
          \"https://a\"}";
     let config = with_env(text, &env).unwrap();
     assert_eq!(config.proxy.listen.port(), 7001);
-    assert_eq!(config.node.image.as_deref(), Some("r.example/darter:1"));
+    assert_eq!(
+        config.node.agent_image.as_deref(),
+        Some("r.example/darter:1")
+    );
     assert_eq!(
         config.node.cluster_resolv_conf,
         Some("/no/such/resolv.conf".into())
@@ -372,7 +380,7 @@ fn the_environment_overrides_single_values() {
     // Every scalar has a variable.
     for key in defaults::KEYS.iter().filter(|key| key.scalar) {
         assert_eq!(
-            shown(with_env("", &[(&defaults::variable(key.path), key.default)]).unwrap()),
+            shown(with_env("", &[(&defaults::env_variable_name(key.path), key.default)]).unwrap()),
             shown(parse("").unwrap())
         );
     }

@@ -32,7 +32,7 @@ piece_size: 1Mi
         (DiskSpace::Bytes(20 << 30), DiskSpace::Bytes(3 << 29))
     );
     assert_eq!(
-        (config.cache.idle.unwrap(), config.tag_ttl),
+        (config.cache.idle_timeout.unwrap(), config.tag_ttl),
         (Duration::from_secs(300), Duration::from_secs(5400))
     );
     let registries: Vec<_> = config
@@ -88,7 +88,7 @@ fn files_may_use_utf8_or_utf16() {
                 && config
                     .registries
                     .values()
-                    .all(|registry| registry.authorities == *chain),
+                    .all(|registry| registry.ca_certificates == *chain),
             "{way}"
         );
     }

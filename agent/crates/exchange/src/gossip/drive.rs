@@ -14,7 +14,7 @@ use darter_swarm::announce::Announcer;
 use darter_swarm::holdings::Holdings;
 use darter_swarm::identity::{ClusterKeys, KeyId, NodeKey};
 use darter_swarm::membership::seal::DATAGRAM_BYTES_MAX;
-use darter_swarm::membership::{DropReason, Families, Membership, MembershipEvent, Roster};
+use darter_swarm::membership::{AddressFamilies, DropReason, Membership, MembershipEvent, Roster};
 use darter_tracker::{Geometry, NodeId, TaskId};
 use rand::SeedableRng;
 use rand::rngs::{StdRng, SysRng};
@@ -148,7 +148,7 @@ impl Gossip {
         let me = Member {
             id: node.id(),
             gossip: SocketAddr::new(settings.advertise, local.port()),
-            peer: SocketAddr::new(settings.advertise, settings.peer_port),
+            peer_address: SocketAddr::new(settings.advertise, settings.peer_port),
             epoch: node.signer().epoch,
             role: settings.role,
             zone: settings.zone,
@@ -172,7 +172,9 @@ impl Gossip {
         state.alone_since.send_replace(alone_warning.since);
         let gossip_loop = GossipLoop {
             socket,
-            tunnels: settings.tcp.then(|| GossipTunnels::bind(local)),
+            tunnels: settings
+                .falls_back_to_tcp
+                .then(|| GossipTunnels::bind(local)),
             membership,
             commands: command_rx,
             seeds: seeds.clone(),
@@ -202,7 +204,7 @@ impl Gossip {
             state,
             events,
             metrics,
-            seeds,
+            bootstrap_addresses: seeds,
             task,
         })
     }
@@ -267,7 +269,7 @@ impl GossipLoop {
                 let announced = self.announced_quarters(&task);
                 self.announcer
                     .announce(progress, announced, &mut rand::rng(), now);
-                let dropped = self.announcer.take_dropped();
+                let dropped = self.announcer.take_dropped_count();
                 self.metrics.gossip_events_dropped.inc_by(dropped);
             }
             GossipCommand::Withdraw(task) => {
@@ -301,11 +303,11 @@ impl GossipLoop {
         }
         self.families_due = now + FAMILIES_INTERVAL;
         let advertised = self.membership.me().gossip.ip();
-        let [v4, v6] = route::has_route_out();
+        let [v4, v6] = route::has_route_out_v4_v6();
         let v4 = v4 || advertised.is_ipv4();
         // A socket that is bound to an IPv4 address cannot send to IPv6 addresses.
         let v6 = self.listen.is_ipv6() && (v6 || advertised.is_ipv6());
-        self.membership.set_families(Families { v4, v6 });
+        self.membership.set_families(AddressFamilies { v4, v6 });
     }
 
     /// Advertises the local address from which this node reaches its bootstrap addresses. The
@@ -396,7 +398,7 @@ impl GossipLoop {
     /// Returns `None` if the task is not announced.
     fn announced_quarters(&self, task: &TaskId) -> Option<u8> {
         let holdings = self.state.holdings.borrow();
-        holdings.announced_by(self.membership.me().id, task)
+        holdings.quarters_announced_by(self.membership.me().id, task)
     }
 
     /// Gossips the announcements that are due, and applies them to this node's own holdings.
@@ -424,8 +426,8 @@ impl GossipLoop {
         if roster_changed {
             let roster = self.membership.roster();
             // `roster.members` does not include this node.
-            let count = roster.members.len() + 1;
-            self.announcer.set_members(count);
+            let count = roster.other_members.len() + 1;
+            self.announcer.set_member_count(count);
             self.metrics.members.set(count as i64);
             self.roster.send_replace(Arc::new(roster));
         }
@@ -458,7 +460,7 @@ impl GossipLoop {
         match event {
             MembershipEvent::Up(member) => {
                 holdings.send_modify(|holdings| holdings.member_up(member.id));
-                tracing::debug!(member = %member.id, peer = %member.peer, "a member is up");
+                tracing::debug!(member = %member.id, peer = %member.peer_address, "a member is up");
             }
             MembershipEvent::Down(node) => {
                 holdings.send_modify(|holdings| holdings.member_down(*node));
@@ -469,7 +471,7 @@ impl GossipLoop {
                 holdings.send_modify(|holdings| _ = holdings.apply(&signed.event));
                 // Other members' announcements count against the budget of `announcer`, which
                 // applies to the whole cluster.
-                self.announcer.handle_event(now());
+                self.announcer.charge_peer_event(now());
                 return false;
             }
             MembershipEvent::Joined => {
@@ -493,7 +495,7 @@ impl GossipLoop {
                 return false;
             }
             // This node's own zone, address or address families have changed.
-            MembershipEvent::Moved => {}
+            MembershipEvent::OwnLocationChanged => {}
             MembershipEvent::Rejoined { epoch } => match ahead_of_clock(*epoch) {
                 Some(ahead) => tracing::warn!(
                     epoch,

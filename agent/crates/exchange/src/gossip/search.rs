@@ -12,7 +12,7 @@ use std::time::Duration;
 use darter_common::lock::lock;
 use darter_swarm::node::{SearchProgress, verification_timeout};
 use darter_swarm::times;
-use darter_swarm::wire::{Holder, Open, SearchFrame};
+use darter_swarm::wire::{Holder, OpeningFrame, SearchFrame};
 use darter_tracker::{NodeId, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::future::BoxFuture;
@@ -62,7 +62,8 @@ type FindingSender = mpsc::Sender<SearchProgress>;
 pub(crate) struct HolderSearch {
     view: Arc<AgentView>,
     /// The members that did not respond to their last request. A search still asks them, but
-    /// reports [`SearchProgress::Settled`] as soon as all other members have answered.
+    /// reports [`SearchProgress::ResponsiveMembersAnswered`] as soon as all other members have
+    /// answered.
     silent: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -83,7 +84,7 @@ impl HolderSearch {
         caller: NodeId,
     ) -> BoxStream<'static, SearchProgress> {
         let roster = self.view.gossip().map(|gossip| gossip.current_roster());
-        let members = roster.iter().flat_map(|roster| roster.members.keys());
+        let members = roster.iter().flat_map(|roster| roster.other_members.keys());
         let (silent, responsive): (Vec<_>, Vec<_>) = {
             let mut silent = lock(&self.silent);
             silent.retain(|member| self.view.transport_to(*member).is_some());
@@ -93,7 +94,9 @@ impl HolderSearch {
         let findings = self.spawn(|this, findings| async move {
             let awaited = async {
                 this.report_own_and_ask(task, &responsive, &findings).await;
-                let _ = findings.send(SearchProgress::Settled).await;
+                let _ = findings
+                    .send(SearchProgress::ResponsiveMembersAnswered)
+                    .await;
             };
             let unawaited = stream::iter(silent)
                 .for_each_concurrent(FAN_OUT, |member| this.ask_one(task, member, &findings))
@@ -103,7 +106,8 @@ impl HolderSearch {
         findings.chain(stream::iter([SearchProgress::Over])).boxed()
     }
 
-    /// Answers [`Open::Search`] with this node's pieces, and relays the request to `members`.
+    /// Answers [`OpeningFrame::Search`] with this node's pieces, and relays the request to
+    /// `members`.
     pub(crate) async fn serve(
         self: &Arc<Self>,
         task: TaskId,
@@ -118,8 +122,8 @@ impl HolderSearch {
         while let Some(finding) = findings.next().await {
             let frame = match finding {
                 SearchProgress::Holder(holder) => SearchFrame::Holder(holder),
-                SearchProgress::Verifying => SearchFrame::Reading,
-                SearchProgress::Settled | SearchProgress::Over => continue,
+                SearchProgress::Verifying => SearchFrame::Verifying,
+                SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => continue,
             };
             stream.send(&frame).await?;
         }
@@ -227,9 +231,9 @@ impl HolderSearch {
     async fn ask_one(&self, task: TaskId, member: NodeId, findings: &FindingSender) {
         if let Err(error) = self.ask(task, member, Vec::new(), findings).await {
             tracing::debug!(%task, %member, %error, "a member did not answer a search");
-            // `Full` means that this node has run out of connections, which is not the member's
-            // fault.
-            if !matches!(error, NetError::Full) {
+            // `LimitReached` means that this node has run out of connections, which is not the
+            // member's fault.
+            if !matches!(error, NetError::LimitReached) {
                 lock(&self.silent).insert(member);
             }
         }
@@ -249,10 +253,12 @@ impl HolderSearch {
         };
         let mut first_frame = pin!(async {
             let mut stream = transport.open(peer).await?;
-            stream.send_last(&Open::Search { task, members }).await?;
+            stream
+                .send_last(&OpeningFrame::Search { task, members })
+                .await?;
             match stream.receive::<SearchFrame>().await {
                 // A release that does not support searches ends the stream without a frame.
-                Err(NetError::Abandoned) => Ok((stream, None)),
+                Err(NetError::AbortedByPeer) => Ok((stream, None)),
                 frame => Ok::<_, NetError>((stream, frame?)),
             }
         });
@@ -269,7 +275,7 @@ impl HolderSearch {
         loop {
             let finding = match frame {
                 Some(SearchFrame::Holder(holder)) => SearchProgress::Holder(holder),
-                Some(SearchFrame::Reading) => SearchProgress::Verifying,
+                Some(SearchFrame::Verifying) => SearchProgress::Verifying,
                 Some(SearchFrame::Done) => return Ok(true),
                 None => return Ok(false),
             };

@@ -111,7 +111,14 @@ impl GossipTunnels {
 
     /// Queues a datagram on the tunnel whose remote address is `via` if that is open, or else on a
     /// new tunnel to `to`. Delivery is not confirmed.
-    pub(super) fn send(&self, TcpTransmit { via, to, datagram }: &TcpTransmit) {
+    pub(super) fn send(
+        &self,
+        TcpTransmit {
+            connection_address: via,
+            to,
+            datagram,
+        }: &TcpTransmit,
+    ) {
         if !self.tunnels.send(*via, datagram) {
             self.tunnels.dial(*to);
             self.tunnels.send(*to, datagram);

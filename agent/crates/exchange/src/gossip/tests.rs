@@ -27,7 +27,7 @@ fn start(cluster: &str, number: u8, seeds: BTreeSet<SocketAddr>) -> GossipNode {
         listen: "127.0.0.1:0".parse().unwrap(),
         advertise: "127.0.0.1".parse().unwrap(),
         advertise_is_detected: false,
-        tcp: true,
+        falls_back_to_tcp: true,
         peer_port: 1000 + u16::from(number),
         role: Role::Node,
         zone: 0,
@@ -56,7 +56,7 @@ async fn until(node: &GossipNode, what: &str, done: impl Fn(&Roster) -> bool) {
 
 /// Waits for events until `done` is true.
 async fn until_event(node: &GossipNode, done: impl Fn(&Gossip) -> bool) {
-    let mut events = node.gossip.events();
+    let mut events = node.gossip.subscribe_to_membership();
     let waiting = async {
         while !done(&node.gossip) {
             events.recv().await.unwrap();
@@ -75,7 +75,7 @@ async fn five_nodes_join_gossip_and_leave() {
     let all: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
     for node in &nodes {
         until(node, "convergence", |roster| {
-            let mut view: BTreeSet<NodeId> = roster.members.keys().copied().collect();
+            let mut view: BTreeSet<NodeId> = roster.other_members.keys().copied().collect();
             view.insert(roster.me.id);
             view == all
         })
@@ -85,18 +85,21 @@ async fn five_nodes_join_gossip_and_leave() {
             (5, 0)
         );
     }
-    let peer = nodes[0].gossip.roster().borrow().members[&nodes[3].id].peer;
+    let peer = nodes[0].gossip.roster().borrow().other_members[&nodes[3].id].peer_address;
     assert_eq!(peer, "127.0.0.1:1004".parse().unwrap());
 
     let task = TaskId::blob(Digest::Sha256([7; 32]));
     let geometry = Geometry::new(1 << 20, PieceSize::new(1 << 18).unwrap()).unwrap();
     nodes[2].gossip.announce(task, geometry, 4);
     for node in [0, 1, 3, 4].map(|at| &nodes[at]) {
-        until_event(node, |gossip| gossip.holders(&task) == [(nodes[2].id, 4)]).await;
+        until_event(node, |gossip| {
+            gossip.announced_quarters_by_peer(&task) == [(nodes[2].id, 4)]
+        })
+        .await;
         until_event(node, |gossip| gossip.geometry(&task) == Some(geometry)).await;
     }
     assert_eq!(
-        nodes[2].gossip.holders(&task),
+        nodes[2].gossip.announced_quarters_by_peer(&task),
         [],
         "the others', not one's own"
     );
@@ -108,10 +111,10 @@ async fn five_nodes_join_gossip_and_leave() {
     leaver.gossip.leave().await;
     for node in &nodes {
         until(node, "departure", |roster| {
-            !roster.members.contains_key(&leaver.id)
+            !roster.other_members.contains_key(&leaver.id)
         })
         .await;
-        assert_eq!(node.gossip.holders(&task), []);
+        assert_eq!(node.gossip.announced_quarters_by_peer(&task), []);
         assert_eq!(
             (node.metrics.members.get(), node.metrics.members_lost.get()),
             (4, 1)
@@ -128,11 +131,11 @@ async fn follows_seed_changes_and_ignores_own_address() {
         first.gossip.local_addr(),
     ]));
     until(&first, "joined", |roster| {
-        roster.members.contains_key(&second.id)
+        roster.other_members.contains_key(&second.id)
     })
     .await;
     until(&second, "joined", |roster| {
-        roster.members.contains_key(&first.id)
+        roster.other_members.contains_key(&first.id)
     })
     .await;
 }
@@ -149,8 +152,8 @@ async fn foreign_cluster_is_counted_and_ignored() {
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, waiting).await.unwrap();
-    assert!(first.gossip.roster().borrow().members.is_empty());
-    assert!(stranger.gossip.roster().borrow().members.is_empty());
+    assert!(first.gossip.roster().borrow().other_members.is_empty());
+    assert!(stranger.gossip.roster().borrow().other_members.is_empty());
 }
 
 fn metrics_label() -> darter_common::metrics::DropLabel {
@@ -168,7 +171,7 @@ async fn address_in_use_is_an_error() {
         listen: first.gossip.local_addr(),
         advertise: "127.0.0.1".parse().unwrap(),
         advertise_is_detected: false,
-        tcp: true,
+        falls_back_to_tcp: true,
         peer_port: 1,
         role: Role::Node,
         zone: 0,
@@ -247,7 +250,7 @@ async fn lone_node_warns_rarely_and_logs_joining_once() {
     }
     let other = start("lab", 2, BTreeSet::from([node.gossip.local_addr()]));
     until(&node, "joined", |roster| {
-        roster.members.contains_key(&other.id)
+        roster.other_members.contains_key(&other.id)
     })
     .await;
     assert_eq!(node.gossip.alone_status(), None);

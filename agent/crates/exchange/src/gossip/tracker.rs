@@ -19,7 +19,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::search::HolderSearch;
 use super::view::AgentView;
-use crate::messages::{tracker_by_messages, unreachable};
+use crate::messages::{tracker_by_messages, unreachable_home_error};
 
 /// The most blobs of one manifest whose homes are dialled before the client requests any blob. This
 /// is more than a client requests at once, but a list of a thousand layers does not cause a
@@ -31,7 +31,7 @@ pub(crate) enum TrackerEvent {
     /// A call to a home, with the channel for its reply.
     Call(NodeId, Box<Call>, oneshot::Sender<Reply>),
     /// A caller has stopped waiting, and has closed the channel for its reply.
-    Abandoned,
+    CallAbandoned,
 }
 
 /// The [`darter_tracker::Tracker`] over gossip membership.
@@ -89,7 +89,7 @@ impl GossipTracker {
     /// Subscribes to the tasks that members report as complete to this node, in its role as their
     /// home.
     #[must_use]
-    pub fn completed(&self) -> broadcast::Receiver<(TaskId, Geometry)> {
+    pub fn subscribe_to_completed_tasks(&self) -> broadcast::Receiver<(TaskId, Geometry)> {
         self.completed.subscribe()
     }
 
@@ -106,7 +106,7 @@ impl GossipTracker {
                 SearchProgress::Holder(_) | SearchProgress::Verifying => {}
                 // A search is settled once all members have answered, except those that have
                 // failed to answer an earlier search.
-                SearchProgress::Settled | SearchProgress::Over => return None,
+                SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => return None,
             }
         }
     }
@@ -123,13 +123,13 @@ impl GossipTracker {
 
     /// Returns how many times this node has isolated itself.
     #[must_use]
-    pub fn isolations(&self) -> u64 {
+    pub fn isolation_count(&self) -> u64 {
         self.metrics.isolations.get()
     }
 
     /// Waits for an isolation to start and then to end. It ends when a member responds, or when
     /// this node is due to try the members again.
-    pub async fn wait_for_isolation_to_end(&self) {
+    pub async fn wait_for_isolation_and_its_end(&self) {
         let mut reachability = self.reachability.clone();
         let isolated =
             |reachability: &Reachability| reachability.isolation.is_isolated(clock::now());
@@ -165,7 +165,7 @@ impl GossipTracker {
         match (&mut pending.reply).await {
             Ok(Reply::Failed(error)) => Err(error),
             Ok(reply) => Ok(reply),
-            Err(_) => Err(unreachable("the agent is stopping")),
+            Err(_) => Err(unreachable_home_error("the agent is stopping")),
         }
     }
 }
@@ -181,7 +181,7 @@ impl Drop for PendingReply<'_> {
         if !self.reply.is_terminated() {
             self.reply.close();
             // If the queue is full, the call times out a little later.
-            let _ = self.events.try_send(TrackerEvent::Abandoned);
+            let _ = self.events.try_send(TrackerEvent::CallAbandoned);
         }
     }
 }

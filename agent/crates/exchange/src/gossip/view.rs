@@ -30,7 +30,7 @@ impl AgentView {
     /// peer.
     pub(crate) fn transport_to(&self, id: NodeId) -> Option<(&Transport, Peer)> {
         let (gossip, transport) = self.peers.as_ref()?;
-        let addr = gossip.roster.borrow().members.get(&id)?.peer;
+        let addr = gossip.roster.borrow().other_members.get(&id)?.peer_address;
         Some((transport, Peer { id, addr }))
     }
 
@@ -39,7 +39,7 @@ impl AgentView {
         let roster = self.gossip().map(Gossip::current_roster);
         let all = roster
             .iter()
-            .flat_map(|roster| roster.members.values().chain([&roster.me]));
+            .flat_map(|roster| roster.other_members.values().chain([&roster.me]));
         // Zone 0 means no zone.
         all.filter(|member| member.zone != 0)
             .map(|member| (member.id, member.zone))
@@ -50,8 +50,8 @@ impl AgentView {
 impl NodeView for AgentView {
     fn members(&self) -> usize {
         let gossip = self.gossip();
-        // The roster's `members` do not include this node.
-        gossip.map_or(0, |gossip| gossip.roster.borrow().members.len()) + 1
+        // The roster's `other_members` do not include this node.
+        gossip.map_or(0, |gossip| gossip.roster.borrow().other_members.len()) + 1
     }
 
     fn is_member(&self, node: NodeId) -> bool {
@@ -63,14 +63,14 @@ impl NodeView for AgentView {
         let roster = self.gossip().map(Gossip::current_roster);
         let all = roster
             .iter()
-            .flat_map(|roster| roster.members.values().chain([&roster.me]));
+            .flat_map(|roster| roster.other_members.values().chain([&roster.me]));
         rendezvous::order(task, all.map(|member| (member.id, member.role)))
     }
 
     /// Returns the number of packets that have arrived from `node`.
     fn received(&self, node: NodeId) -> u64 {
         let peers = self.peers.as_ref();
-        peers.map_or(0, |(_, transport)| transport.received(node))
+        peers.map_or(0, |(_, transport)| transport.packets_received(node))
     }
 
     fn stored(&self, task: &TaskId) -> Option<StoredBlob> {

@@ -28,11 +28,11 @@ pub(super) struct PendingCalls<'a, T> {
     /// The calls that this node makes to itself as a home.
     own_calls: &'a mut mpsc::Receiver<OwnCall>,
     /// The outgoing calls in progress.
-    pub(super) replies: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
+    pub(super) outgoing: FuturesUnordered<BoxFuture<'static, CallOutcome>>,
     /// The tokio tasks outside the loop that wait for the reply to an outgoing call.
     pub(super) callers: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
     /// The incoming calls whose replies wait for a search for holders.
-    pub(super) delayed: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
+    pub(super) waiting_for_search: BTreeMap<RequestNumber, oneshot::Sender<Reply>>,
     /// The number of incoming calls so far, which gives each its request number.
     received: u64,
 }
@@ -55,9 +55,9 @@ impl<'a, T> PendingCalls<'a, T> {
             homes,
             wire,
             own_calls,
-            replies: FuturesUnordered::new(),
+            outgoing: FuturesUnordered::new(),
             callers: BTreeMap::new(),
-            delayed: BTreeMap::new(),
+            waiting_for_search: BTreeMap::new(),
             received: 0,
         }
     }
@@ -77,7 +77,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let now = clock::now();
         match self.node.handle_call(from, number, call, &*self.view, now) {
             Some(reply) => drop(caller.send(reply)),
-            None => drop(self.calls.delayed.insert(number, caller)),
+            None => drop(self.calls.waiting_for_search.insert(number, caller)),
         }
     }
 
@@ -89,7 +89,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 self.calls.callers.insert(number, caller);
                 self.send_call(home, None, number, *call);
             }
-            TrackerEvent::Abandoned => {
+            TrackerEvent::CallAbandoned => {
                 // The event does not say which caller has stopped waiting.
                 self.calls.callers.retain(|number, caller| {
                     let is_gone = caller.is_closed();
@@ -107,9 +107,11 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
         let now = clock::now();
         match outcome.reply {
             Ok(mut reply) => {
-                if let Some((pull, step)) = outcome.task.and_then(|task| self.pull(&task)) {
+                if let Some((pull, step)) =
+                    outcome.task.and_then(|task| self.pull_io_and_step(&task))
+                {
                     // The pull removes a pause from the reply if it has another client to use.
-                    pull.inspect_reply(&mut reply, step.node);
+                    pull.record_and_adjust_reply(&mut reply, step.node);
                 }
                 self.node.handle_reply(number, reply, now);
             }
@@ -156,7 +158,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
             Some(outcome) => Box::pin(ready(outcome)),
             None => outcome,
         };
-        self.calls.replies.push(outcome);
+        self.calls.outgoing.push(outcome);
         if let Ok((call, caller)) = self.calls.own_calls.try_recv() {
             self.dispatch_call(self.node.id(), call, caller);
         }

@@ -21,9 +21,9 @@ use crate::upload::requests::{PeerRequest, QueuedTurn, UploadPermit};
 #[derive(Default)]
 pub(super) struct UploadSignals {
     /// Tells a queued stream to offer its turn, with the piece to suggest.
-    pub(super) offers: BTreeMap<TurnTicket, oneshot::Sender<Option<PieceIndex>>>,
+    pub(super) queued_turns: BTreeMap<TurnTicket, oneshot::Sender<Option<PieceIndex>>>,
     /// Tells a stream that an upload slot is free, and which pieces to send.
-    pub(super) starts: BTreeMap<TurnTicket, oneshot::Sender<PieceRange>>,
+    pub(super) turns_awaiting_slot: BTreeMap<TurnTicket, oneshot::Sender<PieceRange>>,
     /// Dropping one of these senders stops its upload. Nothing is ever sent on them.
     stops: BTreeMap<TurnTicket, oneshot::Sender<Infallible>>,
 }
@@ -32,15 +32,15 @@ impl UploadSignals {
     /// Drops the senders of a turn. That cancels an unfinished turn, whichever stage it has
     /// reached.
     pub(super) fn stop(&mut self, ticket: TurnTicket) {
-        self.offers.remove(&ticket);
-        self.starts.remove(&ticket);
+        self.queued_turns.remove(&ticket);
+        self.turns_awaiting_slot.remove(&ticket);
         self.stops.remove(&ticket);
     }
 
     /// Registers a stream that waits for its turn.
     fn queue(&mut self, ticket: TurnTicket) -> QueuedTurn {
         let (offer, offered) = oneshot::channel();
-        self.offers.insert(ticket, offer);
+        self.queued_turns.insert(ticket, offer);
         QueuedTurn { ticket, offered }
     }
 
@@ -48,7 +48,7 @@ impl UploadSignals {
     fn permit(&mut self, ticket: TurnTicket) -> UploadPermit {
         let (start, started) = oneshot::channel();
         let (stop, stopped) = oneshot::channel();
-        self.starts.insert(ticket, start);
+        self.turns_awaiting_slot.insert(ticket, start);
         self.stops.insert(ticket, stop);
         UploadPermit { started, stopped }
     }
@@ -71,7 +71,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
             }
             // The upload rate limit is delaying the offer of this turn.
             PeerRequest::TurnDelayed(ticket) => node.handle_turn_delayed(ticket, now),
-            PeerRequest::DeclineTurn(ticket) => node.handle_pass(ticket, view, now),
+            PeerRequest::DeclineTurn(ticket) => node.handle_turn_passed_up(ticket, view, now),
             PeerRequest::UseTurn(peer, task, ticket, pieces, reply) => {
                 let accepted = node.handle_piece_request(peer, task, ticket, pieces, view, now);
                 drop(reply.send(accepted.map(|()| self.uploads.permit(ticket))));
@@ -106,7 +106,7 @@ impl<T: Tracker + 'static> NodeLoop<'_, T> {
                 pull.start_session(peer, sender, receiver, Some(ours));
                 None
             }
-            SessionAnswer::Final(ours) => Some((ours, stream)),
+            SessionAnswer::StoredPiecesOnly(ours) => Some((ours, stream)),
             SessionAnswer::Declined => None,
         }
     }

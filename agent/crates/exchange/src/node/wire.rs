@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::gossip::view::AgentView;
-use crate::messages::{tracker_by_messages, unreachable};
+use crate::messages::{tracker_by_messages, unreachable_home_error};
 use crate::peer;
 
 /// The timeout after which the stream of an unanswered call is closed. The node's own timeout for
@@ -35,16 +35,16 @@ impl WireTracker {
             let (caller, reply) = oneshot::channel();
             let queued = self.own_home.try_send((call, caller));
             queued.map_err(|_| TrackerError::Overloaded)?;
-            return reply.await.map_err(unreachable);
+            return reply.await.map_err(unreachable_home_error);
         }
         let target = self
             .view
             .transport_to(home)
             .ok_or("it is not a known member");
-        let (transport, peer) = target.map_err(unreachable)?;
+        let (transport, peer) = target.map_err(unreachable_home_error)?;
         let reply = timeout(CALL_TIMEOUT, peer::call(transport, peer, call)).await;
-        let reply = reply.map_err(|_| unreachable("no answer in time"))?;
-        reply.map_err(unreachable)
+        let reply = reply.map_err(|_| unreachable_home_error("no answer in time"))?;
+        reply.map_err(unreachable_home_error)
     }
 }
 

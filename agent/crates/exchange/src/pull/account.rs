@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_common::clock::WallTime;
 use darter_common::lock::lock;
-use darter_common::rate::{RateLimits, TaskLimit};
+use darter_common::rate::{RateLimits, TaskRateLimit};
 use darter_common::readable::ByteSize;
 use darter_swarm::times;
 use darter_tracker::{NodeId, TaskId};
@@ -27,17 +27,17 @@ use crate::traces::{FinishedSpan, SpanKind};
 pub(crate) struct Download {
     pub(super) account: ByteAccount,
     /// The bandwidth limit of this download.
-    pub(super) limit: TaskLimit,
+    pub(super) limit: TaskRateLimit,
     /// The number of runs (range requests) that this node may have open at the upstream for parts
     /// that the client has not reached yet.
-    pub(super) runs_ahead: AtomicUsize,
+    pub(super) runs_ahead_max: AtomicUsize,
     /// Whether the pulls of a file's parts compute the SHA-256 of pieces from peers on arrival, so
     /// that the check of the file's digest can skip those pieces. It is `false` without such a
     /// check, and for a client that has sent `no-cache`, whose check hashes all bytes itself.
-    pub(super) is_hashed: AtomicBool,
+    pub(super) hashes_pieces_on_arrival: AtomicBool,
     /// Whether the client has got bytes of any part from the agent that has replaced this one, or
     /// straight from the upstream.
-    pub(super) has_left_cache: AtomicBool,
+    pub(super) has_used_other_supplier: AtomicBool,
 }
 
 impl Download {
@@ -45,9 +45,9 @@ impl Download {
         Arc::new(Self {
             account: ByteAccount::default(),
             limit: limits.new_task_limit(),
-            runs_ahead: AtomicUsize::new(1),
-            is_hashed: AtomicBool::new(false),
-            has_left_cache: AtomicBool::new(false),
+            runs_ahead_max: AtomicUsize::new(1),
+            hashes_pieces_on_arrival: AtomicBool::new(false),
+            has_used_other_supplier: AtomicBool::new(false),
         })
     }
 }
@@ -85,7 +85,7 @@ pub(super) enum UpstreamReason {
     /// Other members use a different piece size for the blob.
     OtherPieceSize,
     /// The bytes from peers in an earlier pull did not match the blob's digest.
-    Distrusted,
+    PeerBytesMismatched,
 }
 
 impl fmt::Display for UpstreamReason {
@@ -96,7 +96,7 @@ impl fmt::Display for UpstreamReason {
             Self::HomeSilent => "the node that coordinates the download did not answer",
             Self::Isolated => "no member answers this node",
             Self::OtherPieceSize => "other members use a different piece_size",
-            Self::Distrusted => "earlier data from peers did not match its digest",
+            Self::PeerBytesMismatched => "earlier data from peers did not match its digest",
         })
     }
 }
@@ -107,7 +107,7 @@ pub struct ReceivedBytes {
     /// From other members.
     pub from_peers: u64,
     /// From the upstream.
-    pub from_source: u64,
+    pub from_upstream: u64,
     /// When the last of them arrived.
     pub last_at: Option<Instant>,
 }
@@ -117,20 +117,20 @@ impl ByteAccount {
         lock(&self.counts).received
     }
 
-    pub(super) fn add_peer(&self, peer: NodeId, bytes: u64) {
+    pub(super) fn add_bytes_from_peer(&self, peer: NodeId, bytes: u64) {
         let mut counts = lock(&self.counts);
         counts.peers.insert(peer);
         counts.received.from_peers += bytes;
         counts.received.last_at = Some(Instant::now());
     }
 
-    pub(super) fn add_upstream(&self, bytes: u64) {
+    pub(super) fn add_bytes_from_upstream(&self, bytes: u64) {
         let mut counts = lock(&self.counts);
-        counts.received.from_source += bytes;
+        counts.received.from_upstream += bytes;
         counts.received.last_at = Some(Instant::now());
     }
 
-    pub(super) fn record_reason(&self, reason: UpstreamReason) {
+    pub(super) fn record_upstream_reason(&self, reason: UpstreamReason) {
         let mut counts = lock(&self.counts);
         counts.reason = counts.reason.max(Some(reason));
     }
@@ -158,10 +158,10 @@ impl ByteAccount {
 
     /// Copies the counts of the pull of a `truncated` blob: one that the cache has stopped storing
     /// because the disk is slow. The rest of that blob is read in parts (see `task::slow_disk`).
-    pub(super) fn resume(&self, truncated: &Self) {
+    pub(super) fn copy_from_truncated(&self, truncated: &Self) {
         *lock(&self.counts) = lock(&truncated.counts).clone();
         if self.received().from_peers > 0 {
-            self.record_reason(UpstreamReason::DiskSlow);
+            self.record_upstream_reason(UpstreamReason::DiskSlow);
         }
     }
 
@@ -177,11 +177,11 @@ impl ByteAccount {
             bytes: length,
             ms: took.as_micros().div_ceil(1000) as u64,
             from_peers: counts.received.from_peers,
-            from_source: counts.received.from_source,
+            from_source: counts.received.from_upstream,
             peers: counts.peers.len(),
             reason: counts
                 .reason
-                .filter(|_| counts.received.from_source > 0)
+                .filter(|_| counts.received.from_upstream > 0)
                 .map(|reason| reason.to_string()),
             ..EndedPull::ending_now()
         }
@@ -328,12 +328,12 @@ mod tests {
     fn summary_line(peers: &[u64], registry: u64, reason: Option<UpstreamReason>) -> String {
         let account = ByteAccount::default();
         for (peer, bytes) in (1..).zip(peers) {
-            account.add_peer(NodeId::from_bytes([peer; 16]), *bytes);
+            account.add_bytes_from_peer(NodeId::from_bytes([peer; 16]), *bytes);
         }
-        account.add_upstream(registry);
+        account.add_bytes_from_upstream(registry);
         if let Some(reason) = reason {
-            account.record_reason(reason);
-            account.record_reason(UpstreamReason::PeersSlow);
+            account.record_upstream_reason(reason);
+            account.record_upstream_reason(UpstreamReason::PeersSlow);
         }
         let names = ["app/b", "r/app/b"].map(str::to_owned);
         account
@@ -384,15 +384,15 @@ mod tests {
     fn a_truncated_blob_keeps_its_counts_and_blames_the_disk_only_if_peers_sent_it() {
         let summary = |start: &ByteAccount| {
             let rest = ByteAccount::default();
-            rest.resume(start);
-            rest.add_upstream(4);
+            rest.copy_from_truncated(start);
+            rest.add_bytes_from_upstream(4);
             let ended = rest.summarize(Default::default(), 7, Duration::ZERO);
             (ended.from_peers, ended.from_source, ended.reason)
         };
         let start = ByteAccount::default();
-        start.add_upstream(1);
+        start.add_bytes_from_upstream(1);
         assert_eq!(summary(&start), (0, 5, None));
-        start.add_peer(NodeId::from_bytes([1; 16]), 2);
+        start.add_bytes_from_peer(NodeId::from_bytes([1; 16]), 2);
         assert_eq!(
             summary(&start),
             (2, 5, Some("the cache's disk was slow".to_owned()))

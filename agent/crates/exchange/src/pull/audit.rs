@@ -23,7 +23,7 @@ use super::file_digest::FileDigest;
 use super::integrity::wrong_bytes::{self, Evidence, WrongCopy};
 use super::piece_ranges::{bytes_of, has_range};
 use super::pulls::Pulls;
-use super::reads::{Audit, StoredPieces};
+use super::reads::{Audit, StoredPieceCounts};
 
 /// Limit on the time for reading and hashing the bytes of one audit.
 const AUDIT_TIMEOUT: Duration = times::LONGEST_WAIT;
@@ -32,17 +32,17 @@ const AUDIT_TIMEOUT: Duration = times::LONGEST_WAIT;
 type Slices = Vec<(Arc<Blob>, Range<u64>)>;
 
 /// Starts an audit in the background after the pull of a blob or excerpt has ended.
-pub(super) fn after_pull(pulls: &Arc<Pulls>, pulled: TaskId) {
+pub(super) fn start_after_pull(pulls: &Arc<Pulls>, pulled: TaskId) {
     // The original is the excerpt's blob, or `pulled` itself if that is no excerpt.
-    if let Some(task) = pulls.reads.original_of(pulled) {
-        drop(latest(pulls, task));
+    if let Some(task) = pulls.reads.resolve_excerpt_to_blob(pulled) {
+        drop(latest_or_start(pulls, task));
     }
 }
 
 /// Returns a task's latest audit, if it has had one. A new audit starts if the task has an excerpt,
 /// and the numbers of stored pieces have changed since the last audit. An audit runs in the
 /// background, so that no client can cancel it.
-pub(super) fn latest(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
+pub(super) fn latest_or_start(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
     // Without a digest there is nothing to compare with.
     task.content()?;
     let count = |task| {
@@ -52,11 +52,11 @@ pub(super) fn latest(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
             .peek(&task)
             .map_or(0, |(_, held)| held.count())
     };
-    let stored = StoredPieces {
+    let stored = StoredPieceCounts {
         of_blob: count(task),
-        of_excerpt: count(excerpt::task_of(&task)),
+        of_excerpt: count(excerpt::excerpt_id_of(&task)),
     };
-    pulls.reads.latest_audit(task, stored, || {
+    pulls.reads.latest_audit_or_start(task, stored, || {
         let job_pulls = pulls.clone();
         let audit = async move { run(&job_pulls, task).await };
         let audit = pulls
@@ -74,7 +74,7 @@ pub(super) fn latest(pulls: &Arc<Pulls>, task: TaskId) -> Option<Audit> {
 /// read from the blob.
 async fn run(pulls: &Pulls, task: TaskId) {
     let store = pulls.context.store.clone();
-    let excerpt_task = excerpt::task_of(&task);
+    let excerpt_task = excerpt::excerpt_id_of(&task);
     let (Some(digest), Some(excerpt)) = (task.content(), store.find(&excerpt_task)) else {
         return;
     };
@@ -117,7 +117,7 @@ async fn run(pulls: &Pulls, task: TaskId) {
                 copies,
                 is_discarded_by_pull: false,
             };
-            wrong_bytes::found_wrong(pulls, task, evidence).await;
+            wrong_bytes::report_wrong_bytes(pulls, task, evidence).await;
         }
         // The bytes are right but the blob is incomplete, or reading has failed or timed out.
         _ => {}
@@ -136,7 +136,7 @@ async fn matches(digest: Digest, slices: Slices) -> Result<bool, PullError> {
     // `FileDigest` is made for a file that is read part by part. Here all slices count as one part,
     // and ending that part finishes the hashing.
     digest.end_part().await?;
-    Ok(digest.finish())
+    Ok(digest.matches_expected())
 }
 
 /// Returns all of `excerpt` and the rest from `blob`, or `None` if bytes are missing.

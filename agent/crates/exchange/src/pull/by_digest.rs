@@ -33,12 +33,12 @@ const SAVE_DELAY: Duration = Duration::from_secs(5);
 /// Returns whether `task` has the content of the blob `name`, but is shared only among the clients
 /// of one upstream.
 #[must_use]
-pub fn is_scoped_copy_of(task: &TaskId, name: &TaskId) -> bool {
+pub fn is_per_upstream_copy_of(task: &TaskId, name: &TaskId) -> bool {
     task != name && task.content() == Some(*name.digest())
 }
 
 /// Records that a task is read in parts or through its excerpt, if it has a digest.
-pub(super) fn record_split(pulls: &Arc<Pulls>, task: TaskId, length: u64, form: Form) {
+pub(super) fn record_parts_or_excerpt(pulls: &Arc<Pulls>, task: TaskId, length: u64, form: Form) {
     let Some(digest) = task.content() else {
         return;
     };
@@ -53,7 +53,7 @@ pub(super) fn record_split(pulls: &Arc<Pulls>, task: TaskId, length: u64, form: 
     }
     let is_delayed = form != Form::Parts;
     // A delayed save that is already waiting will include this task.
-    if is_delayed && !split_tasks.begin_delay() {
+    if is_delayed && !split_tasks.try_begin_save_delay() {
         return;
     }
     let job_pulls = pulls.clone();
@@ -64,7 +64,7 @@ pub(super) fn record_split(pulls: &Arc<Pulls>, task: TaskId, length: u64, form: 
                 .stopping()
                 .run_until_cancelled(sleep(SAVE_DELAY))
                 .await;
-            job_pulls.reads.split_tasks().end_delay();
+            job_pulls.reads.split_tasks().end_save_delay();
         }
         drop(spawn_blocking(move || job_pulls.reads.split_tasks().save()).await);
     });
@@ -74,19 +74,19 @@ impl Pulls {
     /// Returns the layout and the stored pieces of a task's excerpt.
     #[must_use]
     pub fn peek_excerpt(&self, task: &TaskId) -> Option<(Geometry, Bitmap)> {
-        self.context.store.peek(&excerpt::task_of(task))
+        self.context.store.peek(&excerpt::excerpt_id_of(task))
     }
 
     /// Returns the length of a task with a digest, if the cache has one of the parts into which it
     /// is split.
     #[must_use]
-    pub fn split_length(&self, task: &TaskId) -> Option<u64> {
+    pub fn length_if_cached_in_parts(&self, task: &TaskId) -> Option<u64> {
         let length = self.reads.split_tasks().length(task)?;
         (!self.stored_parts(*task).is_empty()).then_some(length)
     }
 
     /// Returns the tasks that an operator means by `name`, starting with `name` itself. A digest
-    /// also means the copies that [`is_scoped_copy_of`] accepts.
+    /// also means the copies that [`is_per_upstream_copy_of`] accepts.
     #[must_use]
     pub fn tasks_named(&self, name: TaskId) -> Vec<TaskId> {
         let stored = self
@@ -96,7 +96,7 @@ impl Pulls {
             .into_iter()
             .map(|(task, ..)| task);
         let known = stored.chain(self.reads.split_tasks().tasks());
-        let copies = known.filter(|task| is_scoped_copy_of(task, &name));
+        let copies = known.filter(|task| is_per_upstream_copy_of(task, &name));
         std::iter::once(name).chain(copies).collect()
     }
 
@@ -105,13 +105,13 @@ impl Pulls {
         let store = &self.context.store;
         let named = self.tasks_named(name);
         let parts = named.iter().flat_map(|task| self.stored_parts(*task));
-        let excerpts = named.iter().map(excerpt::task_of);
+        let excerpts = named.iter().map(excerpt::excerpt_id_of);
         let excerpts = excerpts.filter(|excerpt| store.peek(excerpt).is_some());
         let tasks = parts.chain(excerpts).chain(named.iter().copied());
         let removals: Vec<_> = tasks.map(|task| store.remove(&task)).collect();
         // Once nothing is left, the record of each file's length and received bytes goes too.
         if !removals.contains(&Removal::InUse) {
-            self.reads.forget_large_files(&named);
+            self.reads.forget_reads_in_parts(&named);
         }
         removals
     }

@@ -208,7 +208,7 @@ impl PullClients {
     }
 
     /// Returns whether the pull has no client, and has lost none to a refusal.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) fn has_no_client_or_refusal(&self) -> bool {
         self.queue.is_empty() && !self.has_refusal
     }
 
@@ -223,7 +223,7 @@ impl PullClients {
     }
 
     /// Returns whether the next request is made for another client than this one.
-    pub(super) fn has_replaced(&self, client: &PullClient) -> bool {
+    pub(super) fn is_best_other_than(&self, client: &PullClient) -> bool {
         self.best().is_some_and(|best| !best.is_same(client))
     }
 
@@ -305,7 +305,7 @@ impl PullClients {
     }
 
     /// Records how long a response took to begin.
-    pub(super) fn record_delay(&mut self, delay: Duration) {
+    pub(super) fn record_response_latency(&mut self, delay: Duration) {
         self.slow_responses = if delay < SLOW_RESPONSE {
             0
         } else {
@@ -315,17 +315,17 @@ impl PullClients {
 
     /// Returns the URL and headers with which the rest of the blob can be fetched much later, in
     /// parts. Returns `None` if any client's credentials expire and cannot be refreshed, if any
-    /// request is itself for a part of a file, or if [`Self::may_be_last`] holds.
+    /// request is itself for a part of a file, or if [`Self::next_request_may_be_last`] holds.
     pub(super) fn long_lived_request(&self, now: SystemTime) -> Option<&UpstreamRequest> {
         for known in &self.queue {
             let request = &known.client.request;
-            let expires = request.auth.token_refresh().is_none()
+            let expires = request.auth.refresh_delegation().is_none()
                 && claims::expires_in(&request.headers, now).is_some();
             if expires || request.part.is_some() {
                 return None;
             }
         }
-        if self.may_be_last(now) {
+        if self.next_request_may_be_last(now) {
             return None;
         }
         Some(&self.best()?.request)
@@ -335,11 +335,11 @@ impl PullClients {
     /// that is missing. Credentials expire, and a file can be replaced at any time. Neither affects
     /// a response that has already begun. One request is also best if the upstream is slow to begin
     /// each response.
-    pub(super) fn may_be_last(&self, now: SystemTime) -> bool {
+    pub(super) fn next_request_may_be_last(&self, now: SystemTime) -> bool {
         let is_last = |request: &UpstreamRequest| {
             // A registry's token may end at any time, unless it says when or can be refreshed.
             let may_expire = claims::bearer_token(&request.headers).is_some()
-                && request.auth.token_refresh().is_none()
+                && request.auth.refresh_delegation().is_none()
                 && RegistryPath::parse(request.url.path()).is_some();
             let expires_in = claims::expires_in(&request.headers, now);
             is_replaceable(request)
@@ -413,7 +413,7 @@ mod tests {
         clients.record_refusal(&pull_client("carol"));
         assert_eq!(best(&clients), "alice");
         assert!(
-            clients.may_be_last(SystemTime::now()),
+            clients.next_request_may_be_last(SystemTime::now()),
             "after one refusal, the other credentials are expected to expire too"
         );
     }

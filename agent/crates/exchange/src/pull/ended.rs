@@ -10,7 +10,7 @@ use super::error::PullError;
 use super::excerpt::is_excerpt;
 use super::live::PullSnapshot;
 use super::names::TaskNames;
-use super::parts::tasks_of;
+use super::parts::whole_or_part_tasks;
 use super::pulls::{PullContext, Pulls};
 
 /// Logs, traces and records the end of a pull. A file that is pulled in slices with a task each
@@ -31,18 +31,18 @@ pub(super) fn report(
     let PullContext {
         gossip,
         traces,
-        node,
+        node_key,
         ..
     } = &pulls.context;
     let is_alone = gossip
         .as_ref()
-        .is_none_or(|gossip| gossip.current_roster().members.is_empty());
+        .is_none_or(|gossip| gossip.current_roster().other_members.is_empty());
     // `reason` says why the upstream was used instead of peers.
     if is_alone && summary.from_source > 0 && summary.reason.is_none() {
         summary.reason = Some("no other member is known".to_owned());
     }
     summary.log(task, outcome);
-    traces.record_pull(task, node.id(), || summary.to_span());
+    traces.record_root_span(task, node_key.id(), || summary.to_span());
     // An excerpt, which is a second task with a blob's bytes in small pieces, only has the short
     // ranges that clients have read. So its map of pieces on the status page would look like that
     // of a failed pull.
@@ -59,7 +59,7 @@ impl Pulls {
 
     /// Returns a task's readable name: its image, or its file if that was pulled recently.
     #[must_use]
-    pub fn name(&self, task: &TaskId) -> Option<String> {
+    pub fn readable_task_name(&self, task: &TaskId) -> Option<String> {
         self.history
             .image_of(task)
             .or_else(|| self.history.last_name_of(task))
@@ -79,7 +79,7 @@ impl Pulls {
 
     /// Returns the records that the running pulls would have if they ended now. Their `bytes` is 0.
     /// Only pulls that `snapshots` reports are included.
-    pub async fn unfinished(&self) -> Vec<EndedPull> {
+    pub async fn summaries_of_running(&self) -> Vec<EndedPull> {
         let mut snapshots = self.running.snapshots().await;
         // The pull of each part of a file has the counts of all parts, so one snapshot per file is
         // enough.
@@ -117,11 +117,11 @@ impl Pulls {
 
     /// Returns whether the cache has all of a blob or file. Waits for the running pulls of it or of
     /// its parts to end.
-    pub async fn has_cached(&self, task: TaskId, length: u64) -> bool {
+    pub async fn is_cached_after_pulls_end(&self, task: TaskId, length: u64) -> bool {
         if self.is_complete_after_pull(&task).await {
             return true;
         }
-        for (part, _) in tasks_of(task, length, self.sizes()) {
+        for (part, _) in whole_or_part_tasks(task, length, self.sizes()) {
             if !self.is_complete_after_pull(&part).await {
                 return false;
             }

@@ -99,10 +99,12 @@ impl From<UpstreamError> for PullError {
     fn from(error: UpstreamError) -> Self {
         let reason = error.to_string();
         match (error.error_class(), error) {
-            (_, UpstreamError::Changed | UpstreamError::OtherLength) => Self::Replaced { reason },
+            (_, UpstreamError::FileChanged | UpstreamError::LengthMismatch) => {
+                Self::Replaced { reason }
+            }
             // The bytes differ from the checksum in the upstream's response header.
-            (_, UpstreamError::Mismatch) => Self::Poisoned,
-            (ErrorClass::Unsuited, _) => Self::Unsuited { reason },
+            (_, UpstreamError::WrongChecksum) => Self::Poisoned,
+            (ErrorClass::UnusableByAgent, _) => Self::Unsuited { reason },
             (ErrorClass::WholeOnly, _) => Self::NoRange,
             _ => Self::Unavailable { reason },
         }
@@ -114,7 +116,7 @@ impl From<StoreError> for PullError {
         match error {
             StoreError::Poisoned => Self::Poisoned,
             // Bytes that a client got straight from the upstream differ from the stored piece.
-            StoreError::Differs => Self::Damaged,
+            StoreError::StreamedBytesDiffer => Self::Damaged,
             StoreError::Full { .. } => Self::Full {
                 reason: error.to_string(),
             },

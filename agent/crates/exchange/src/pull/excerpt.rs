@@ -16,7 +16,7 @@ const CONTEXT: &str = "darter: the excerpt of a blob or file";
 const PREFIX: [u8; 8] = [0xec; 8];
 
 /// Returns the ID of a task's excerpt.
-pub(super) fn task_of(task: &TaskId) -> TaskId {
+pub(super) fn excerpt_id_of(task: &TaskId) -> TaskId {
     let mut name = blake3::derive_key(CONTEXT, task.to_string().as_bytes());
     name[..PREFIX.len()].copy_from_slice(&PREFIX);
     TaskId::file(name)
@@ -46,12 +46,12 @@ mod tests {
     fn an_excerpt_is_recognised_by_its_id_and_has_the_smallest_pieces() {
         let blob = TaskId::blob(Digest::Sha256([0xec; 32]));
         let file = TaskId::file([1; 32]);
-        assert_ne!(task_of(&blob), task_of(&file));
+        assert_ne!(excerpt_id_of(&blob), excerpt_id_of(&file));
         assert_eq!(
-            [blob, file, task_of(&blob), task_of(&file)].map(|it| is_excerpt(&it)),
+            [blob, file, excerpt_id_of(&blob), excerpt_id_of(&file)].map(|it| is_excerpt(&it)),
             [false, false, true, true]
         );
-        assert_eq!(task_of(&blob).content(), None);
+        assert_eq!(excerpt_id_of(&blob).content(), None);
         for (length, kib) in [(1, 4), (256 << 20, 4), ((256 << 20) + 1, 8), (2 << 30, 32)] {
             assert_eq!(piece_size(length).bytes(), kib << 10);
             assert!(Geometry::new(length, piece_size(length)).is_ok());

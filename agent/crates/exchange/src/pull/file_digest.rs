@@ -122,7 +122,7 @@ impl FileDigest {
             if let Some(known) = copy.blob.midstates(piece).await
                 && copy.blob.version() == copy.version
                 && known.matches_bytes(&chunks)
-                && self.finish_hashing().await?.skip(&known)
+                && self.finish_hashing().await?.advance_by_midstates(&known)
             {
                 continue;
             }
@@ -165,7 +165,7 @@ impl FileDigest {
     }
 
     /// Returns whether the parts that have ended match the digest.
-    pub(super) fn finish(self) -> bool {
+    pub(super) fn matches_expected(self) -> bool {
         self.hasher.matches(&self.expected)
     }
 
@@ -191,8 +191,9 @@ impl FileDigest {
             self.job = Some(tokio::task::spawn_blocking(move || {
                 let mut recorded = BTreeMap::new();
                 for (piece, chunks) in &waiting {
-                    // `record` hashes the chunks, and returns their midstates if it can.
-                    let midstates = hasher.record(chunks);
+                    // `hash_recording_midstates` hashes the chunks, and returns their midstates if
+                    // it can.
+                    let midstates = hasher.hash_recording_midstates(chunks);
                     if let (Some(piece), Some(midstates)) = (piece, midstates) {
                         recorded.insert(*piece, PieceMidstates::for_part(midstates, chunks));
                     }

@@ -79,7 +79,7 @@ impl PlannedRange {
             self.blob
                 .pulls
                 .reads
-                .record_whole_only(self.blob.request.task);
+                .record_upstream_ignores_ranges(self.blob.request.task);
         }
         // The cached searches are from before the failure, so the members are asked again.
         if self.read.suits_excerpt(self.blob.sizes()) {
@@ -105,7 +105,7 @@ impl PlannedRange {
             match plan(&self.read, &self.known, self.blob.sizes()) {
                 Next::AskMembers(form) => {
                     let is_held = self.blob.members_have(form, rest).boxed().await;
-                    self.known.members.push((form, is_held));
+                    self.known.members_have_form.push((form, is_held));
                 }
                 Next::Serve(form, check) => return Some((form, check)),
                 Next::Refuse => return None,
@@ -134,7 +134,7 @@ impl PlannedRange {
         // Operators find and remove tasks by digest. The IDs of parts and excerpts do not show the
         // digest, so `by_digest` lists the blobs that are read in those forms.
         if self.form != Form::Whole {
-            by_digest::record_split(pulls, request.task, request.length, self.form);
+            by_digest::record_parts_or_excerpt(pulls, request.task, request.length, self.form);
         }
         // `prefetch` tracks which layers a client requests. It knows a layer by the layer's own
         // task ID, so it would not recognise the request for the excerpt.
@@ -144,7 +144,7 @@ impl PlannedRange {
     }
 
     /// Updates `resume_offset_max` once the current form is open.
-    pub(super) fn record_opened(&mut self) {
+    pub(super) fn update_resume_offset_max(&mut self) {
         let RequestedBlob { pulls, request } = &self.blob;
         self.resume_offset_max = match pulls.context.store.peek(&request.task) {
             Some((geometry, _)) if self.form == Form::Whole => {
@@ -177,7 +177,7 @@ impl RequestedBlob {
     /// Returns the request for a range in one form. A request for parts names the whole file.
     pub(super) fn request_for(&self, form: Form, range: Range<u64>) -> BlobRequest {
         let task = match form {
-            Form::Excerpt => excerpt::task_of(&self.request.task),
+            Form::Excerpt => excerpt::excerpt_id_of(&self.request.task),
             Form::Whole | Form::Parts => self.request.task,
         };
         BlobRequest {
@@ -193,7 +193,7 @@ impl RequestedBlob {
         let task = match form {
             Form::Parts => return split_range(&task, length, range, self.sizes()),
             Form::Whole => task,
-            Form::Excerpt => excerpt::task_of(&task),
+            Form::Excerpt => excerpt::excerpt_id_of(&task),
         };
         vec![TaskRange {
             task,
@@ -210,7 +210,7 @@ impl RequestedBlob {
         let store = &pulls.context.store;
         let mut known = Knowledge {
             is_complete: pulls.find_complete(task).is_some(),
-            verifies_first: store.verifies_before_stream(),
+            verifies_before_stream: store.verifies_before_stream(),
             ..Knowledge::default()
         };
         // A slow disk has made this node stream the blob without storing it, and the client now
@@ -222,19 +222,20 @@ impl RequestedBlob {
                 || store.peek(task).is_none_or(|(_, held)| held.is_empty()));
         // A range that is the rest of the file may come from a client that resumes a download.
         if read.resumption(self.sizes()).is_some() {
-            known.has_start = self.is_cached(Form::Whole, &(0..read.range.start));
+            known.has_bytes_before_range = self.is_cached(Form::Whole, &(0..read.range.start));
             known.may_have_served_start = self.knows_holder_of_start();
         }
         if read.suits_excerpt(self.sizes()) {
             let usual = read.usual_form(self.sizes());
             let is_full = |quarters| quarters == QUARTERS_ALL;
-            known.is_read_whole = pulls.running.is_read_whole(task);
+            known.is_pulling_whole_blob = pulls.running.is_pulling_whole_blob(task);
             known.is_verified_elsewhere =
                 read.has_digest && self.announced_quarters(task).any(is_full);
-            known.is_whole_only = pulls.reads.is_whole_only(*task);
+            known.upstream_ignores_ranges = pulls.reads.upstream_ignores_ranges(*task);
             known.local_forms = vec![usual, Form::Excerpt];
             known.local_forms.retain(|form| self.is_cached(*form, rest));
-            known.cost = self.cost(usual, rest).zip(self.cost(Form::Excerpt, rest));
+            known.usual_and_excerpt_upstream_bytes =
+                self.cost(usual, rest).zip(self.cost(Form::Excerpt, rest));
         }
         known
     }
@@ -277,7 +278,8 @@ impl RequestedBlob {
 
     /// Returns whether the members together have all of a range in one form.
     async fn members_have(&self, form: Form, range: &Range<u64>) -> bool {
-        let is_large_file = self.request.is_file && self.sizes().is_large(self.request.length);
+        let is_large_file =
+            self.request.is_file && self.sizes().exceeds_split_threshold(self.request.length);
         if form == Form::Whole && is_large_file {
             return self.is_held_whole(range.start).await;
         }
@@ -295,7 +297,7 @@ impl RequestedBlob {
                 .reads
                 .cached_search(task, self.pulls.announced_holders(&task));
             let held = cached_search
-                .held
+                .pieces_of_any_member
                 .get_or_init(|| self.search(task, geometry))
                 .await;
             if !has_range(&geometry, held, length, &range) {
@@ -329,9 +331,9 @@ impl RequestedBlob {
                 SearchProgress::Holder(_) => {}
                 // A member is verifying its runtime's copy, and will then have all pieces.
                 SearchProgress::Verifying => held = Bitmap::full(geometry.pieces()),
-                // `Settled` means that all members have answered, except those that failed to
-                // answer an earlier search.
-                SearchProgress::Settled | SearchProgress::Over => break,
+                // `ResponsiveMembersAnswered` means that all members have answered, except those
+                // that failed to answer an earlier search.
+                SearchProgress::ResponsiveMembersAnswered | SearchProgress::Over => break,
             }
             if held.is_full() {
                 break;
@@ -355,7 +357,7 @@ impl RequestedBlob {
         {
             return false;
         }
-        pulls.is_known_to_be_held(task) || self.home_knows_holder().await
+        pulls.is_cached_or_announced(task) || self.home_knows_holder().await
     }
 
     /// Asks the home whether a member has the whole file, since a node that has started recently
@@ -387,7 +389,7 @@ impl RequestedBlob {
 
     /// Returns the task that has the start of the file.
     fn first_task(&self) -> TaskId {
-        if self.sizes().is_large(self.request.length) {
+        if self.sizes().exceeds_split_threshold(self.request.length) {
             part_at(&self.request.task, 0, self.sizes())
         } else {
             self.request.task
@@ -413,7 +415,8 @@ impl RequestedBlob {
             _ => ready(false),
         };
         let search = self.pulls.find_holders(self.first_task());
-        let search = search.take_while(|progress| ready(*progress != SearchProgress::Settled));
+        let search = search
+            .take_while(|progress| ready(*progress != SearchProgress::ResponsiveMembersAnswered));
         self.knows_holder_of_start() || search.any(holds_start).await
     }
 

@@ -9,7 +9,7 @@ use darter_store::{FileLocation, StoreError};
 use darter_tracker::TaskId;
 
 use super::error::PullError;
-use super::parts::{parts_of, tasks_of};
+use super::parts::{parts_of, whole_or_part_tasks};
 use super::pulls::Pulls;
 
 /// A downloaded blob or file, and the file outside the cache that has its bytes.
@@ -43,7 +43,7 @@ impl Pulls {
     /// Returns whether all of a download is served from a file.
     #[must_use]
     pub fn is_served_from_file(&self, task: TaskId, length: u64) -> bool {
-        let tasks = tasks_of(task, length, self.sizes());
+        let tasks = whole_or_part_tasks(task, length, self.sizes());
         tasks
             .iter()
             .all(|(task, _)| self.context.store.is_in_held_file(task))
@@ -54,7 +54,7 @@ impl Pulls {
     ///
     /// # Errors
     /// Returns the error of the cache's disk.
-    pub async fn replace_copies(
+    pub async fn replace_cached_copies_with_file(
         &self,
         file: HeldDownload<'_>,
         from: u64,
@@ -67,7 +67,10 @@ impl Pulls {
         }
         for (task, length, location) in self.locations(file) {
             if (from + 1..=written).contains(&(location.offset + length)) {
-                self.context.store.replace_copy(task, location).await?;
+                self.context
+                    .store
+                    .replace_with_held_file(task, location)
+                    .await?;
             }
         }
         Ok(())
@@ -85,7 +88,7 @@ impl Pulls {
                 continue;
             }
             let geometry = self.geometry(&task, length)?;
-            let key = Arc::clone(&self.context.node);
+            let key = Arc::clone(&self.context.node_key);
             let sign = move |piece, digest| key.sign_piece(&task, &geometry, piece, digest);
             // The import returns `false` if the cache has all of the task, or has a partial copy
             // that is in use.
@@ -105,7 +108,7 @@ impl Pulls {
     /// renamed. Blocking.
     pub fn stop_serving_from_file(&self, task: TaskId, length: u64) {
         let store = &self.context.store;
-        let tasks = tasks_of(task, length, self.sizes());
+        let tasks = whole_or_part_tasks(task, length, self.sizes());
         for (task, _) in tasks {
             if store.is_in_held_file(&task) {
                 // This discards the task, and reports the removal so that peers learn of it.
@@ -121,7 +124,7 @@ impl Pulls {
             let offset = index as u64 * self.sizes().part_bytes;
             (task, length, FileLocation { path, offset })
         };
-        let tasks = tasks_of(file.task, file.length, self.sizes());
+        let tasks = whole_or_part_tasks(file.task, file.length, self.sizes());
         tasks.into_iter().enumerate().map(location).collect()
     }
 }

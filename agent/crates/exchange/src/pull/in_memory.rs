@@ -38,7 +38,10 @@ impl Pulls {
         }
         let geometry = self.geometry(&task, bytes.len() as u64)?;
         let blob = self.create_blob(task, geometry).await?;
-        if self.fill(&blob, geometry.pieces(), bytes).await? {
+        if self
+            .store_pieces_until_complete(&blob, geometry.pieces(), bytes)
+            .await?
+        {
             self.announce_to_home(task).await;
         }
         Ok(())
@@ -46,7 +49,7 @@ impl Pulls {
 
     /// Signs and stores `bytes` as the first `count` pieces of a blob. Then waits until the blob is
     /// complete or has failed, and returns whether it is complete.
-    pub(super) async fn fill(
+    pub(super) async fn store_pieces_until_complete(
         &self,
         blob: &Arc<Blob>,
         count: u32,

@@ -46,7 +46,7 @@ impl Integrity {
     }
 
     /// Makes this node refuse to resume a task at any offset up to `resume_offset_max`. Unlike
-    /// `wrong_bytes::found_wrong`, this tells no other member and writes no file.
+    /// `wrong_bytes::report_wrong_bytes`, this tells no other member and writes no file.
     pub(super) fn record_damage(&self, task: TaskId, resume_offset_max: u64, now: Instant) {
         self.damage.record(task, resume_offset_max, now);
     }

@@ -95,7 +95,7 @@ impl PieceLog {
     }
 
     /// Describes a member that is known to have the pieces `held`.
-    pub(super) fn holder(&self, node: NodeId, held: &Bitmap) -> PieceHolder {
+    pub(super) fn describe_holder(&self, node: NodeId, held: &Bitmap) -> PieceHolder {
         let state = lock(&self.state);
         let mut held = held.clone();
         for piece in state.uploaded.get(&node).into_iter().flat_map(Bitmap::iter) {
@@ -143,10 +143,10 @@ mod tests {
         piece_log.record_arrival(PieceIndex(0), me);
         piece_log.record_arrival(PieceIndex(1), other);
         piece_log.record_upload(other, PieceIndex(0), 5);
-        let mine = piece_log.holder(me, &held(5, &[0, 1, 3]));
+        let mine = piece_log.describe_holder(me, &held(5, &[0, 1, 3]));
         assert_eq!((mine.held, mine.map.as_str()), (3, "rm-u-"));
         // The peer announced two pieces and received one from this node.
-        let theirs = piece_log.holder(other, &held(5, &[1, 4]));
+        let theirs = piece_log.describe_holder(other, &held(5, &[1, 4]));
         assert_eq!((theirs.held, theirs.map.as_str()), (3, "mr--u"));
     }
 

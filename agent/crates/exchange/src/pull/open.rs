@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use darter_common::sizes::LOG_TARGET;
+use darter_common::sizes::THRESHOLD_LOG_TARGET;
 use darter_store::{Blob, EarlyEnd};
 use darter_tracker::TaskId;
 use tokio::sync::oneshot;
@@ -64,12 +64,13 @@ pub(super) async fn find_or_pull(
     }
     // A long, open-ended range pulls the whole blob, because only the whole blob can be checked
     // against its digest.
-    let needed = if RangeRead::new(&request, range.clone()).is_long_tail(pulls.sizes()) {
-        tracing::debug!(target: LOG_TARGET, %task, "reading a long tail");
-        0..length
-    } else {
-        range.clone()
-    };
+    let needed =
+        if RangeRead::new(&request, range.clone()).is_long_open_ended_with_digest(pulls.sizes()) {
+            tracing::debug!(target: THRESHOLD_LOG_TARGET, %task, "reading a long tail");
+            0..length
+        } else {
+            range.clone()
+        };
     let needed = [needed];
     for _ in 0..JOIN_ATTEMPTS {
         if let Some(blob) = pulls.find_complete(&task) {
@@ -87,7 +88,7 @@ pub(super) async fn find_or_pull(
             file: file.clone(),
             pulls_max: PULLS_MAX,
         };
-        let handle = match running::join(pulls, demand).await {
+        let handle = match running::join_or_start(pulls, demand).await {
             // The pull has lost its last client, and has ended before this one could join.
             Err(PullError::Abandoned) => continue,
             joined => joined?,
@@ -159,6 +160,6 @@ pub(super) async fn find_or_pull_from_peers(
         file: None,
         pulls_max: PULLS_MAX,
     };
-    let handle = running::join(pulls, demand).await?;
+    let handle = running::join_or_start(pulls, demand).await?;
     Ok(PullReader::pulled(handle, range, &needed).into_stream(None))
 }

@@ -2,8 +2,8 @@
 //! parts that its clients are reading. Even a model that is larger than every cache is fetched from
 //! its upstream only once.
 //!
-//! A file is large if it exceeds `Sizes::whole_bytes_max`. Any other file, and a layer of any
-//! length, is normally one task. It is split if the cache has no space for all of it, or if the
+//! A file is large if it exceeds `Sizes::unsplit_file_bytes_max`. Any other file, and a layer of
+//! any length, is normally one task. It is split if the cache has no space for all of it, or if the
 //! cache's disk is too slow. It may also be read from the members' parts after another form has
 //! failed.
 //!
@@ -45,8 +45,8 @@ fn part_end(offset: u64, sizes: &Sizes) -> u64 {
 }
 
 /// Returns the tasks that normally store a file, with their lengths: the file itself, or its parts.
-pub(crate) fn tasks_of(file: TaskId, length: u64, sizes: &Sizes) -> Vec<(TaskId, u64)> {
-    if !sizes.is_large(length) {
+pub(crate) fn whole_or_part_tasks(file: TaskId, length: u64, sizes: &Sizes) -> Vec<(TaskId, u64)> {
+    if !sizes.exceeds_split_threshold(length) {
         return vec![(file, length)];
     }
     parts_of(file, length, sizes).collect()
@@ -92,7 +92,7 @@ mod tests {
 
     const SIZES: &Sizes = &Sizes::DEFAULT;
     const PART_BYTES: u64 = SIZES.part_bytes;
-    const WHOLE_BYTES_MAX: u64 = SIZES.whole_bytes_max;
+    const WHOLE_BYTES_MAX: u64 = SIZES.unsplit_file_bytes_max;
 
     #[test]
     fn parts_are_contiguous_and_cover_the_file() {
@@ -102,10 +102,10 @@ mod tests {
         );
         let file = TaskId::file([1; 32]);
         assert_eq!(
-            tasks_of(file, WHOLE_BYTES_MAX, SIZES),
+            whole_or_part_tasks(file, WHOLE_BYTES_MAX, SIZES),
             [(file, WHOLE_BYTES_MAX)]
         );
-        let parts = tasks_of(file, WHOLE_BYTES_MAX + 1, SIZES);
+        let parts = whole_or_part_tasks(file, WHOLE_BYTES_MAX + 1, SIZES);
         assert_eq!(
             parts.iter().map(|(_, length)| length).sum::<u64>(),
             WHOLE_BYTES_MAX + 1

@@ -46,11 +46,15 @@ pub(super) async fn fetch_pieces(
     }
     let started_at = clock::now();
     let vouchers = pulls.vouchers.clone();
-    let length = batch::length(blob.geometry(), pieces);
+    let length = batch::length_in_bytes(blob.geometry(), pieces);
     let buffer = context.store.buffers().take(length as usize);
     // `content` is the digest of the task's bytes, if it has one. A part has none, but its reader
     // may hash it for the digest of the whole file.
-    let is_hashed = task.content().is_some() || handle.download.is_hashed.load(Ordering::Relaxed);
+    let is_hashed = task.content().is_some()
+        || handle
+            .download
+            .hashes_pieces_on_arrival
+            .load(Ordering::Relaxed);
     let request = BatchRequest {
         ticket,
         pieces,
@@ -65,11 +69,13 @@ pub(super) async fn fetch_pieces(
             ..FinishedSpan::for_pieces("get a piece", pieces, Some(server), took)
         }
     };
-    context.traces.record_step(&task, context.node.id(), span);
+    context
+        .traces
+        .record_child_span(&task, context.node_key.id(), span);
     let (received, protocol) = match result {
         Ok(received) => received,
         Err(error) => {
-            if let PeerError::Wrong(what) = error {
+            if let PeerError::InvalidResponse(what) = error {
                 context.metrics.peer_wrong_bytes.inc_by(u64::from(length));
                 tracing::warn!(
                     %task,
@@ -79,7 +85,7 @@ pub(super) async fn fetch_pieces(
                     "a peer sent a wrong piece"
                 );
             }
-            return PullEvent::PieceFailed(peer.id, first, error.kind());
+            return PullEvent::PieceFailed(peer.id, first, error.kind_to_report());
         }
     };
     pieces.count = received.len() as u32;
@@ -97,26 +103,28 @@ pub(super) async fn fetch_pieces(
             context.metrics.cross_zone_received_bytes.inc_by(length);
         }
         pulls.peer_traffic.record_peer(peer.addr, length);
-        handle.download.account.add_peer(peer.id, length);
+        handle.download.account.add_bytes_from_peer(peer.id, length);
         handle.piece_log.record_arrival(*piece, proof.signer.node());
-        rate_limit.count(length);
+        rate_limit.record_bytes(length);
     }
     let write = blob.write_all(received, PieceOrigin::Peer);
     // While the write waits for this node's disk, these events keep the node from blaming the peer
     // for the delay.
-    let storing = || PullEvent::Storing(peer.id);
-    let written = handle.events.repeat_during(write, times::PULSE, storing);
+    let storing = || PullEvent::PeerBatchAwaitsDisk(peer.id);
+    let written = handle
+        .events
+        .send_periodically_during(write, times::PULSE, storing);
     if let Err(error) = written.await {
         return PullEvent::StoreFailed(Box::new(error));
     }
     if !rate_limit.is_set() {
-        return PullEvent::Pieces(peer.id, pieces);
+        return PullEvent::PeerBatchStored(peer.id, pieces);
     }
     // The node hears of the pieces at once, but the next request waits until the rate limit allows
     // it.
     let _ = handle
         .events
-        .send(PullEvent::ThrottledPieces(peer.id, pieces))
+        .send(PullEvent::ThrottledPeerBatchStored(peer.id, pieces))
         .await;
     rate_limit.wait_for_capacity().await;
     PullEvent::ThrottleOver(peer.id, first)
@@ -133,9 +141,9 @@ pub(super) async fn connect(
     let session = tokio::time::timeout(SESSION_TIMEOUT, peer::open_session(transport, peer, offer));
     match session.await.unwrap_or(Err(NetError::Silent.into())) {
         Ok(session) => PullEvent::Connected(peer.id, number, Box::new(session)),
-        // `Full` means that a limit on connections or streams is reached. Nothing was sent, so the
-        // peer does not count as unreachable.
-        Err(PeerError::Declined | PeerError::Unreachable(NetError::Full)) => {
+        // `LimitReached` means that a limit on connections or streams is reached. Nothing was sent,
+        // so the peer does not count as unreachable.
+        Err(PeerError::Declined | PeerError::Unreachable(NetError::LimitReached)) => {
             PullEvent::Declined(number)
         }
         Err(error) => {

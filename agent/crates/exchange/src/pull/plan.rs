@@ -55,15 +55,15 @@ pub(super) struct Knowledge {
     /// Whether this node has the whole blob.
     pub(super) is_complete: bool,
     /// Whether this node is pulling all of the blob.
-    pub(super) is_read_whole: bool,
+    pub(super) is_pulling_whole_blob: bool,
     /// Whether gossip knows of another member's copy that has matched its digest.
     pub(super) is_verified_elsewhere: bool,
     /// Whether this node serves no byte before the digest has matched.
-    pub(super) verifies_first: bool,
+    pub(super) verifies_before_stream: bool,
     /// Whether the upstream ignores ranges, and so sends only the whole blob.
-    pub(super) is_whole_only: bool,
+    pub(super) upstream_ignores_ranges: bool,
     /// Whether this node has every byte before the range.
-    pub(super) has_start: bool,
+    pub(super) has_bytes_before_range: bool,
     /// Whether any member has about as many bytes as lie before the range, and so may have served
     /// them to the client.
     pub(super) may_have_served_start: bool,
@@ -78,11 +78,11 @@ pub(super) struct Knowledge {
     /// form of a whole download ([`RangeRead::usual_form`]), and second if it is read from the
     /// excerpt. It is `None` if the range does not suit an excerpt, or if a form has no valid piece
     /// layout.
-    pub(super) cost: Option<(u64, u64)>,
+    pub(super) usual_and_excerpt_upstream_bytes: Option<(u64, u64)>,
     /// The forms in which this node has the range.
     pub(super) local_forms: Vec<Form>,
     /// The forms that the members have been asked for, and whether they have the range in each.
-    pub(super) members: Vec<(Form, bool)>,
+    pub(super) members_have_form: Vec<(Form, bool)>,
     /// The forms that have failed, oldest first.
     pub(super) failed: Vec<(Form, Failure)>,
 }
@@ -104,10 +104,10 @@ pub(super) enum Check {
     None,
     /// The client has sent `no-cache`, and a second copy of the range exists in this form. Other
     /// clients may read that copy, so it is compared with the bytes that this client gets.
-    OtherCopy(Form),
+    CompareWithOtherCopy(Form),
     /// The client resumes a download. The end is withheld until the agent has checked that no wrong
     /// bytes are known among those that the client received earlier.
-    BeforeEnd(Reread),
+    WithholdResumedEnd(Reread),
 }
 
 /// Whether the agent reads the whole file for a resumed download, to compare it with its digest.
@@ -115,7 +115,7 @@ pub(super) enum Check {
 pub(super) enum Reread {
     Never,
     /// Only if a search finds a member that may have served the client the start of the file.
-    IfServed,
+    IfMemberMayHaveServedStart,
     Always,
 }
 
@@ -133,18 +133,18 @@ pub(super) enum Next {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resumption {
     /// An open-ended range.
-    Open,
+    OpenEndedRange,
     /// A range that names the last byte, and is too long for an archive's table of contents or
     /// comes from a program that is known to resume in this way.
-    Closed,
+    ClosedRange,
     /// A short range that names the last byte: a table of contents, or the last request of a client
     /// that downloads the file in many short ranges.
-    LastChunk,
+    ShortFinalRange,
 }
 
 impl Resumption {
-    /// Returns the kind of resumption that a range may be, if any. `Sizes::tail_bytes_max` is the
-    /// greatest length at which a range may still be a table of contents.
+    /// Returns the kind of resumption that a range may be, if any. `Sizes::short_tail_bytes_max` is
+    /// the greatest length at which a range may still be a table of contents.
     pub(super) fn classify(
         intent: Intent,
         range: &Range<u64>,
@@ -154,13 +154,13 @@ impl Resumption {
         if !intent.may_resume || range.start == 0 || range.end != length {
             return None;
         }
-        let is_long = range.end - range.start > sizes.tail_bytes_max;
+        let is_long = range.end - range.start > sizes.short_tail_bytes_max;
         Some(if intent.is_open_ended {
-            Self::Open
+            Self::OpenEndedRange
         } else if is_long || intent.resumes_closed {
-            Self::Closed
+            Self::ClosedRange
         } else {
-            Self::LastChunk
+            Self::ShortFinalRange
         })
     }
 }
@@ -183,7 +183,7 @@ impl RangeRead {
 
     /// Returns the form of a whole download.
     pub(super) fn usual_form(&self, sizes: &Sizes) -> Form {
-        if self.is_file && sizes.is_large(self.length) {
+        if self.is_file && sizes.exceeds_split_threshold(self.length) {
             Form::Parts
         } else {
             Form::Whole
@@ -193,11 +193,11 @@ impl RangeRead {
     /// Returns whether the range is long, open-ended and in a blob with a digest. The whole blob is
     /// then pulled, so that its digest can verify it. Such a range is a resumed download, or one of
     /// containerd's parallel requests for a layer.
-    pub(super) fn is_long_tail(&self, sizes: &Sizes) -> bool {
+    pub(super) fn is_long_open_ended_with_digest(&self, sizes: &Sizes) -> bool {
         self.has_digest
             && self.intent.is_open_ended
             && self.range.end == self.length
-            && self.bytes() > sizes.tail_bytes_max
+            && self.bytes() > sizes.short_tail_bytes_max
     }
 
     pub(super) fn resumption(&self, sizes: &Sizes) -> Option<Resumption> {
@@ -222,10 +222,10 @@ impl RangeRead {
             && self.bytes() != self.length
             && !needs_digest
             && !self.is_slice
-            && !self.is_long_tail(sizes)
+            && !self.is_long_open_ended_with_digest(sizes)
             && self
                 .resumption(sizes)
-                .is_none_or(|resumption| resumption == Resumption::LastChunk)
+                .is_none_or(|resumption| resumption == Resumption::ShortFinalRange)
     }
 }
 
@@ -258,7 +258,11 @@ impl Planner<'_> {
     }
 
     fn members_have(&self, form: Form) -> Decided<bool> {
-        let entry = self.known.members.iter().find(|(asked, _)| *asked == form);
+        let entry = self
+            .known
+            .members_have_form
+            .iter()
+            .find(|(asked, _)| *asked == form);
         entry.map(|(_, has)| *has).ok_or(form)
     }
 
@@ -269,7 +273,7 @@ impl Planner<'_> {
 
     fn may_use_excerpt(&self) -> bool {
         // An excerpt's bytes are served before any digest has checked them.
-        self.read.suits_excerpt(self.sizes) && !self.known.verifies_first
+        self.read.suits_excerpt(self.sizes) && !self.known.verifies_before_stream
     }
 
     /// Returns the form to use if the excerpt is not used.
@@ -278,7 +282,9 @@ impl Planner<'_> {
             // A member of release 0.1.0 stores a file of any length whole. That release shares no
             // file under a digest, so the members are asked only about other files.
             Form::Parts if !self.read.has_digest && self.members_have(Form::Whole)? => Form::Whole,
-            _ if self.known.is_start_discarded && self.sizes.is_splittable(self.read.length) => {
+            _ if self.known.is_start_discarded
+                && self.sizes.is_longer_than_two_parts(self.read.length) =>
+            {
                 Form::Parts
             }
             usual => usual,
@@ -289,7 +295,7 @@ impl Planner<'_> {
         let Self { read, known, sizes } = self;
         let usual = read.usual_form(sizes);
         let has_blob =
-            known.is_complete || known.is_read_whole || known.local_forms.contains(&usual);
+            known.is_complete || known.is_pulling_whole_blob || known.local_forms.contains(&usual);
         if !self.may_use_excerpt() || has_blob {
             return Ok(false);
         }
@@ -297,7 +303,7 @@ impl Planner<'_> {
             // A copy that has matched its digest is worth more than an unverified excerpt.
             return Ok(!known.is_verified_elsewhere);
         }
-        let Some((in_blob, in_excerpt)) = known.cost else {
+        let Some((in_blob, in_excerpt)) = known.usual_and_excerpt_upstream_bytes else {
             return Ok(false);
         };
         let affordable = read.bytes() + read.bytes() / SURPLUS_DIVISOR;
@@ -307,8 +313,8 @@ impl Planner<'_> {
             .scanned_bytes
             .is_some_and(|scanned| in_blob <= in_excerpt.max(affordable + scanned));
         // An excerpt that a member already has is used for a short range even if the blob is cheap.
-        let is_worthwhile = (!is_blob_cheap && !known.is_whole_only)
-            || (read.bytes() <= sizes.tail_bytes_max && self.members_have(Form::Excerpt)?);
+        let is_worthwhile = (!is_blob_cheap && !known.upstream_ignores_ranges)
+            || (read.bytes() <= sizes.short_tail_bytes_max && self.members_have(Form::Excerpt)?);
         Ok(is_worthwhile && !self.members_have(usual)?)
     }
 
@@ -317,7 +323,8 @@ impl Planner<'_> {
         let is_untried = |form: &Form| self.known.failed.iter().all(|(tried, _)| tried != form);
         // A blob counts as splittable if it is longer than two parts. Streaming it in parts then
         // needs less space than storing it whole.
-        let can_split = self.sizes.is_splittable(self.read.length) && !self.known.verifies_first;
+        let can_split = self.sizes.is_longer_than_two_parts(self.read.length)
+            && !self.known.verifies_before_stream;
         let parts = Some(Form::Parts).filter(|form| can_split && is_untried(form));
         match failed {
             (Form::Excerpt, Failure::NoRange) => Ok(Some(self.blob_form()?).filter(is_untried)),
@@ -346,22 +353,30 @@ impl Planner<'_> {
                 _ => Form::Excerpt,
             };
             if self.is_held(other)? {
-                return Ok(Check::OtherCopy(other));
+                return Ok(Check::CompareWithOtherCopy(other));
             }
         }
         let reread = match read.resumption(sizes) {
             None => return Ok(Check::None),
-            Some(Resumption::LastChunk) if !has_unchecked_digest => return Ok(Check::None),
+            Some(Resumption::ShortFinalRange) if !has_unchecked_digest => return Ok(Check::None),
             // This node has all earlier bytes, so the reread fetches none of them.
-            Some(Resumption::LastChunk) if known.has_start && form == Form::Whole => Reread::Always,
-            Some(Resumption::LastChunk) => Reread::Never,
+            Some(Resumption::ShortFinalRange)
+                if known.has_bytes_before_range && form == Form::Whole =>
+            {
+                Reread::Always
+            }
+            Some(Resumption::ShortFinalRange) => Reread::Never,
             // This may be a read of the last tensor of a large model, which must not fetch the rest
             // of the model.
-            Some(Resumption::Closed) if form == Form::Parts => Reread::Never,
+            Some(Resumption::ClosedRange) if form == Form::Parts => Reread::Never,
             Some(_) if !has_unchecked_digest => Reread::Never,
-            Some(_) if known.may_have_served_start || read.is_long_tail(sizes) => Reread::Always,
-            Some(_) => Reread::IfServed,
+            Some(_)
+                if known.may_have_served_start || read.is_long_open_ended_with_digest(sizes) =>
+            {
+                Reread::Always
+            }
+            Some(_) => Reread::IfMemberMayHaveServedStart,
         };
-        Ok(Check::BeforeEnd(reread))
+        Ok(Check::WithholdResumedEnd(reread))
     }
 }

@@ -2,7 +2,7 @@
 //! [`darter_swarm::prefetch`] decides which layers are fetched, and when.
 //!
 //! One loop owns the pulls that it starts. Each of them is an ordinary pull without a reader, and
-//! uses few resources ([`darter_swarm::task::Downloader::handle_background`]) until its client
+//! uses few resources ([`darter_swarm::task::Downloader::set_is_prefetch`]) until its client
 //! arrives. A blob that completes before that stays in the cache until the client arrives or is no
 //! longer expected. Requested blobs take priority when space is short.
 
@@ -34,7 +34,7 @@ use super::running::{self, Demand, PULLS_MAX, PullHandle};
 
 /// Prefetching starts only below this number of pulls. The other half of `PULLS_MAX` is reserved
 /// for client requests.
-pub(super) const PULLS_AHEAD_MAX: usize = PULLS_MAX / 2;
+pub(super) const PULLS_MAX_FOR_BACKGROUND: usize = PULLS_MAX / 2;
 
 /// The outcome of a prefetch, with the number of bytes fetched.
 enum PrefetchOutcome {
@@ -205,7 +205,7 @@ pub(super) struct BackgroundGuard {
 
 impl BackgroundGuard {
     pub(super) fn new(handle: Arc<PullHandle>) -> Self {
-        handle.prefetchers.fetch_add(1, Ordering::AcqRel);
+        handle.background_fetch_count.fetch_add(1, Ordering::AcqRel);
         handle.readers_changed.notify_one();
         Self { handle }
     }
@@ -213,7 +213,9 @@ impl BackgroundGuard {
 
 impl Drop for BackgroundGuard {
     fn drop(&mut self) {
-        self.handle.prefetchers.fetch_sub(1, Ordering::AcqRel);
+        self.handle
+            .background_fetch_count
+            .fetch_sub(1, Ordering::AcqRel);
         self.handle.readers_changed.notify_one();
     }
 }
@@ -242,9 +244,9 @@ async fn fetch(
         ranges: from_ref(whole),
         client,
         file: None,
-        pulls_max: PULLS_AHEAD_MAX,
+        pulls_max: PULLS_MAX_FOR_BACKGROUND,
     };
-    let guard = match running::join(pulls, demand).await {
+    let guard = match running::join_or_start(pulls, demand).await {
         Ok(handle) => BackgroundGuard::new(handle),
         Err(error) => {
             // Another client's pull may have completed in the meantime.
@@ -261,7 +263,7 @@ async fn fetch(
     let before = blob.stored_pieces();
     // If the disk falls behind, the prefetch ends and leaves the store's write buffer, the memory
     // in which pieces wait for the disk, to the layers that clients are reading.
-    let disk_falls_behind = pulls.context.store.wait_until_behind();
+    let disk_falls_behind = pulls.context.store.wait_until_disk_is_behind();
     let stopped = tokio::select! {
         () = disk_falls_behind => false,
         _ = guard.handle.wait_for_end() => false,

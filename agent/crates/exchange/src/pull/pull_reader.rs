@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use darter_common::lock::lock;
 use darter_store::{Blob, BlobReader, EarlyEnd, StoreError};
-use darter_swarm::retry::FIRST_BYTES_TIMEOUT;
+use darter_swarm::retry::HEADERS_DELAY_MAX;
 use darter_swarm::task::ReaderId;
 use darter_swarm::times;
 use darter_tracker::PieceIndex;
@@ -98,12 +98,12 @@ impl PullReader {
         Self {
             reader: handle.blob.reader(range),
             registration: Some(ReaderRegistration {
-                wanted: handle.needed_for(needed),
-                id: ReaderId(handle.next_reader.fetch_add(1, Ordering::Relaxed)),
+                wanted: handle.pieces_needed_for(needed),
+                id: ReaderId(handle.next_reader_id.fetch_add(1, Ordering::Relaxed)),
                 handle,
                 piece: None,
             }),
-            early_failure_at: Some(Instant::now() + FIRST_BYTES_TIMEOUT - EARLY_FAILURE_MARGIN),
+            early_failure_at: Some(Instant::now() + HEADERS_DELAY_MAX - EARLY_FAILURE_MARGIN),
             fails_at_rate_limit: true,
             may_every_read_fail_early: false,
             early_end: None,
@@ -137,19 +137,19 @@ impl PullReader {
     /// Has the pull fetch the needed pieces until this reader is dropped, even if it reads nothing.
     pub(super) fn request_pieces(&mut self) {
         if let Some(registration) = &mut self.registration {
-            registration.set_position(self.reader.position());
+            registration.set_position(self.reader.current_piece());
         }
     }
 
     /// Returns the bytes. The prefetcher counts `request` as open until the stream ends.
     pub(super) fn into_stream(self, request: Option<LayerRequestGuard>) -> BlobStream {
         stream::try_unfold((self, request), |(mut pull_reader, mut request)| async {
-            let piece = pull_reader.reader.position();
+            let piece = pull_reader.reader.current_piece();
             let Some(bytes) = pull_reader.next().await? else {
                 return Ok(None);
             };
             // Prefetching waits until the client has a whole piece of each layer that it reads.
-            if pull_reader.reader.position() != piece
+            if pull_reader.reader.current_piece() != piece
                 && let Some(request) = &mut request
             {
                 request.record_first_piece();
@@ -172,9 +172,9 @@ impl PullReader {
         let Some(registration) = &mut self.registration else {
             return Ok(self.reader.next().await?);
         };
-        registration.set_position(self.reader.position());
+        registration.set_position(self.reader.current_piece());
         let handle = registration.handle.clone();
-        let piece = self.reader.position();
+        let piece = self.reader.current_piece();
         let offset = self.reader.offset();
         let offset_in_piece = || offset - handle.blob.geometry().offset(piece);
         let may_stream = self.reader.may_stream_unverified();
@@ -229,7 +229,7 @@ impl PullReader {
         match ended {
             Some(error) => Err(error),
             // The pull ended without an error, and everything is stored.
-            None if self.reader.is_complete() => Ok(self.reader.next().await?),
+            None if self.reader.has_complete_copy() => Ok(self.reader.next().await?),
             // The node's loop has panicked and dropped the pull, so no more bytes will arrive.
             None => Err(PullError::unavailable("the pull ended unexpectedly")),
         }

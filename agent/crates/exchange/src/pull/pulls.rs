@@ -11,7 +11,7 @@ use darter_store::{Blob, BlobStatus, Store, StoreError};
 use darter_swarm::identity::{ClusterKeys, NodeKey};
 use darter_swarm::node::SearchProgress;
 use darter_swarm::times;
-use darter_swarm::wire::{Note, Open};
+use darter_swarm::wire::{Note, OpeningFrame};
 use darter_tracker::{Geometry, NodeId, PieceSizeRule, TaskId};
 use darter_transport::Transport;
 use darter_upstream::Upstream;
@@ -51,7 +51,7 @@ pub struct PullContext {
     /// The cluster's keys.
     pub keys: Arc<ClusterKeys>,
     /// This node's key, which signs the pieces that it fetches.
-    pub node: Arc<NodeKey>,
+    pub node_key: Arc<NodeKey>,
     /// This node's download and upload rate limits.
     pub limits: Arc<RateLimits>,
     /// Chooses the piece size of blobs that have no layout yet.
@@ -97,7 +97,10 @@ impl Pulls {
             history: PullHistory::default(),
             successor: Successor::default(),
             peer_traffic: PeerTraffic::default(),
-            vouchers: Arc::new(Vouchers::new(context.keys.clone(), context.node.clone())),
+            vouchers: Arc::new(Vouchers::new(
+                context.keys.clone(),
+                context.node_key.clone(),
+            )),
             notes: Notes::new(),
             context,
         })
@@ -140,14 +143,16 @@ impl Pulls {
         task: TaskId,
         geometry: Geometry,
     ) -> Result<Arc<Blob>, PullError> {
-        let blob = self.claim_space(task, geometry, geometry.length()).await?;
+        let blob = self
+            .open_blob_and_claim_space(task, geometry, geometry.length())
+            .await?;
         // `None` stands for all pieces.
         blob.mark_wanted(None);
         Ok(blob)
     }
 
     /// Opens a blob for writing, and claims cache space for `bytes` more of it.
-    pub(super) async fn claim_space(
+    pub(super) async fn open_blob_and_claim_space(
         &self,
         task: TaskId,
         geometry: Geometry,
@@ -181,20 +186,22 @@ impl Pulls {
     /// the task that it has.
     pub(super) fn announced_holders(&self, task: &TaskId) -> Vec<(NodeId, u8)> {
         match &self.context.gossip {
-            Some(gossip) => gossip.holders(task),
+            Some(gossip) => gossip.announced_quarters_by_peer(task),
             None => Vec::new(),
         }
     }
 
     /// Asks all peers for their pieces of a task.
     pub(super) fn find_holders(&self, task: TaskId) -> BoxStream<'static, SearchProgress> {
-        let PullContext { tracker, node, .. } = &self.context;
-        tracker.search.find(task, node.id())
+        let PullContext {
+            tracker, node_key, ..
+        } = &self.context;
+        tracker.search.find(task, node_key.id())
     }
 
     /// Returns whether the cache has a piece of a task, or a peer has announced that it holds or is
     /// pulling the task. Sends no request.
-    pub(super) fn is_known_to_be_held(&self, task: &TaskId) -> bool {
+    pub(super) fn is_cached_or_announced(&self, task: &TaskId) -> bool {
         let stored = self.context.store.peek(task);
         stored.is_some_and(|(_, held)| !held.is_empty()) || !self.announced_holders(task).is_empty()
     }
@@ -204,7 +211,8 @@ impl Pulls {
     /// `task`. The client must have a grant for both.
     #[must_use]
     pub fn choose_task_id(&self, task: TaskId, earlier: TaskId) -> TaskId {
-        let is_earlier = self.is_known_to_be_held(&earlier) && self.find_complete(&task).is_none();
+        let is_earlier =
+            self.is_cached_or_announced(&earlier) && self.find_complete(&task).is_none();
         if is_earlier { earlier } else { task }
     }
 
@@ -212,15 +220,21 @@ impl Pulls {
     /// only the note's key, and need not be the ID of any content. If there is a `text`, that text
     /// replaces the note first. The returned text is empty if there is no note, or if the home does
     /// not reply within `times::SILENCE`.
-    pub async fn note(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
+    pub async fn read_or_write_note(&self, name: TaskId, text: Option<Vec<u8>>) -> Note {
         let context = &self.context;
         let home = context.tracker.home(&name).zip(context.gossip.as_ref());
-        let home = home.and_then(|(id, gossip)| gossip.current_roster().members.get(&id).copied());
+        let home =
+            home.and_then(|(id, gossip)| gossip.current_roster().other_members.get(&id).copied());
         let Some((transport, home)) = context.transport.as_ref().zip(home) else {
             // This node is the home, or has no peers.
-            return self.notes.handle(name, text);
+            return self.notes.read_or_write(name, text);
         };
-        let request = members::ask(transport, home, Open::Note(name, text), times::SILENCE);
+        let request = members::ask(
+            transport,
+            home,
+            OpeningFrame::Note(name, text),
+            times::SILENCE,
+        );
         request.await.into_reply().unwrap_or_default()
     }
 }

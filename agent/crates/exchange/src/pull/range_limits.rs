@@ -16,11 +16,11 @@ const SERVERS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 const LIMIT_TTL: Duration = Duration::from_secs(600);
 
 /// The limits of the servers that have rejected a request for having too many ranges.
-pub(super) struct RangeLimits {
+pub(super) struct RangeCountLimits {
     by_server: Expiring<String, usize>,
 }
 
-impl Default for RangeLimits {
+impl Default for RangeCountLimits {
     fn default() -> Self {
         Self {
             by_server: Expiring::new(SERVERS_MAX, LIMIT_TTL),
@@ -28,15 +28,15 @@ impl Default for RangeLimits {
     }
 }
 
-impl RangeLimits {
-    pub(super) fn get(&self, request: &UpstreamRequest) -> usize {
+impl RangeCountLimits {
+    pub(super) fn ranges_per_request_max(&self, request: &UpstreamRequest) -> usize {
         self.by_server
             .get(authority(request))
             .unwrap_or(scatter::RUNS_MAX)
     }
 
     pub(super) fn lower(&self, request: &UpstreamRequest, limit: usize) {
-        if limit < self.get(request) {
+        if limit < self.ranges_per_request_max(request) {
             self.by_server.insert(authority(request).to_owned(), limit);
         }
     }

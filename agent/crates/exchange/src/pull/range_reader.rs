@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_common::metrics::FallbackReason;
-use darter_swarm::retry::FIRST_BYTES_TIMEOUT;
+use darter_swarm::retry::HEADERS_DELAY_MAX;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -37,7 +37,7 @@ use super::plan::continuation::{
 };
 use super::plan::{Form, RangeRead};
 use super::pulls::Pulls;
-use super::refresh::{Refresh, RefreshedRange};
+use super::refresh::{NoCacheRequest, UpstreamComparison};
 use super::request::{BlobRequest, BlobStream, Intent, Takeover};
 use super::task_read::{Delivered, TaskRead};
 use super::{remainder, segments, uncached};
@@ -47,9 +47,9 @@ pub(super) enum Consumer {
     /// A client, whose range may change its form.
     Client(Box<PlannedRange>),
     /// The reader of a file, which needs one part and counts it towards the file's download.
-    File(Arc<Download>),
+    FileInParts(Arc<Download>),
     /// A caller that needs exactly this task.
-    Task,
+    ExactTaskReader,
     /// The agent that this one has replaced in a hot restart. The client is still connected to that
     /// agent.
     Predecessor,
@@ -75,7 +75,7 @@ pub(super) struct RangeReader {
     truncation: Option<Truncation>,
     /// Set if the client has sent `no-cache`, and so wants the cached bytes compared with the
     /// upstream's.
-    refresh: Option<RefreshedRange>,
+    refresh: Option<UpstreamComparison>,
     /// The time at which the rest of the response is requested from the upstream, because the
     /// signature of the client's request is about to expire (see `Takeover`).
     deadline: Option<Instant>,
@@ -140,12 +140,16 @@ impl RangeReader {
             let (cause, stage, error) = match self.next_before_deadline().await {
                 Some(Ok(Some(chunk))) => match self.deliver(chunk).await {
                     Ok(chunk) => return Ok(Some(chunk)),
-                    Err(error) => (Cause::from(&error), Stage::Refreshing, Some(error)),
+                    Err(error) => (
+                        Cause::from(&error),
+                        Stage::ComparingWithUpstream,
+                        Some(error),
+                    ),
                 },
                 Some(Ok(None)) if self.is_truncated() => (Cause::Truncated, Stage::Reading, None),
                 Some(Ok(None)) => return Ok(None),
                 Some(Err(error)) => (Cause::from(&error), Stage::Reading, Some(error)),
-                None => (Cause::Deadline, Stage::Reading, None),
+                None => (Cause::SignatureExpiring, Stage::Reading, None),
             };
             // Boxing keeps these rare and large futures out of every reader's state.
             if self.recover(cause, stage, error).boxed().await? == Recovery::OtherForm {
@@ -174,7 +178,12 @@ impl RangeReader {
     async fn deliver(&mut self, chunk: Bytes) -> Result<Bytes, PullError> {
         let rest = self.rest();
         let fresh = match &mut self.refresh {
-            Some(refresh) => Some(refresh.compare(rest, chunk.clone()).boxed().await?),
+            Some(refresh) => Some(
+                refresh
+                    .compare_and_replace(rest, chunk.clone())
+                    .boxed()
+                    .await?,
+            ),
             None => None,
         };
         self.delivered_bytes += chunk.len() as u64;
@@ -201,7 +210,7 @@ impl RangeReader {
         loop {
             let refresh = self
                 .request_if_responsible()
-                .and_then(|request| Refresh::prepare(&self.pulls, request));
+                .and_then(|request| NoCacheRequest::prepare(&self.pulls, request));
             if let Err(error) = self.open_in_cache().await {
                 let recovery = self.recover(Cause::from(&error), Stage::Opening, Some(error));
                 if recovery.boxed().await? == Recovery::OtherForm {
@@ -214,9 +223,9 @@ impl RangeReader {
             {
                 self.pulls.context.store.require_cached(&request.task);
             }
-            self.refresh = refresh.and_then(Refresh::start);
+            self.refresh = refresh.and_then(NoCacheRequest::start);
             if let Consumer::Client(range) = &mut self.consumer {
-                range.record_opened();
+                range.update_resume_offset_max();
             }
             return Ok(());
         }
@@ -325,9 +334,9 @@ impl RangeReader {
                         // `resume_offset_max` is the furthest that the client can have got before
                         // the digest was checked. The cluster refuses to resume the download up to
                         // there.
-                        let evidence = Evidence::sent_before(range.resume_offset_max);
+                        let evidence = Evidence::wrong_bytes_sent_up_to(range.resume_offset_max);
                         let task = range.blob.request.task;
-                        wrong_bytes::found_wrong(&self.pulls, task, evidence).await;
+                        wrong_bytes::report_wrong_bytes(&self.pulls, task, evidence).await;
                     }
                     None
                 }
@@ -353,7 +362,7 @@ impl RangeReader {
     fn describe(&self, cause: Cause, stage: Stage) -> Interruption {
         let progress = if self.delivered_bytes > 0 {
             Progress::Delivering
-        } else if self.opened_at.elapsed() >= FIRST_BYTES_TIMEOUT {
+        } else if self.opened_at.elapsed() >= HEADERS_DELAY_MAX {
             // The proxy has stopped waiting for the first bytes, and has sent the headers.
             Progress::HeadersOnly
         } else if self.read.is_committed() {
@@ -386,7 +395,8 @@ impl RangeReader {
     /// Returns whether the upstream may send the rest of the response after a failure. That needs a
     /// request with a [`Takeover`], and a response that has begun.
     fn allows_takeover(&self) -> bool {
-        self.takeover().is_some_and(Takeover::follows_failures)
+        self.takeover()
+            .is_some_and(Takeover::is_allowed_after_failure)
     }
 
     /// Returns the rest of a truncated blob. The stream reports a failure to open it.
@@ -416,7 +426,7 @@ impl RangeReader {
     fn leave_cache(&mut self, supplier: Supplier) {
         self.supplier = supplier;
         if let Some(file) = self.file_download() {
-            file.has_left_cache.store(true, Ordering::SeqCst);
+            file.has_used_other_supplier.store(true, Ordering::SeqCst);
         }
     }
 
@@ -446,7 +456,7 @@ impl RangeReader {
         if let Some(takeover) = &request.takeover {
             takeover.record_start();
         }
-        self.supplier = Supplier::Takeover;
+        self.supplier = Supplier::UpstreamTakeover;
         self.refresh = None;
         Ok(Some(bytes))
     }
@@ -472,7 +482,7 @@ impl RangeReader {
     fn scope(&self) -> Scope {
         match &self.consumer {
             Consumer::Client(range) => Scope::Range(range.form),
-            Consumer::File(_) | Consumer::Task => Scope::Task,
+            Consumer::FileInParts(_) | Consumer::ExactTaskReader => Scope::Task,
             Consumer::Predecessor => Scope::Predecessor,
         }
     }
@@ -495,7 +505,7 @@ impl RangeReader {
 
     fn file_download(&self) -> Option<&Arc<Download>> {
         match &self.consumer {
-            Consumer::File(download) => Some(download),
+            Consumer::FileInParts(download) => Some(download),
             _ => None,
         }
     }

@@ -88,7 +88,7 @@ impl Pulls {
         range: Range<u64>,
     ) -> Result<BlobStream, PullError> {
         let read = TaskRead::FromPeers(task, length, range);
-        RangeReader::open(self.clone(), read, Consumer::Task).await
+        RangeReader::open(self.clone(), read, Consumer::ExactTaskReader).await
     }
 
     /// Opens a file of unknown length. `task` identifies the version that `request` refers to.
@@ -98,7 +98,7 @@ impl Pulls {
         request: UpstreamRequest,
     ) -> BlobStream {
         let read = TaskRead::UnknownLength(task, Box::new(request));
-        RangeReader::open(self.clone(), read, Consumer::Task)
+        RangeReader::open(self.clone(), read, Consumer::ExactTaskReader)
             .try_flatten_stream()
             .boxed()
     }
@@ -130,7 +130,7 @@ async fn open_several(
         // The first range may have shown that the upstream ignores ranges. One response must then
         // bring all the others.
         let mut replanned_fetch = None;
-        if blob.pulls.reads.is_whole_only(blob.request.task) {
+        if blob.pulls.reads.upstream_ignores_ranges(blob.request.task) {
             for range in &mut ranges {
                 *range =
                     PlannedRange::new(range.blob.clone(), range.read.range.clone(), None).await;
@@ -173,7 +173,7 @@ async fn fetch_ahead(
         file: None,
         pulls_max: PULLS_MAX,
     };
-    let handle = running::join(pulls, demand).await.ok()?;
+    let handle = running::join_or_start(pulls, demand).await.ok()?;
     let mut idle_reader = PullReader::pulled(handle.clone(), first.range, &missing);
     idle_reader.request_pieces();
     Some((idle_reader, handle.blob.keep_open().await))
@@ -187,7 +187,7 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
         let byte_range = range.read.range.clone();
         let length = byte_range.end - byte_range.start;
         let withheld_bytes = range.blob.sizes().withheld_bytes;
-        if matches!(check, Check::BeforeEnd(_)) && length <= withheld_bytes {
+        if matches!(check, Check::WithholdResumedEnd(_)) && length <= withheld_bytes {
             Arc::make_mut(&mut range.blob.request).is_withheld_entirely = true;
         }
         let blob = range.blob.clone();
@@ -195,7 +195,7 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
         let bytes = RangeReader::open_range(range).await?;
         match check {
             Check::None => Ok(bytes),
-            Check::OtherCopy(form) => {
+            Check::CompareWithOtherCopy(form) => {
                 let other = OtherCopy {
                     blob,
                     form,
@@ -204,7 +204,7 @@ fn open_checked(mut range: PlannedRange) -> BoxFuture<'static, Result<BlobStream
                 };
                 Ok(other.compare_with(bytes))
             }
-            Check::BeforeEnd(reread) => {
+            Check::WithholdResumedEnd(reread) => {
                 let check =
                     stream::once(check_earlier_bytes(blob, reread)).map_ok(|()| Bytes::new());
                 Ok(withhold_end(
@@ -258,7 +258,7 @@ impl OtherCopy {
             let pulls = self.blob.pulls.clone();
             let range = self.range.clone();
             let read = async move {
-                let bytes = pulls.open_from_peers(excerpt::task_of(&task), length, range);
+                let bytes = pulls.open_from_peers(excerpt::excerpt_id_of(&task), length, range);
                 bytes.try_flatten_stream().count().await
             };
             self.blob
@@ -301,7 +301,7 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
         _ if pulls.find_complete(&task).is_some() => false,
         Reread::Never => false,
         // A member that holds the bytes before this range may have served them to the client.
-        Reread::IfServed => blob.finds_holder_of_start().await,
+        Reread::IfMemberMayHaveServedStart => blob.finds_holder_of_start().await,
         Reread::Always => true,
     };
     if rereads {
@@ -318,7 +318,7 @@ async fn check_earlier_bytes(blob: RequestedBlob, reread: Reread) -> Result<(), 
     }
     // The client may have its first bytes from the excerpt, so the check of the excerpt against the
     // digest must end first.
-    if let Some(audit) = audit::latest(pulls, task) {
+    if let Some(audit) = audit::latest_or_start(pulls, task) {
         audit.await;
     }
     wrong_bytes::check_resumption(pulls, task, length, intent, &request.range).await

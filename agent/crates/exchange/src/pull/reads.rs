@@ -75,13 +75,13 @@ struct RecentReads {
     /// Whether a copy has been streamed without being stored, because the disk was too slow.
     was_stream_only: bool,
     /// The numbers of stored pieces when the audit in the field `audit` started.
-    audited: StoredPieces,
+    audited: StoredPieceCounts,
     audit: Option<Audit>,
 }
 
 /// The numbers of stored pieces of a blob and of its excerpt.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct StoredPieces {
+pub(super) struct StoredPieceCounts {
     pub(super) of_blob: u32,
     pub(super) of_excerpt: u32,
 }
@@ -96,7 +96,7 @@ pub(super) struct CachedSearch {
     /// that it had.
     announced: Vec<(NodeId, u8)>,
     /// The pieces that at least one member has.
-    pub(super) held: OnceCell<Bitmap>,
+    pub(super) pieces_of_any_member: OnceCell<Bitmap>,
 }
 
 struct LargeFile {
@@ -131,7 +131,7 @@ impl Reads {
     }
 
     /// Returns the files of unknown length that this node is reading from their upstreams.
-    pub(super) fn upstream_reads(&self) -> &UpstreamReads {
+    pub(super) fn unknown_length_upstream_reads(&self) -> &UpstreamReads {
         &self.upstream_reads
     }
 
@@ -160,12 +160,12 @@ impl Reads {
     }
 
     /// Returns whether the task's upstream has recently ignored a range.
-    pub(super) fn is_whole_only(&self, task: TaskId) -> bool {
+    pub(super) fn upstream_ignores_ranges(&self, task: TaskId) -> bool {
         let until = self.with_recent(task, |reads| reads.whole_only_until);
         until.is_some_and(|until| clock::now() < until)
     }
 
-    pub(super) fn record_whole_only(&self, task: TaskId) {
+    pub(super) fn record_upstream_ignores_ranges(&self, task: TaskId) {
         let until = clock::now() + WHOLE_ONLY_TTL;
         self.with_recent(task, |reads| reads.whole_only_until = Some(until));
     }
@@ -182,10 +182,10 @@ impl Reads {
 
     /// Returns a task's latest audit. Calls `start` for a new one if the task's excerpt has a
     /// piece, and the `stored` numbers differ from those at the last audit.
-    pub(super) fn latest_audit(
+    pub(super) fn latest_audit_or_start(
         &self,
         task: TaskId,
-        stored: StoredPieces,
+        stored: StoredPieceCounts,
         start: impl FnOnce() -> Audit,
     ) -> Option<Audit> {
         self.with_recent(task, |reads| {
@@ -199,19 +199,19 @@ impl Reads {
 
     /// Has a task audited again, even if it is refetched with the same numbers of pieces.
     pub(super) fn forget_audited_pieces(&self, task: TaskId) {
-        self.with_recent(task, |reads| reads.audited = StoredPieces::default());
+        self.with_recent(task, |reads| reads.audited = StoredPieceCounts::default());
     }
 
     /// Returns the blob that an excerpt belongs to, or `None` if that blob has not been read
     /// recently. Returns any other task unchanged.
-    pub(super) fn original_of(&self, task: TaskId) -> Option<TaskId> {
+    pub(super) fn resolve_excerpt_to_blob(&self, task: TaskId) -> Option<TaskId> {
         if !excerpt::is_excerpt(&task) {
             return Some(task);
         }
         // The ID of an excerpt is a hash, so the original can only be searched for.
         let recent = self.recent.lock();
         let mut originals = recent.iter().map(|(original, _)| *original);
-        originals.find(|original| excerpt::task_of(original) == task)
+        originals.find(|original| excerpt::excerpt_id_of(original) == task)
     }
 
     /// Returns the shared search for a task's pieces. A new one replaces it after [`SEARCH_TTL`],
@@ -231,7 +231,7 @@ impl Reads {
         let cached_search = Arc::new(CachedSearch {
             started_at: clock::now(),
             announced,
-            held: OnceCell::new(),
+            pieces_of_any_member: OnceCell::new(),
         });
         cached_searches.put(task, cached_search.clone());
         cached_search
@@ -242,7 +242,7 @@ impl Reads {
     }
 
     /// Records that a client has started to read a file in parts.
-    pub(super) fn record_large_file(&self, task: TaskId, length: u64, download: Arc<Download>) {
+    pub(super) fn record_read_in_parts(&self, task: TaskId, length: u64, download: Arc<Download>) {
         let mut files = lock(&self.large_files);
         files.retain(|file| file.task != task);
         if files.len() >= LARGE_FILES_MAX {
@@ -262,7 +262,7 @@ impl Reads {
         Some((file.length, file.download.account.received()))
     }
 
-    pub(super) fn forget_large_files(&self, tasks: &[TaskId]) {
+    pub(super) fn forget_reads_in_parts(&self, tasks: &[TaskId]) {
         lock(&self.large_files).retain(|file| !tasks.contains(&file.task));
     }
 

@@ -15,7 +15,7 @@ use super::pulls::Pulls;
 
 impl Pulls {
     /// Has the store drop a runtime's layers instead of writing them, if other nodes store them.
-    pub fn drop_redundant_layers(self: &Arc<Self>) {
+    pub fn enable_dropping_redundant_layers(self: &Arc<Self>) {
         let pulls = Arc::downgrade(self);
         let is_redundant = move |task: &TaskId| {
             pulls
@@ -31,11 +31,11 @@ impl Pulls {
         let Some(gossip) = &self.context.gossip else {
             return false;
         };
-        let mut advertisers = gossip.holders(task);
+        let mut advertisers = gossip.announced_quarters_by_peer(task);
         // Gossip reports how many quarters of a task's pieces each member has.
         advertisers.retain(|(_, quarters)| *quarters == QUARTERS_ALL);
         advertisers.len() >= ADVERTISERS
-            && !gossip.has_announced(self.context.node.id(), task)
+            && !gossip.has_announced(self.context.node_key.id(), task)
             && self.reads.is_read_by_runtimes_only(task)
     }
 }

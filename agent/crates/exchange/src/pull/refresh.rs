@@ -27,7 +27,7 @@ use super::run::ENDED_EARLY;
 const REPORT_TIMEOUT: Duration = times::FORGET_AFTER;
 
 /// A request for fresh bytes, and what this node had before it.
-pub(super) struct Refresh {
+pub(super) struct NoCacheRequest {
     pulls: Arc<Pulls>,
     request: BlobRequest,
     /// Whether a pull was already fetching pieces for another reader.
@@ -36,22 +36,22 @@ pub(super) struct Refresh {
     held: Option<Bitmap>,
 }
 
-impl Refresh {
+impl NoCacheRequest {
     /// Call this before opening the task. Returns `None` if the client has not sent `no-cache`, or
     /// if the blob's digest will check the bytes.
     pub(super) fn prepare(pulls: &Arc<Pulls>, request: &BlobRequest) -> Option<Self> {
         let read = RangeRead::new(request, request.range.clone());
         // A *long tail* is a long, open-ended range. The whole blob is pulled for it, so that the
         // digest covers it. `is_fresh` says that the client has sent `no-cache`.
-        let is_checked_by_digest =
-            read.has_digest && (request.is_whole() || read.is_long_tail(pulls.sizes()));
+        let is_checked_by_digest = read.has_digest
+            && (request.is_whole() || read.is_long_open_ended_with_digest(pulls.sizes()));
         if !request.intent.is_fresh || is_checked_by_digest {
             return None;
         }
         Some(Self {
             pulls: pulls.clone(),
             request: request.clone(),
-            was_running: pulls.running.has_readers(&request.task),
+            was_running: pulls.running.has_readers_or_prefetch(&request.task),
             held: pulls
                 .context
                 .store
@@ -61,7 +61,7 @@ impl Refresh {
     }
 
     /// Call this once the task is open. Returns `None` if this node has no unverified copy of it.
-    pub(super) fn start(self) -> Option<RefreshedRange> {
+    pub(super) fn start(self) -> Option<UpstreamComparison> {
         let blob = self.pulls.context.store.find(&self.request.task)?;
         if is_verified(&blob) {
             return None;
@@ -73,7 +73,7 @@ impl Refresh {
         } else {
             self.held.unwrap_or_else(|| Bitmap::new(pieces))
         };
-        Some(RefreshedRange {
+        Some(UpstreamComparison {
             pulls: self.pulls,
             request: self.request,
             blob,
@@ -92,7 +92,7 @@ fn is_verified(blob: &Blob) -> bool {
 }
 
 /// The comparison of one client's range with the upstream's bytes.
-pub(super) struct RefreshedRange {
+pub(super) struct UpstreamComparison {
     pulls: Arc<Pulls>,
     request: BlobRequest,
     blob: Arc<Blob>,
@@ -111,10 +111,10 @@ pub(super) struct RefreshedRange {
     wrong: BTreeMap<PieceIndex, Option<PieceDigest>>,
 }
 
-impl RefreshedRange {
+impl UpstreamComparison {
     /// Returns the bytes to send in place of `cached`, which is the start of `rest` and lies within
     /// one piece.
-    pub(super) async fn compare(
+    pub(super) async fn compare_and_replace(
         &mut self,
         rest: Range<u64>,
         cached: Bytes,
@@ -141,7 +141,7 @@ impl RefreshedRange {
             None => match self.fetch_earlier_pieces(rest.clone()).await {
                 // The upstream ignores ranges, and would send the whole file for each comparison.
                 // So the client gets the cached bytes unchecked.
-                Err(UpstreamError::NoRange) => {
+                Err(UpstreamError::RangeNotServed) => {
                     self.has_ranges = false;
                     return Ok(cached);
                 }
@@ -162,7 +162,11 @@ impl RefreshedRange {
             match read_exactly(&mut again, cached.len()).await? {
                 again if again == cached => return Ok(cached),
                 again if again == fresh => {}
-                _ => return Err(UpstreamError::Broken("its bytes differ every time")),
+                _ => {
+                    return Err(UpstreamError::InvalidResponse(
+                        "its bytes differ every time",
+                    ));
+                }
             }
         }
         self.wrong
@@ -234,14 +238,14 @@ impl RefreshedRange {
             }
             let mut evidence = Evidence::default();
             evidence.copies.push(WrongCopy { task, pieces });
-            wrong_bytes::found_wrong(&pulls, task, evidence).await;
+            wrong_bytes::report_wrong_bytes(&pulls, task, evidence).await;
         }
     }
 }
 
 /// Reports the wrong pieces of a response that ends early. The timeout keeps such reports from
 /// piling up.
-impl Drop for RefreshedRange {
+impl Drop for UpstreamComparison {
     fn drop(&mut self) {
         if !self.wrong.is_empty() {
             let report = tokio::time::timeout(REPORT_TIMEOUT, self.report());

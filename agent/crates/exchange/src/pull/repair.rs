@@ -16,13 +16,13 @@ use tokio::time::sleep;
 
 use super::account::Download;
 use super::error::PullError;
-use super::prefetch::{BackgroundGuard, PULLS_AHEAD_MAX};
+use super::prefetch::{BackgroundGuard, PULLS_MAX_FOR_BACKGROUND};
 use super::pulls::Pulls;
 use super::running::{self, Demand};
 
 /// The scrub rate in bytes per second. It covers a full cache of the usual size within an hour, at
 /// a hundredth of a CPU core.
-pub const SCRUB_RATE: u64 = 8 << 20;
+pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// The delay between two pulls of a task from peers.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Scrubs each cached blob once per `scrub_interval`, if set, and repairs corrupt pieces. Never
 /// returns.
 pub async fn run(pulls: Arc<Pulls>, scrub_interval: Option<Duration>) {
-    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_RATE)));
+    let limit = RateLimit::with_shared_rate(Arc::new(AtomicU64::new(SCRUB_BYTES_PER_SECOND)));
     let store = pulls.context.store.clone();
     loop {
         for (task, length) in store.take_damaged() {
@@ -59,11 +59,11 @@ impl Pulls {
         task: TaskId,
         length: u64,
     ) -> Result<bool, PullError> {
-        self.fetch_from_peers_for(task, length, None).await
+        self.fetch_from_peers_for_file(task, length, None).await
     }
 
     /// Like [`Self::fetch_from_peers`], but makes up to `attempts` pulls.
-    pub async fn fetch_with_retries(
+    pub async fn fetch_from_peers_with_retries(
         self: &Arc<Self>,
         task: TaskId,
         length: u64,
@@ -82,7 +82,7 @@ impl Pulls {
 
     /// Fetches a task from peers only. If the task is a segment of a file of unknown length, its
     /// bytes are counted towards that `file`.
-    pub(super) async fn fetch_from_peers_for(
+    pub(super) async fn fetch_from_peers_for_file(
         self: &Arc<Self>,
         task: TaskId,
         length: u64,
@@ -107,9 +107,9 @@ impl Pulls {
             file,
             // Like a prefetch, this starts only while fewer than half of the allowed pulls are
             // running. The rest is reserved for clients' requests.
-            pulls_max: PULLS_AHEAD_MAX,
+            pulls_max: PULLS_MAX_FOR_BACKGROUND,
         };
-        let handle = running::join(self, demand).await?;
+        let handle = running::join_or_start(self, demand).await?;
         if !is_segment {
             // The purpose is the stored copy, so the blob must not become stream-only.
             self.context.store.require_cached(&task);

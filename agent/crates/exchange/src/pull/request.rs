@@ -105,7 +105,7 @@ impl Takeover {
 
     /// Has the upstream also take over after a failure. Call this once the response has begun.
     /// Until then, the caller can forward the whole request instead.
-    pub fn follow_failures(&self) {
+    pub fn allow_after_failure(&self) {
         self.follows_failures.store(true, Ordering::Relaxed);
     }
 
@@ -119,7 +119,7 @@ impl Takeover {
         self.deadline
     }
 
-    pub(super) fn follows_failures(&self) -> bool {
+    pub(super) fn is_allowed_after_failure(&self) -> bool {
         self.follows_failures.load(Ordering::Relaxed)
     }
 

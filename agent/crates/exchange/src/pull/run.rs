@@ -30,7 +30,8 @@ use crate::traces::FinishedSpan;
 /// buffer small.
 pub(super) const READ_BYTES: usize = 64 * 1024;
 
-pub(super) const ENDED_EARLY: UpstreamError = UpstreamError::Broken("the body ended early");
+pub(super) const ENDED_EARLY: UpstreamError =
+    UpstreamError::InvalidResponse("the body ended early");
 
 /// The job that fetches one run.
 pub(super) struct Run {
@@ -80,8 +81,10 @@ impl Run {
             },
             ..FinishedSpan::for_pieces("ask the registry", pieces, server, clock::since(started_at))
         };
-        let PullContext { traces, node, .. } = &self.pulls.context;
-        traces.record_step(self.handle.blob.task(), node.id(), span);
+        let PullContext {
+            traces, node_key, ..
+        } = &self.pulls.context;
+        traces.record_child_span(self.handle.blob.task(), node_key.id(), span);
         self.failure_event(result)
     }
 
@@ -171,7 +174,7 @@ impl Run {
         let events = &self.handle.events;
         let still_waiting = || PullEvent::RunAwaitsHeaders(self.id);
         events
-            .repeat_during(response, times::SILENCE, still_waiting)
+            .send_periodically_during(response, times::SILENCE, still_waiting)
             .await
     }
 
@@ -205,7 +208,7 @@ impl Run {
         } = &*self.handle;
         download.limit.wait_for_capacity().await;
         let bytes = next.await?.ok_or(ENDED_EARLY)?;
-        download.limit.count(bytes.len() as u64);
+        download.limit.record_bytes(bytes.len() as u64);
         if clock::since(*reported_at) >= times::PULSE {
             *reported_at = clock::now();
             // The event may be dropped, because the next piece shows the progress as well.
@@ -236,18 +239,25 @@ impl Run {
         let Self { pulls, handle, .. } = self;
         let context = &pulls.context;
         let blob = &handle.blob;
-        let length = batch::length(blob.geometry(), pieces);
+        let length = batch::length_in_bytes(blob.geometry(), pieces);
         // Log and count before writing: the write that completes the blob ends the pull, which
         // aborts this job.
-        handle.download.account.add_upstream(u64::from(length));
+        handle
+            .download
+            .account
+            .add_bytes_from_upstream(u64::from(length));
         for piece in pieces.iter() {
             tracing::debug!(task = %blob.task(), piece = piece.0, peer = "registry",
                 "downloading piece"
             );
-            handle.piece_log.record_arrival(piece, context.node.id());
+            handle
+                .piece_log
+                .record_arrival(piece, context.node_key.id());
         }
         sign_and_store(context, blob, pieces, chunks).await?;
-        let reported = handle.events.send(PullEvent::RunPieces(self.id, pieces));
+        let reported = handle
+            .events
+            .send(PullEvent::RunPiecesStored(self.id, pieces));
         reported.await.map_err(|_| RunError::Unwanted)
     }
 
@@ -274,7 +284,7 @@ pub(super) fn log_failure(
 ) {
     let url = file_name(request);
     // An upstream that serves no ranges can still send the blob in one response.
-    if is_news && !matches!(error, UpstreamError::NoRange) {
+    if is_news && !matches!(error, UpstreamError::RangeNotServed) {
         tracing::warn!(%task, url, %error, "fetching pieces from the upstream failed");
     } else {
         tracing::debug!(%task, url, %error, "fetching pieces from the upstream failed");
@@ -288,7 +298,7 @@ pub(super) async fn sign_and_store(
     pieces: PieceRange,
     chunks: Vec<Bytes>,
 ) -> Result<(), StoreError> {
-    let key = context.node.clone();
+    let key = context.node_key.clone();
     let task = *blob.task();
     let geometry = *blob.geometry();
     let buffers = context.store.buffers().clone();

@@ -1,8 +1,8 @@
 //! The pulls in progress. A task has at most one pull on this node that accepts clients, and any
 //! number of clients share it.
 //!
-//! [`join`] finds or starts a pull, and returns its [`PullHandle`]. The node's loop drives the pull
-//! from then on, through [`PullIo`].
+//! [`join_or_start`] finds or starts a pull, and returns its [`PullHandle`]. The node's loop drives
+//! the pull from then on, through [`PullIo`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -32,7 +32,7 @@ use super::excerpt::is_excerpt;
 use super::live::{PieceLog, PullSnapshot};
 use super::piece_ranges::{WantedPieces, pieces_of};
 use super::pulls::Pulls;
-use super::range_limits::RangeLimits;
+use super::range_limits::RangeCountLimits;
 use super::task::{PullEvent, PullId, PullInput, PullIo, PullQueue};
 
 /// The limit on a node's concurrent pulls, which take roughly 100 KiB each. Further requests bypass
@@ -51,7 +51,7 @@ pub struct RunningPulls {
     start_lock: tokio::sync::Mutex<()>,
     /// The number of pulls that have started.
     started_count: AtomicU64,
-    range_limits: RangeLimits,
+    range_limits: RangeCountLimits,
     /// The pulls and jobs that [`Self::stop`] waits for.
     jobs: TaskTracker,
     stopping: CancellationToken,
@@ -80,22 +80,23 @@ impl RunningPulls {
     }
 
     /// Returns whether a reader or a prefetch wants all of a task that is being pulled.
-    pub(super) fn is_read_whole(&self, task: &TaskId) -> bool {
+    pub(super) fn is_pulling_whole_blob(&self, task: &TaskId) -> bool {
         let Some(handle) = self.get(task) else {
             return false;
         };
         let wants_all = |reader: &ReadPosition| reader.wanted.is_none();
-        handle.is_prefetched() || lock(&handle.readers).values().any(wants_all)
+        handle.has_background_fetch() || lock(&handle.readers).values().any(wants_all)
     }
 
     /// Returns whether the pull of a task has a reader or a prefetch.
-    pub(super) fn has_readers(&self, task: &TaskId) -> bool {
-        self.get(task)
-            .is_some_and(|handle| handle.is_prefetched() || !lock(&handle.readers).is_empty())
+    pub(super) fn has_readers_or_prefetch(&self, task: &TaskId) -> bool {
+        self.get(task).is_some_and(|handle| {
+            handle.has_background_fetch() || !lock(&handle.readers).is_empty()
+        })
     }
 
     /// Returns the number of ranges that each upstream accepts in one request.
-    pub(super) fn range_limits(&self) -> &RangeLimits {
+    pub(super) fn range_count_limits(&self) -> &RangeCountLimits {
         &self.range_limits
     }
 
@@ -170,7 +171,7 @@ impl RunningPulls {
     }
 }
 
-/// What a caller of [`join`] needs from a pull.
+/// What a caller of [`join_or_start`] needs from a pull.
 pub(super) struct Demand<'a> {
     pub(super) task: TaskId,
     pub(super) length: u64,
@@ -193,7 +194,7 @@ impl Demand<'_> {
 
 /// Returns the pull of a task, and starts it if necessary. Fails with [`PullError::Abandoned`] if
 /// the pull ends before it has accepted the client.
-pub(super) async fn join(
+pub(super) async fn join_or_start(
     pulls: &Arc<Pulls>,
     demand: Demand<'_>,
 ) -> Result<Arc<PullHandle>, PullError> {
@@ -214,9 +215,11 @@ pub(super) async fn join(
     drop(start_guard);
     PullError::check_length(&handle.blob, demand.length)?;
     // The first demand for the whole blob has to claim the cache space for all of it.
-    if handle.began_with_ranges && demand.is_whole() && !running.is_read_whole(&task) {
+    if handle.began_with_ranges && demand.is_whole() && !running.is_pulling_whole_blob(&task) {
         let geometry = *handle.blob.geometry();
-        pulls.claim_space(task, geometry, demand.length).await?;
+        pulls
+            .open_blob_and_claim_space(task, geometry, demand.length)
+            .await?;
     }
     if let Some(client) = demand.client {
         handle.events.add_client(client).await?;
@@ -234,7 +237,9 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
     }
     let geometry = pulls.geometry(&task, demand.length)?;
     let bytes = bytes_to_claim(pulls, &demand, geometry);
-    let blob = pulls.claim_space(task, geometry, bytes).await?;
+    let blob = pulls
+        .open_blob_and_claim_space(task, geometry, bytes)
+        .await?;
     // This is the last await, so a cancelled caller leaves no pull that the loop has not heard of.
     let PullQueue(queue) = &context.queue;
     let slot = queue.reserve().await.or(Err(PullError::Stopping))?;
@@ -244,7 +249,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
         blob,
         readers: Mutex::default(),
         readers_changed: Notify::new(),
-        next_reader: AtomicU64::new(1),
+        next_reader_id: AtomicU64::new(1),
         unavailable_pieces: Mutex::default(),
         rate_limited: Notify::new(),
         arriving: ArrivingPieces::default(),
@@ -256,7 +261,7 @@ async fn start(pulls: &Arc<Pulls>, demand: Demand<'_>) -> Result<Arc<PullHandle>
             .unwrap_or_else(|| Download::new(&context.limits)),
         piece_log: PieceLog::default(),
         has_served: AtomicBool::new(false),
-        prefetchers: AtomicUsize::new(0),
+        background_fetch_count: AtomicUsize::new(0),
         events: PullSender {
             queue: queue.clone(),
             id: PullId { task, serial },
@@ -303,7 +308,7 @@ fn bytes_to_claim(pulls: &Pulls, demand: &Demand<'_>, geometry: Geometry) -> u64
     }
     // Claiming the whole length fails for a blob that cannot fit, which is then read in parts.
     // Parts are better for such a blob, even if this client wants little of it.
-    if missing_bytes > 0 && pulls.sizes().is_splittable(*length) && !is_excerpt(task) {
+    if missing_bytes > 0 && pulls.sizes().is_longer_than_two_parts(*length) && !is_excerpt(task) {
         *length
     } else {
         missing_bytes
@@ -348,9 +353,9 @@ pub(super) struct ReadPosition {
 pub(super) struct PullHandle {
     pub(super) blob: Arc<Blob>,
     pub(super) readers: Mutex<BTreeMap<ReaderId, ReadPosition>>,
-    /// Wakes the node's loop after a change of `readers` or `prefetchers`.
+    /// Wakes the node's loop after a change of `readers` or `background_fetch_count`.
     pub(super) readers_changed: Notify,
-    pub(super) next_reader: AtomicU64,
+    pub(super) next_reader_id: AtomicU64,
     /// The awaited pieces that no peer offers, while the upstream keeps failing.
     pub(super) unavailable_pieces: Mutex<BTreeSet<PieceIndex>>,
     /// Notified periodically while the pull only waits for its upstream's rate limit to end.
@@ -373,7 +378,7 @@ pub(super) struct PullHandle {
     /// upstream instead.
     pub(super) has_served: AtomicBool,
     /// The number of prefetches and background fetches that keep the pull running without a reader.
-    pub(super) prefetchers: AtomicUsize,
+    pub(super) background_fetch_count: AtomicUsize,
     pub(super) events: PullSender,
 }
 
@@ -384,8 +389,8 @@ impl PullHandle {
     }
 
     /// Returns whether a prefetch or a background fetch is keeping the pull running.
-    pub(super) fn is_prefetched(&self) -> bool {
-        self.prefetchers.load(Ordering::Acquire) > 0
+    pub(super) fn has_background_fetch(&self) -> bool {
+        self.background_fetch_count.load(Ordering::Acquire) > 0
     }
 
     pub(super) fn read_positions(&self) -> BTreeMap<ReaderId, ReadPosition> {
@@ -393,7 +398,7 @@ impl PullHandle {
     }
 
     /// Returns the pieces that a read of `ranges` needs, or `None` for the whole blob.
-    pub(super) fn needed_for(&self, ranges: &[Range<u64>]) -> WantedPieces {
+    pub(super) fn pieces_needed_for(&self, ranges: &[Range<u64>]) -> WantedPieces {
         let geometry = self.blob.geometry();
         if self.verifies_first || ranges.contains(&(0..geometry.length())) {
             return None;
@@ -459,7 +464,7 @@ impl PullSender {
     }
 
     /// Waits for `work`. If that takes longer than `delay`, sends `event` every [`times::PULSE`].
-    pub(super) async fn repeat_during<T>(
+    pub(super) async fn send_periodically_during<T>(
         &self,
         work: impl Future<Output = T>,
         mut delay: Duration,

@@ -51,7 +51,7 @@ impl RuntimeBlobSharer {
     }
 
     /// Waits until another blob can be served to peers. Never resolves if there is no runtime.
-    pub async fn next(&mut self) -> TaskId {
+    pub async fn share_next_blob(&mut self) -> TaskId {
         if !self.pulls.context.store.has_runtime() {
             return std::future::pending().await;
         }
@@ -73,7 +73,7 @@ impl RuntimeBlobSharer {
 
     /// Shares the blobs that peers need, at full speed and even during pulls. Never returns.
     pub async fn share_requested(pulls: Arc<Pulls>) {
-        let mut needed = pulls.context.store.import_requests();
+        let mut needed = pulls.context.store.subscribe_to_import_requests();
         let mut sharer = Self::new(pulls);
         // A rate of 0 means no limit.
         sharer.limit = RateLimit::with_shared_rate(Arc::default());
@@ -124,8 +124,11 @@ impl RuntimeBlobSharer {
         // A blob that the runtime has downloaded while this agent was running may have bypassed the
         // agent.
         let runtime_bypasses = &self.pulls.context.metrics.runtime_bypasses;
-        for blob in found.iter().filter(|blob| blob.began > self.started_at) {
-            runtime_bypasses.record_stored(*blob.task.digest(), blob.length, blob.changed);
+        for blob in found
+            .iter()
+            .filter(|blob| blob.download_began_at > self.started_at)
+        {
+            runtime_bypasses.record_stored(*blob.task.digest(), blob.length, blob.stored_at);
         }
         self.pending = found;
         // Rejected blobs are skipped, and those that the runtime has deleted are forgotten.
@@ -144,7 +147,7 @@ impl RuntimeBlobSharer {
             self.rejected.insert(task);
             return false;
         };
-        let sign = |piece, digest| context.node.sign_piece(&task, &geometry, piece, digest);
+        let sign = |piece, digest| context.node_key.sign_piece(&task, &geometry, piece, digest);
         match context
             .store
             .import_runtime_blob(task, geometry, sign, &self.limit)

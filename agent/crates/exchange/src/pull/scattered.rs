@@ -32,13 +32,13 @@ impl Run {
     /// Fetches several runs. If the upstream declines a request, the next has fewer ranges: first
     /// [`SHORT_HEADER_RANGES`], and then one.
     pub(super) async fn fetch_scattered(&self, mut rest: &[PieceRange]) -> Result<(), RunError> {
-        let limits = self.pulls.running.range_limits();
+        let limits = self.pulls.running.range_count_limits();
         let geometry = self.handle.blob.geometry();
         // A request with signed headers, as for S3, is only ever sent with one range.
         let mut limit = if self.upstream_request.verbatim.is_some() {
             1
         } else {
-            limits.get(&self.upstream_request)
+            limits.ranges_per_request_max(&self.upstream_request)
         };
         // `limits` remembers for each server how many ranges it accepts in one request. A lowered
         // `limit` is saved there only if the server has declined because of the number of ranges.
@@ -58,10 +58,10 @@ impl Run {
                     if may_save_limit {
                         limits.lower(&self.upstream_request, limit);
                     }
-                    // `Broken` means that the multipart response is malformed. Such a server gets
-                    // single ranges from now on.
+                    // `InvalidResponse` means that the multipart response is malformed. Such a
+                    // server gets single ranges from now on.
                     let bytes = bytes.inspect_err(|error| {
-                        if matches!(error, UpstreamError::Broken(_)) {
+                        if matches!(error, UpstreamError::InvalidResponse(_)) {
                             limits.lower(&self.upstream_request, 1);
                         }
                     });
@@ -71,7 +71,7 @@ impl Run {
                 }
                 Err(declined) => declined,
             };
-            may_save_limit = declined == multipart::Declined::Ranges;
+            may_save_limit = declined == multipart::Declined::TooManyRanges;
             if runs.len() > SHORT_HEADER_RANGES {
                 limit = SHORT_HEADER_RANGES;
             } else {
@@ -121,7 +121,7 @@ impl Run {
                     first: PieceIndex(first),
                     count: count_max.min(run.end() - first),
                 };
-                let length = darter_swarm::batch::length(blob.geometry(), pieces) as usize;
+                let length = darter_swarm::batch::length_in_bytes(blob.geometry(), pieces) as usize;
                 while buffer.len() < length {
                     let bytes = self.receive(body.try_next(), &mut reported_at).await?;
                     buffer.extend_from_slice(&bytes);

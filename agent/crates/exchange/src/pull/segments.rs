@@ -123,7 +123,11 @@ impl SegmentedFile {
             .is_err_and(|error| *error != PullError::Stopping);
         if is_unfinished
             && has_read_upstream
-            && pulls.reads.upstream_reads().find(&self.task).is_none()
+            && pulls
+                .reads
+                .unknown_length_upstream_reads()
+                .find(&self.task)
+                .is_none()
         {
             let file = self.clone();
             drop(tokio::task::spawn_blocking(move || file.discard()).await);
@@ -147,15 +151,15 @@ impl SegmentedFile {
     fn discard(&self) {
         let store = &self.pulls.context.store;
         let mut offset = 0;
-        while store.peek(&self.segment(offset)).is_some() {
-            store.discard_and_report(&self.segment(offset));
+        while store.peek(&self.segment_id(offset)).is_some() {
+            store.discard_and_report(&self.segment_id(offset));
             // The padding byte does not count towards the offsets.
             offset += segment_length(offset, self.pulls.sizes()) - 1;
         }
     }
 
     /// Returns the ID of the segment at `offset`.
-    fn segment(&self, offset: u64) -> TaskId {
+    fn segment_id(&self, offset: u64) -> TaskId {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
         hasher
             .update(self.task.to_string().as_bytes())
@@ -164,8 +168,8 @@ impl SegmentedFile {
     }
 
     /// Returns the length of the segment at `offset` if this node or another member has it.
-    async fn length(&self, offset: u64) -> Option<u64> {
-        let segment = self.segment(offset);
+    async fn stored_segment_length(&self, offset: u64) -> Option<u64> {
+        let segment = self.segment_id(offset);
         let context = &self.pulls.context;
         if let Some(blob) = self.pulls.find_complete(&segment) {
             return Some(blob.geometry().length());
@@ -219,7 +223,7 @@ impl SegmentDelivery {
                 let Some(offset) = offset else {
                     return Ok(None);
                 };
-                let length = this.find(offset).await?;
+                let length = this.wait_for_segment_length(offset).await?;
                 let full_length = segment_length(offset, this.file.pulls.sizes());
                 if length > full_length {
                     return Err(PullError::unsuited("members split the file differently"));
@@ -247,17 +251,17 @@ impl SegmentDelivery {
             delivered_bytes += end;
             self.next_offset.store(delivered_bytes, Ordering::Relaxed);
             if let Some(read) = &*lock(&self.upstream_read) {
-                read.mark_delivered(delivered_bytes);
+                read.release_segments_before(delivered_bytes);
             }
         }
         Ok(delivered_bytes)
     }
 
     /// Waits until this node or another member has the segment at `offset`, and returns its length.
-    async fn find(&self, offset: u64) -> Result<u64, PullError> {
+    async fn wait_for_segment_length(&self, offset: u64) -> Result<u64, PullError> {
         let since = Instant::now();
         loop {
-            if let Some(length) = self.file.length(offset).await {
+            if let Some(length) = self.file.stored_segment_length(offset).await {
                 return Ok(length);
             }
             if self.wait_for_upstream_read(offset).await? {
@@ -267,12 +271,12 @@ impl SegmentDelivery {
                 continue;
             };
             // The member that had the claim before may have stored the segment in the meantime.
-            if let Some(length) = self.file.length(offset).await {
+            if let Some(length) = self.file.stored_segment_length(offset).await {
                 return Ok(length);
             }
             // A member may have the segment although the home does not know, so all are asked.
             let tracker = &self.file.pulls.context.tracker;
-            if let Some(length) = tracker.search_length(self.file.segment(offset)).await {
+            if let Some(length) = tracker.search_length(self.file.segment_id(offset)).await {
                 return Ok(length);
             }
             self.start_upstream_read(claim)?;
@@ -281,22 +285,23 @@ impl SegmentDelivery {
 
     /// Fetches a segment that a member has or once had.
     async fn fetch_segment(&self, offset: u64, length: u64) -> Result<Arc<Blob>, PullError> {
-        let segment = self.file.segment(offset);
+        let segment = self.file.segment_id(offset);
         let since = Instant::now();
         let pulls = &self.file.pulls;
         let mut attempts = 0;
         loop {
             if let Some(blob) = pulls.find_complete(&segment) {
-                // The offsets of later segments depend on the `length` that `find` has returned.
+                // The offsets of later segments depend on the `length` that
+                // `wait_for_segment_length` has returned.
                 if blob.geometry().length() != length {
-                    return Err(UpstreamError::Changed.into());
+                    return Err(UpstreamError::FileChanged.into());
                 }
                 return Ok(blob);
             }
             if attempts < ATTEMPTS_MAX {
                 attempts += 1;
                 match pulls
-                    .fetch_from_peers_for(segment, length, Some(self.file.download.clone()))
+                    .fetch_from_peers_for_file(segment, length, Some(self.file.download.clone()))
                     .await
                 {
                     // If the client has received nothing yet, the proxy can forward its request to
@@ -325,7 +330,12 @@ impl SegmentDelivery {
         let read = {
             let mut current = lock(&self.upstream_read);
             if current.is_none() {
-                *current = self.file.pulls.reads.upstream_reads().find(&self.file.task);
+                *current = self
+                    .file
+                    .pulls
+                    .reads
+                    .unknown_length_upstream_reads()
+                    .find(&self.file.task);
             }
             current.clone()
         };
@@ -358,14 +368,15 @@ impl SegmentDelivery {
     async fn try_claim(&self, since: Instant) -> Option<UpstreamClaim> {
         if since.elapsed() >= self.claim_timeout {
             let account = &self.file.download.account;
-            account.record_reason(UpstreamReason::PeersSlow);
+            account.record_upstream_reason(UpstreamReason::PeersSlow);
             return Some(UpstreamClaim::without_home(&self.file));
         }
         let claim = UpstreamClaim::acquire(&self.file).await;
         if claim.is_none() {
             let gossip = self.file.pulls.context.gossip.as_ref();
-            let members = gossip.map_or(0, |gossip| gossip.current_roster().members.len());
-            sleep(times::REPEAT_DELAY_MIN.max(times::PER_MEMBER * members as u32)).await;
+            let members = gossip.map_or(0, |gossip| gossip.current_roster().other_members.len());
+            sleep(times::REPEAT_DELAY_MIN.max(times::POLL_INTERVAL_PER_MEMBER * members as u32))
+                .await;
         }
         claim
     }
@@ -376,7 +387,7 @@ impl SegmentDelivery {
             .file
             .pulls
             .reads
-            .upstream_reads()
+            .unknown_length_upstream_reads()
             .begin(claim, next_offset)?;
         *lock(&self.upstream_read) = Some(read);
         Ok(())

@@ -59,7 +59,7 @@ impl SplitTasks {
         if tasks.len() >= SPLIT_TASKS_MAX {
             let oldest_small = tasks
                 .iter()
-                .position(|(_, length)| !sizes.is_splittable(*length));
+                .position(|(_, length)| !sizes.is_longer_than_two_parts(*length));
             tasks.remove(oldest_small.unwrap_or(0));
         }
         tasks.push_back((task, length));
@@ -67,12 +67,12 @@ impl SplitTasks {
     }
 
     /// Records that a delayed save will follow. Returns `false` if one is already waiting.
-    pub(super) fn begin_delay(&self) -> bool {
+    pub(super) fn try_begin_save_delay(&self) -> bool {
         !self.is_save_due.swap(true, Ordering::SeqCst)
     }
 
     /// Records that the delayed save is starting, so that later tasks need another.
-    pub(super) fn end_delay(&self) {
+    pub(super) fn end_save_delay(&self) {
         self.is_save_due.store(false, Ordering::SeqCst);
     }
 

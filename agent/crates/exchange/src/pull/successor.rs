@@ -59,7 +59,7 @@ impl Successor {
     /// members (`wrong_bytes::notify`). Returns whether the successor or any of those members has
     /// acted on the notice: it has recorded the damage, refuses a client's resumption, or has
     /// discarded its copy.
-    pub(super) async fn notify(
+    pub(super) async fn send_damage_notice(
         &self,
         task: TaskId,
         member_count: usize,

@@ -124,9 +124,9 @@ impl PullIo {
             have: blob.stored_pieces(),
             wanted_pieces: super::piece_ranges::union(
                 geometry.pieces(),
-                [&entry.handle.needed_for(ranges)],
+                [&entry.handle.pieces_needed_for(ranges)],
             ),
-            alone: avoids_peers,
+            avoids_peers: avoids_peers,
             // An excerpt's readers want many short ranges, so one lease covers many runs.
             is_scattered: is_excerpt(blob.task()),
             file_length: client
@@ -142,7 +142,7 @@ impl PullIo {
         if avoids_peers {
             let account = &entry.handle.download.account;
             // The peers are avoided because their bytes failed the digest in an earlier pull.
-            account.record_reason(UpstreamReason::Distrusted);
+            account.record_upstream_reason(UpstreamReason::PeerBytesMismatched);
         }
         let mut clients = PullClients::default();
         if let Some(client) = pull_client {
@@ -193,7 +193,7 @@ impl PullIo {
         let initial = (self.progress.clone(), *self.progress.borrow());
         let status = stream::unfold(initial, async |(mut progress, before)| {
             let current = *progress.wait_for(|current| *current != before).await.ok()?;
-            Some((PullEvent::StatusChanged, (progress, current)))
+            Some((PullEvent::BlobStatusChangedOrStopping, (progress, current)))
         });
         let stopping = self
             .entry
@@ -202,7 +202,7 @@ impl PullIo {
             .stopping()
             .clone()
             .cancelled_owned();
-        let stop = stream::once(stopping).map(|()| PullEvent::StatusChanged);
+        let stop = stream::once(stopping).map(|()| PullEvent::BlobStatusChangedOrStopping);
         let id = self.id();
         let handle = self.entry.handle.clone();
         stream::select(readers, stream::select(status, stop))
@@ -235,11 +235,11 @@ impl PullIo {
             // `offer` is the peer's list of its pieces.
             PullEvent::Connected(peer, number, session) => {
                 let (sender, receiver, offer) = *session;
-                if node.handle_offered(number, offer, now) {
+                if node.handle_offer_accepted(number, offer, now) {
                     self.start_session(peer, sender, receiver, None);
                 }
             }
-            PullEvent::Declined(number) => node.handle_declined(number, now),
+            PullEvent::Declined(number) => node.handle_offer_declined(number, now),
             PullEvent::Unreachable(number) => {
                 // The text would be the reason for a failed call to a home. A session needs none.
                 node.handle_unanswered(number, String::new(), view, now);
@@ -255,22 +255,22 @@ impl PullIo {
                 self.turns.keep_stream(peer, turn.turn_stream, now);
                 node.handle_turn(peer, task, turn.ticket, turn.suggested, now);
             }
-            PullEvent::NoTurn(peer, refusal) => {
+            PullEvent::TurnRequestFailed(peer, refusal) => {
                 self.turns.requests.remove(&peer);
                 node.handle_no_turn(peer, task, refusal, view, now);
             }
             // Pieces from this peer are waiting for this node's disk.
-            PullEvent::Storing(peer) => {
-                node.with_downloader(task, now, |downloader| downloader.handle_storing(peer, now))
-            }
-            PullEvent::Pieces(peer, pieces) => {
-                self.turns.pieces.remove(&(peer, pieces.first));
+            PullEvent::PeerBatchAwaitsDisk(peer) => node.with_downloader(task, now, |downloader| {
+                downloader.handle_batch_awaiting_disk(peer, now)
+            }),
+            PullEvent::PeerBatchStored(peer, pieces) => {
+                self.turns.batches_in_transit.remove(&(peer, pieces.first));
                 node.handle_pieces(peer, task, pieces, now);
             }
             // The pieces are stored, and this node has a download rate limit. `ThrottleOver`
             // follows once that limit allows more.
-            PullEvent::ThrottledPieces(peer, pieces) => {
-                self.turns.pieces.remove(&(peer, pieces.first));
+            PullEvent::ThrottledPeerBatchStored(peer, pieces) => {
+                self.turns.batches_in_transit.remove(&(peer, pieces.first));
                 node.handle_throttled_pieces(peer, task, pieces, now);
             }
             PullEvent::ThrottleOver(peer, piece) => {
@@ -280,7 +280,7 @@ impl PullIo {
                 self.turns.piece_failed(peer, piece);
                 node.handle_piece_failed(peer, task, piece, refusal, view, now);
             }
-            PullEvent::RunPieces(run, pieces) => {
+            PullEvent::RunPiecesStored(run, pieces) => {
                 self.record_run_progress(run, now);
                 node.with_downloader(task, now, |downloader| {
                     downloader.handle_upstream_pieces(run, pieces, now)
@@ -307,7 +307,7 @@ impl PullIo {
             PullEvent::Snapshot(reply) => drop(reply.send(self.snapshot(node, None))),
             PullEvent::StoreFailed(error) => self.status.fail(PullError::store(error)),
             // The event only makes the node's loop call `outcome`.
-            PullEvent::StatusChanged => {}
+            PullEvent::BlobStatusChangedOrStopping => {}
         }
     }
 
@@ -318,7 +318,9 @@ impl PullIo {
         self.sample_wait(node, clock::now());
         // The next request may be the last that the upstream serves, for example because a token
         // expires. It should then fetch all that is missing.
-        let may_be_last = self.clients.may_be_last(WallTime::now().into());
+        let may_be_last = self
+            .clients
+            .next_request_may_be_last(WallTime::now().into());
         let may_fetch_tails = self.clients.may_fetch_tails();
         let download = &self.pull_handle().download;
         node.with_downloader(&self.id().task, clock::now(), |downloader| {
@@ -326,11 +328,11 @@ impl PullIo {
             downloader.set_may_fetch_tails(may_fetch_tails);
             // Replacing slow peers or a slow run does not help if this node's own rate limit is
             // what makes them slow.
-            downloader.set_may_replace_slow(!download.limit.is_set());
+            downloader.set_may_replace_slow_sources(!download.limit.is_set());
             // The reader of a large file may open this many runs for parts that its client has not
             // reached yet.
             download
-                .runs_ahead
+                .runs_ahead_max
                 .store(downloader.extra_runs_max(), Ordering::Relaxed);
         });
         self.stop_storing_if_disk_is_slow(node);

@@ -31,8 +31,8 @@ pub(super) async fn open(
         let Some(chunk) = body.read(READ_BYTES).await? else {
             return Ok(None);
         };
-        download.limit.count(chunk.len() as u64);
-        download.account.add_upstream(chunk.len() as u64);
+        download.limit.record_bytes(chunk.len() as u64);
+        download.account.add_bytes_from_upstream(chunk.len() as u64);
         Ok(Some((chunk, (body, download))))
     });
     Ok(match request.task.content() {

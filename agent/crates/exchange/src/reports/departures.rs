@@ -40,16 +40,16 @@ impl Departures {
 
     /// Records the members that `roster` no longer has.
     pub(super) fn update(&mut self, roster: Arc<Roster>) {
-        let before = self.roster.members.values();
-        let gone = before.filter(|member| !roster.members.contains_key(&member.id));
+        let before = self.roster.other_members.values();
+        let gone = before.filter(|member| !roster.other_members.contains_key(&member.id));
         self.left
             .extend(gone.map(|member| (*member, Instant::now())));
         self.left
             .drain(..self.left.len().saturating_sub(DEPARTURES_MAX));
         let mut new = roster
-            .members
+            .other_members
             .values()
-            .filter(|member| !self.roster.members.contains_key(&member.id));
+            .filter(|member| !self.roster.other_members.contains_key(&member.id));
         if new.any(|new| {
             self.recent()
                 .any(|(departed, _)| departed.gossip == new.gossip)
@@ -86,7 +86,7 @@ impl Departures {
             .map(|(member, at)| (member.gossip, (*member, Some(*at + HOT_RESTART_MAX))));
         let present = self
             .roster
-            .members
+            .other_members
             .values()
             .map(|member| (member.gossip, (*member, None)));
         // A present member comes later, so it replaces a departed one at the same address.

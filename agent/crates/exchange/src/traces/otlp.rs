@@ -165,7 +165,7 @@ fn span(span: &Span) -> Value {
     let operation = &span.operation;
     let started_at = span.ended_at.checked_sub(operation.duration);
     // The root span covers the whole pull, and is the parent of each span that has a `child_id`.
-    let root_id = hex(&span.ids.pull);
+    let root_id = hex(&span.ids.root_span);
     let mut encoded = json!({
         "traceId": hex(&span.ids.trace),
         "spanId": span.child_id.map_or_else(|| root_id.clone(), |id| hex(&id)),

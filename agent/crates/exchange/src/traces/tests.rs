@@ -27,7 +27,7 @@ fn spans_are_encoded_as_otlp_json() {
     let span = |child_id, error| Span {
         ids: TraceIds {
             trace: [0xab; 16],
-            pull: [1; 8],
+            root_span: [1; 8],
         },
         child_id,
         ended_at: started_at + Duration::from_secs(1),
@@ -101,7 +101,7 @@ async fn hanging_collector_does_not_block_shutdown() {
         attributes: Vec::new(),
         error: None,
     };
-    traces.record_pull(&task, puller, operation);
+    traces.record_root_span(&task, puller, operation);
     let stopping = tokio_util::sync::CancellationToken::new();
     let running = tokio::spawn(collector.run(stopping.clone()));
     while hanging.seen().is_empty() {

@@ -1,9 +1,9 @@
 //! Sends a piece, or a *batch* of consecutive pieces, to a peer that holds a turn.
 //!
-//! Two kinds of [`Shortcuts`] may go along, which make a piece cheaper to verify. *Midstates* are
-//! internal states of SHA-256 within a piece, so that its sections can be hashed in parallel. A
-//! piece's *proof* is a signature over its hash, by the member that fetched it from the upstream. A
-//! *voucher* is one signature for the proofs of a whole batch.
+//! Two kinds of [`VerificationShortcuts`] may go along, which make a piece cheaper to verify.
+//! *Midstates* are internal states of SHA-256 within a piece, so that its sections can be hashed in
+//! parallel. A piece's *proof* is a signature over its hash, by the member that fetched it from the
+//! upstream. A *voucher* is one signature for the proofs of a whole batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use darter_store::{Blob, StoreError};
 use darter_swarm::times;
 use darter_swarm::upload::TurnTicket;
-use darter_swarm::wire::{PieceReply, Shortcuts};
+use darter_swarm::wire::{PieceReply, VerificationShortcuts};
 use darter_tracker::{Added, NodeId, PieceIndex, PieceProof, PieceRange, TaskId};
 use darter_transport::{NetError, PeerStream};
 use futures_util::future::OptionFuture;
@@ -30,7 +30,7 @@ impl Uploader {
     /// outcome to the node.
     ///
     /// `with_midstates` says whether the peer wants midstates. It is `None` if the peer's release
-    /// accepts no [`Shortcuts`] at all, so neither midstates nor vouchers.
+    /// accepts no [`VerificationShortcuts`] at all, so neither midstates nor vouchers.
     pub(super) async fn serve_pieces(
         &self,
         peer: NodeId,
@@ -48,7 +48,7 @@ impl Uploader {
         let use_turn = |reply| PeerRequest::UseTurn(peer, task, ticket, pieces, reply);
         // A refusal of `None` means that this node is busy. The peer is told the same if the node's
         // loop has ended. Any other refusal means that this node lacks the first piece.
-        let permit = match self.node.ask(use_turn).await.unwrap_or(Err(None)) {
+        let permit = match self.node_queue.ask(use_turn).await.unwrap_or(Err(None)) {
             Ok(permit) => permit,
             Err(None) => return with_member_timeout(stream.send_last(&PieceReply::Busy)).await,
             Err(Some(_)) => {
@@ -56,7 +56,7 @@ impl Uploader {
             }
         };
         // A shutdown waits for this upload while the token exists.
-        let _active = self.active.token();
+        let _active = self.active_uploads.token();
         let started = permit.started;
         let sent = tokio::select! {
             sent = self.send_pieces(peer, task, started, with_midstates, &mut stream) => sent,
@@ -67,7 +67,7 @@ impl Uploader {
             Ok(Some(duration)) => PeerRequest::Uploaded(ticket, duration),
             _ => PeerRequest::UploadFailed(ticket),
         };
-        self.node.tell(outcome).await;
+        self.node_queue.tell(outcome).await;
         sent.map(drop)
     }
 
@@ -127,9 +127,9 @@ impl Uploader {
                 shortcuts: Added(with_midstates.and(Some(shortcuts))),
             };
             if is_last {
-                stream.send_last_with(&reply, bytes).await?;
+                stream.send_last_with_bytes(&reply, bytes).await?;
             } else {
-                stream.send_with(&reply, bytes).await?;
+                stream.send_with_bytes(&reply, bytes).await?;
             }
             sent_bytes += u64::from(length);
         }
@@ -137,9 +137,9 @@ impl Uploader {
         // compete with them for the link.
         stream.finish_and_wait().await?;
         let duration = began.map_or(Duration::ZERO, |began| began.elapsed());
-        context.limits.upload.count(sent_bytes);
+        context.limits.upload.record_bytes(sent_bytes);
         let span = || FinishedSpan::for_pieces("give a piece", pieces, None, duration);
-        context.traces.record_step(&task, peer, span);
+        context.traces.record_child_span(&task, peer, span);
         context
             .metrics
             .record_piece_sent(stream.transport_kind(), sent_bytes);
@@ -157,15 +157,15 @@ impl Uploader {
         piece: PieceIndex,
         with_midstates: bool,
         vouchers: &mut BatchVouchers<'_>,
-    ) -> Result<(PieceProof, Shortcuts, Bytes), StoreError> {
+    ) -> Result<(PieceProof, VerificationShortcuts, Bytes), StoreError> {
         let (proof, bytes) = blob.read_piece(piece).await?;
         let keys = &self.pulls.context.keys;
         // After a rotation of the cluster's secret, a stored proof may need a new signature.
-        let proof = keys.renew_proof(blob.task(), blob.geometry(), piece, proof);
+        let proof = keys.proof_under_sending_secret(blob.task(), blob.geometry(), piece, proof);
         let midstates = OptionFuture::from(with_midstates.then(|| blob.midstates(piece)));
         let midstates = midstates.await.flatten();
         let voucher = vouchers.add(piece, &proof, &bytes, midstates.as_ref());
-        let shortcuts = Shortcuts {
+        let shortcuts = VerificationShortcuts {
             vouchers: Vec::from_iter(voucher.await?),
             midstates: midstates.map(|midstates| Box::new(midstates.starts())),
         };

@@ -10,7 +10,7 @@ use darter_tracker::{NodeId, PieceIndex, PieceRange, TaskId};
 use darter_transport::PeerStream;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::messages::unreachable;
+use crate::messages::unreachable_home_error;
 
 /// An input to the node's loop, with the channel for its response.
 pub(crate) enum PeerRequest {
@@ -74,7 +74,7 @@ impl PeerRequests {
     /// reply.
     pub async fn call(&self, from: NodeId, call: Call) -> Reply {
         let reply = self.ask(|reply| PeerRequest::Call(from, Box::new(call), reply));
-        let stopping = || Reply::Failed(unreachable("the agent is stopping"));
+        let stopping = || Reply::Failed(unreachable_home_error("the agent is stopping"));
         reply.await.unwrap_or_else(stopping)
     }
 

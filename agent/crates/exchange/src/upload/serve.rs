@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use darter_swarm::upload::TurnTicket;
 use darter_swarm::wire::{
-    CommandReply, HoldQuery, HoldReport, NodeReport, Offer, Open, SessionFrame,
+    CommandReply, HoldQuery, HoldReport, NodeReport, Offer, OpeningFrame, SessionFrame,
 };
 use darter_swarm::{batch, times};
 use darter_tracker::{Added, NodeId};
@@ -25,41 +25,41 @@ use crate::{command, members};
 /// stream costs a few kilobytes, and the node bounds the number of piece buffers.
 const STREAMS_MAX: usize = 4096;
 
-/// Serves a stream that began with [`Open::Images`].
+/// Serves a stream that began with [`OpeningFrame::Images`].
 pub type ServeImages =
     Box<dyn Fn(NodeId, PeerStream) -> BoxFuture<'static, Result<(), NetError>> + Send + Sync>;
 
-/// Returns the response to [`Open::Report`].
+/// Returns the response to [`OpeningFrame::Report`].
 pub type BuildNodeReport = Box<dyn Fn() -> NodeReport + Send + Sync>;
 
-/// Returns the response to [`Open::Hold`].
+/// Returns the response to [`OpeningFrame::Hold`].
 pub type ReportHold = Box<dyn Fn(Vec<HoldQuery>) -> BoxFuture<'static, HoldReport> + Send + Sync>;
 
-/// Returns the response to [`Open::Why`].
+/// Returns the response to [`OpeningFrame::Why`].
 pub type AnswerWhy = Box<dyn Fn(String) -> BoxFuture<'static, String> + Send + Sync>;
 
 /// The functions that answer the requests which concern other parts of the agent.
 pub struct Responders {
-    /// Serves [`Open::Images`].
+    /// Serves [`OpeningFrame::Images`].
     pub images: ServeImages,
-    /// Answers [`Open::Report`].
+    /// Answers [`OpeningFrame::Report`].
     pub report: BuildNodeReport,
-    /// Answers [`Open::CrossZoneBytes`].
+    /// Answers [`OpeningFrame::CrossZoneBytes`].
     pub cross_zone_bytes: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// Answers [`Open::Hold`].
+    /// Answers [`OpeningFrame::Hold`].
     pub hold: ReportHold,
-    /// Answers [`Open::Why`].
+    /// Answers [`OpeningFrame::Why`].
     pub why: AnswerWhy,
 }
 
 /// Serves peers.
 pub struct Uploader {
     pub(super) pulls: Arc<Pulls>,
-    pub(super) node: PeerRequests,
+    pub(super) node_queue: PeerRequests,
 
     /// Tracks the uploads that are sending or waiting to send, so that a shutdown can wait for
     /// them.
-    pub(super) active: TaskTracker,
+    pub(super) active_uploads: TaskTracker,
     member_names: Arc<MemberNames>,
     responders: Responders,
 }
@@ -69,14 +69,14 @@ impl Uploader {
     #[must_use]
     pub fn new(
         pulls: Arc<Pulls>,
-        node: PeerRequests,
+        node_queue: PeerRequests,
         member_names: Arc<MemberNames>,
         responders: Responders,
     ) -> Arc<Self> {
         Arc::new(Self {
             pulls,
-            node,
-            active: TaskTracker::new(),
+            node_queue,
+            active_uploads: TaskTracker::new(),
             member_names,
             responders,
         })
@@ -116,8 +116,8 @@ impl Uploader {
                 while streams.try_join_next().is_some() {}
             }
             // Wait only for uploads, because a peer can keep a session open indefinitely.
-            self.active.close();
-            let _ = tokio::time::timeout(drain, self.active.wait()).await;
+            self.active_uploads.close();
+            let _ = tokio::time::timeout(drain, self.active_uploads.wait()).await;
             streams.shutdown().await;
         })
     }
@@ -131,14 +131,19 @@ impl Uploader {
         let IncomingStream {
             peer, mut stream, ..
         } = incoming;
-        let Ok(open) = tokio::time::timeout(times::TIMEOUT, stream.receive::<Open>()).await else {
+        let Ok(open) = tokio::time::timeout(times::TIMEOUT, stream.receive::<OpeningFrame>()).await
+        else {
             return Ok(());
         };
         let Some(open) = open? else { return Ok(()) };
         match open {
-            Open::Call(call) => stream.send_last(&self.node.call(peer, call).await).await,
-            Open::Session(offer) => self.session(peer, offer, stream).await,
-            Open::Command(command) => {
+            OpeningFrame::Call(call) => {
+                stream
+                    .send_last(&self.node_queue.call(peer, call).await)
+                    .await
+            }
+            OpeningFrame::Session(offer) => self.session(peer, offer, stream).await,
+            OpeningFrame::Command(command) => {
                 tracing::info!(
                     %peer,
                     ?command,
@@ -148,35 +153,39 @@ impl Uploader {
                 members::respond_with_keepalive(&mut stream, CommandReply::Working, work).await
             }
             // `members` are further members to which this node passes the search on.
-            Open::Search { task, members } => {
+            OpeningFrame::Search { task, members } => {
                 let search = &self.pulls.context.tracker.search;
                 search.serve(task, members, stream).await
             }
-            Open::Name => stream.send_last(&self.member_names.own()).await,
-            Open::Report => stream.send_last(&(self.responders.report)()).await,
-            Open::CrossZoneBytes => {
+            OpeningFrame::Name => stream.send_last(&self.member_names.own()).await,
+            OpeningFrame::Report => stream.send_last(&(self.responders.report)()).await,
+            OpeningFrame::CrossZoneBytes => {
                 stream
                     .send_last(&(self.responders.cross_zone_bytes)())
                     .await
             }
-            Open::Note(name, text) => stream.send_last(&self.pulls.notes.handle(name, text)).await,
-            Open::Hold(queries) => {
+            OpeningFrame::Note(name, text) => {
+                stream
+                    .send_last(&self.pulls.notes.read_or_write(name, text))
+                    .await
+            }
+            OpeningFrame::Hold(queries) => {
                 stream
                     .send_last(&(self.responders.hold)(queries).await)
                     .await
             }
-            Open::Why(what) => stream.send_last(&(self.responders.why)(what).await).await,
-            Open::Images => (self.responders.images)(peer, stream).await,
+            OpeningFrame::Why(what) => stream.send_last(&(self.responders.why)(what).await).await,
+            OpeningFrame::Images => (self.responders.images)(peer, stream).await,
             // The peer sends a notice about wrong bytes.
-            Open::Damage(notice) => {
+            OpeningFrame::WrongBytesNotice(notice) => {
                 let reply = crate::pull::handle_notice(&self.pulls, &notice).await;
                 stream.send_last(&reply).await
             }
             // The peer asks for a turn. `holds` is the number of pieces that it has.
-            Open::Ask { task, holds } => {
+            OpeningFrame::RequestTurn { task, holds } => {
                 self.serve_turns(peer, task, holds, stream, transport).await
             }
-            Open::Piece {
+            OpeningFrame::Piece {
                 task,
                 piece,
                 ticket,
@@ -186,7 +195,7 @@ impl Uploader {
                 self.serve_pieces(peer, task, TurnTicket(ticket), pieces, None, stream)
                     .await
             }
-            Open::Batch {
+            OpeningFrame::Batch {
                 task,
                 pieces,
                 ticket,
@@ -215,7 +224,7 @@ impl Uploader {
         stream: PeerStream,
     ) -> Result<(), NetError> {
         let session = |reply| PeerRequest::Session(peer, Box::new((offer, stream)), reply);
-        let Some((ours, stream)) = self.node.ask(session).await.flatten() else {
+        let Some((ours, stream)) = self.node_queue.ask(session).await.flatten() else {
             return Ok(());
         };
         // This node is not pulling the task, so it gets no further pieces, and the list in its

@@ -54,7 +54,7 @@ impl Uploader {
         };
         let outcome = server.run(holds).await;
         for ticket in server.recent.drain(..) {
-            self.node.tell(PeerRequest::DeclineTurn(ticket)).await;
+            self.node_queue.tell(PeerRequest::DeclineTurn(ticket)).await;
         }
         outcome
     }
@@ -64,7 +64,7 @@ impl TurnServer<'_> {
     /// Offers one turn for each request. Each request updates `holds`, the number of pieces that
     /// the peer has.
     async fn run(&mut self, mut holds: u32) -> Result<(), NetError> {
-        let node = &self.uploader.node;
+        let node = &self.uploader.node_queue;
         loop {
             let asked =
                 node.ask(|reply| PeerRequest::RequestTurn(self.peer, self.task, holds, reply));
@@ -94,7 +94,7 @@ impl TurnServer<'_> {
             holds = loop {
                 // Close the stream if the peer sends no further frame within two seconds (`GONE`).
                 match timeout(times::GONE, self.receiver.receive()).await {
-                    Ok(Ok(Some(TurnFrame::Again { holds }))) => break holds,
+                    Ok(Ok(Some(TurnFrame::RequestNextTurn { holds }))) => break holds,
                     Ok(Ok(Some(TurnFrame::Pass))) => {
                         if let Some(ticket) = self.recent.pop_back() {
                             node.tell(PeerRequest::DeclineTurn(ticket)).await;
@@ -128,7 +128,7 @@ impl TurnServer<'_> {
             }
             // Any traffic to the peer shows that this node is alive. A keepalive is sent only if
             // there was none, so one keepalive covers all streams of that peer.
-            let count = self.transport.sent(self.peer);
+            let count = self.transport.quic_packets_sent(self.peer);
             let now = Instant::now();
             // On the first pass, the wait has already lasted one `PULSE`.
             let (before, since) = last_traffic.get_or_insert((count, now - times::PULSE));
@@ -158,7 +158,7 @@ async fn wait_for_offer(uploader: &Uploader, turn: QueuedTurn) -> Option<Option<
     while is_waiting {
         is_waiting = timeout(times::PULSE, &mut capacity).await.is_err();
         uploader
-            .node
+            .node_queue
             .tell(PeerRequest::TurnDelayed(turn.ticket))
             .await;
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use darter_config::WhenRegistryDown::{Allow, Deny, Seen};
 use darter_swarm::tags::{ManifestType, ResolvedTag};
 
-use super::Grounds::{Policy, Public};
-use super::NotServed::{Denied, NoGrant, Unconfirmed, Withdrawn};
+use super::NotServed::{DenyPolicy, NoGrant, Unconfirmed, Withdrawn};
+use super::ServeReason::{AllowPolicy, Public};
 use super::*;
 use crate::fact::Grantee::{AnonymousToken, NoCredentials};
 
@@ -21,8 +21,8 @@ const TOKEN: Grantee = Grantee::Token([4; 32]);
 const IMAGE: Digest = Digest::Sha256([1; 32]);
 const OTHER_IMAGE: Digest = Digest::Sha256([2; 32]);
 
-type Decision = Result<Grounds, NotServed>;
-const OWN_GRANT: Decision = Ok(Grounds::Credentials);
+type Decision = Result<ServeReason, NotServed>;
+const OWN_GRANT: Decision = Ok(ServeReason::Credentials);
 
 /// Something that the upstream has done at an hour.
 #[derive(Clone, Copy)]
@@ -78,7 +78,7 @@ impl History {
                     (Subject::Access(client), grant)
                 }
                 GrantedClass(client, class, hour) => {
-                    (Subject::FileAccess(client, class.to_owned()), yes(hour))
+                    (Subject::NarrowAccess(client, class.to_owned()), yes(hour))
                 }
                 Pulled(client, image, hour) => (Subject::image_access(client, image), yes(hour)),
                 Refused(client, hour) | Rejected(client, hour) => {
@@ -86,7 +86,7 @@ impl History {
                 }
             };
             let scope = match event {
-                Rejected(..) => repository().root(),
+                Rejected(..) => repository().server_scope(),
                 _ => repository(),
             };
             facts.entry((scope, subject)).or_default().merge(fact);
@@ -128,7 +128,7 @@ fn alice() -> AccessRequest {
         credentials_ttl: None,
         credentials: vec![credentials(&[ALICE, FORMER_ALICE])],
         needs: RequiredGrant::Repository,
-        images: vec![IMAGE],
+        covering_image_manifests: vec![IMAGE],
     }
 }
 
@@ -163,14 +163,14 @@ fn no_policy_serves_content_that_the_repository_lacks() {
         (
             Deny,
             &[Confirmed(10), Granted(NoCredentials, 10)][..],
-            Err(Denied),
+            Err(DenyPolicy),
         ),
-        (Deny, unconfirmed, Err(Denied)),
+        (Deny, unconfirmed, Err(DenyPolicy)),
         (Seen, confirmed, Err(NoGrant)),
         (Seen, unconfirmed, Err(Unconfirmed)),
         (Seen, deleted, Err(Withdrawn)),
-        (Allow, confirmed, Ok(Policy)),
-        (Allow, &[Confirmed(10), Refused(ALICE, 99)], Ok(Policy)),
+        (Allow, confirmed, Ok(AllowPolicy)),
+        (Allow, &[Confirmed(10), Refused(ALICE, 99)], Ok(AllowPolicy)),
         (Allow, unconfirmed, Err(Unconfirmed)),
         (Allow, deleted, Err(Withdrawn)),
     ];
@@ -233,7 +233,7 @@ fn an_anonymous_grant_covers_what_was_known_by_then() {
         ("made public", &[Refused(NoCredentials, 11), Granted(NoCredentials, 12)], Ok(Public)),
         ("challenged", &[Granted(AnonymousToken, 10), Refused(NoCredentials, 11)], Ok(Public)),
         ("own credentials refused", &[Granted(NoCredentials, 10), Refused(ALICE, 11)], Ok(Public)),
-        ("only manifests", &[GrantedClass(NoCredentials, MANIFESTS, 10)], Err(NoGrant)),
+        ("only manifests", &[GrantedClass(NoCredentials, MANIFESTS_ONLY_CLASS, 10)], Err(NoGrant)),
     ]);
 }
 
@@ -295,14 +295,14 @@ fn a_token_counts_until_it_expires() {
 #[rustfmt::skip] // One case per line.
 fn a_grant_for_a_class_covers_only_that_class() {
     check(&AccessRequest { needs: RequiredGrant::Manifests, ..alice() }, &[
-        ("manifests", &[GrantedClass(ALICE, MANIFESTS, 99)], OWN_GRANT),
+        ("manifests", &[GrantedClass(ALICE, MANIFESTS_ONLY_CLASS, 99)], OWN_GRANT),
         ("repository", &[Granted(ALICE, 99)], OWN_GRANT),
-        ("anonymous", &[GrantedClass(NoCredentials, MANIFESTS, 10)], Ok(Public)),
-        ("refused", &[GrantedClass(NoCredentials, MANIFESTS, 10), Refused(NoCredentials, 11)],
+        ("anonymous", &[GrantedClass(NoCredentials, MANIFESTS_ONLY_CLASS, 10)], Ok(Public)),
+        ("refused", &[GrantedClass(NoCredentials, MANIFESTS_ONLY_CLASS, 10), Refused(NoCredentials, 11)],
             Err(NoGrant)),
     ]);
     let card = RequiredGrant::FileClasses(vec!["/README.md".to_owned(), "files".to_owned()]);
-    check(&AccessRequest { needs: card, images: Vec::new(), ..alice() }, &[
+    check(&AccessRequest { needs: card, covering_image_manifests: Vec::new(), ..alice() }, &[
         ("this file", &[GrantedClass(ALICE, "/README.md", 99)], OWN_GRANT),
         ("all files", &[GrantedClass(ALICE, "files", 99)], OWN_GRANT),
         ("another file", &[GrantedClass(ALICE, "/LICENSE", 99)], Err(NoGrant)),

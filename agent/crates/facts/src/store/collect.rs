@@ -24,7 +24,7 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl FactStore {
     /// Returns the cluster's facts that pass the filter.
-    pub async fn collect(&self, filter: &FactFilter) -> Self {
+    pub async fn collect_from_cluster(&self, filter: &FactFilter) -> Self {
         let sizes = lock(&self.exchange.table).sizes;
         // This store has no directory and no peers, so its facts are neither saved nor replicated.
         let collected = Self::open(None, self.credentials_ttl, MemberClient::new(None), sizes);
@@ -60,8 +60,8 @@ impl FactStore {
                 .ok()??
             {
                 let arrived_at = *arrived_at.get_or_insert_with(WallTime::now);
-                let offset = facts.offset(asked_at, arrived_at);
-                add(scope, facts.receive(offset, arrived_at));
+                let offset = facts.sender_clock_offset(asked_at, arrived_at);
+                add(scope, facts.into_receiver_time(offset, arrived_at));
             }
             Some(())
         };

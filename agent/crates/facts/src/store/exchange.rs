@@ -87,7 +87,7 @@ pub(super) struct FactExchange {
     /// Notified when the table changes.
     pub(super) changed: Notify,
     /// Notified when the table is over its limit.
-    pub(super) filled: Notify,
+    pub(super) over_limit: Notify,
     pub(super) members: MemberClient,
     surveys: Mutex<LruCache<Scope, Arc<ScopeSurveys>>>,
     /// The subjects of the latest fetches and surveys, oldest first.
@@ -100,7 +100,7 @@ impl FactExchange {
         Self {
             table: Mutex::new(table),
             changed: Notify::new(),
-            filled: Notify::new(),
+            over_limit: Notify::new(),
             members,
             surveys: Mutex::new(LruCache::new(SURVEYED_MAX)),
             recent_fetches: Mutex::default(),
@@ -118,7 +118,7 @@ impl FactExchange {
             }
         }
         if table.is_full() {
-            self.filled.notify_one();
+            self.over_limit.notify_one();
         }
     }
 
@@ -244,22 +244,27 @@ impl FactExchange {
             let has = |subject: &Subject| lock(&self.table).get(scope, subject).is_some();
             facts.retain(|(subject, fact)| {
                 // A grant for a repository may overrule the one for only its manifests. A tag has
-                // two subjects: `NarrowTag` is for clients that accept no image index, and `Tag`
-                // for the others.
+                // two subjects: `TagForNoIndexClients` is for clients that accept no image index,
+                // and `Tag` for the others.
                 let overruled = match subject {
-                    Subject::Access(grantee) => Some(Subject::manifest_access(*grantee)),
+                    Subject::Access(grantee) => Some(Subject::manifests_only_access(*grantee)),
                     _ => subject.other_tag_subject(),
                 };
                 let is_known = has(subject) || overruled.as_ref().is_some_and(has);
                 // A rejected password is always kept, because it ends grants in other scopes.
-                is_known || (subject.password(scope).is_some() && fact.value().is_none())
+                is_known
+                    || (subject.server_password_grantee(scope).is_some() && fact.value().is_none())
             });
         }
         self.merge(scope, facts);
         let mut is_complete = true;
         if request.purpose == FactPurpose::Survey {
             if self.started_at.elapsed() < JOINING_PERIOD {
-                let _ = timeout(JOIN_TIMEOUT, self.members.wait_for(request.members)).await;
+                let _ = timeout(
+                    JOIN_TIMEOUT,
+                    self.members.wait_for_peer_count(request.known_peer_count),
+                )
+                .await;
             }
             is_complete = self.survey(scope, &subjects).await;
             known = self.local_facts(scope, subjects);
@@ -278,24 +283,24 @@ impl FactExchange {
     /// extra access: no value is made newer, and no withdrawal older.
     async fn receive(&self, sender: NodeId, scope: &Scope, mut facts: SentFacts) -> Facts {
         let now = WallTime::now();
-        // `offset` takes the earliest and the latest time, on this node's clock, at which the facts
-        // may have been sent.
-        if facts.has_times() && facts.offset(now, now) != ClockOffset::default() {
+        // `sender_clock_offset` takes the earliest and the latest time, on this node's clock, at
+        // which the facts may have been sent.
+        if facts.has_times() && facts.sender_clock_offset(now, now) != ClockOffset::default() {
             // A comparison of no facts is the round trip. A slower one than `CLOCK_TOLERANCE` would
             // measure the offset too roughly.
             if let Some(roster) = self.members.roster()
-                && let Some(sender) = roster.members.get(&sender)
+                && let Some(sender) = roster.other_members.get(&sender)
                 && let reply = self.ask(*sender, FactPurpose::Compare, scope, &[])
                 && let Ok(Some((_, offset))) = timeout(CLOCK_TOLERANCE, reply).await
             {
-                return facts.receive(offset, now);
+                return facts.into_receiver_time(offset, now);
             }
             facts.favour_withdrawals(now);
         }
         // The facts may have been sent at any time up to now, so this corrects only for a clock
         // that is ahead.
-        let certain = facts.offset(WallTime::default(), now);
-        facts.receive(certain, now)
+        let certain = facts.sender_clock_offset(WallTime::default(), now);
+        facts.into_receiver_time(certain, now)
     }
 
     /// Asks all members about the subjects that no recent survey has covered. Returns whether all
@@ -360,7 +365,7 @@ impl FactExchange {
         facts: &[(Subject, Fact)],
     ) -> Option<Facts> {
         let (reply, offset) = self.ask(member, purpose, scope, facts).await?;
-        let mut known = reply.receive(offset, WallTime::now());
+        let mut known = reply.into_receiver_time(offset, WallTime::now());
         known.retain(|(subject, _)| facts.iter().any(|(sent, _)| sent == subject));
         Some(known)
     }
@@ -379,20 +384,24 @@ impl FactExchange {
             purpose,
             scope: scope.clone(),
             facts: SentFacts::new(facts.to_vec(), WallTime::now()),
-            members: self
+            known_peer_count: self
                 .members
                 .roster()
-                .map_or(0, |roster| roster.members.len()),
+                .map_or(0, |roster| roster.other_members.len()),
         };
-        let reply = self.members.facts(member, request).await?;
-        let offset = reply.facts.offset(asked_at, WallTime::now());
+        let reply = self.members.exchange_facts(member, request).await?;
+        let offset = reply.facts.sender_clock_offset(asked_at, WallTime::now());
         Some((reply.facts, offset))
     }
 
     /// Returns the scope's homes in rank order. `None` is this node.
     fn homes(&self, scope: &Scope) -> Vec<Option<Member>> {
         let name = format!("{} {}", scope.server, scope.repository);
-        self.members.homes(&name).into_iter().take(HOMES).collect()
+        self.members
+            .ranked_as_home_of(&name)
+            .into_iter()
+            .take(HOMES)
+            .collect()
     }
 }
 
@@ -414,7 +423,9 @@ fn invalidates(subject: &Subject, before: &Fact, after: &Fact) -> bool {
         // that other members have. So a refusal is assumed to end such a grant.
         (Subject::Access(_), None) => before.is_empty() && after.value().is_none(),
         // Likewise, a home without an earlier value assumes that a tag or branch has moved.
-        (Subject::Tag(_) | Subject::NarrowTag(_) | Subject::Revision(_), None) => before.is_empty(),
+        (Subject::Tag(_) | Subject::TagForNoIndexClients(_) | Subject::Revision(_), None) => {
+            before.is_empty()
+        }
         _ => false,
     }
 }

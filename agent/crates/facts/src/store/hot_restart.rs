@@ -23,7 +23,7 @@ struct LateFact {
 impl FactStore {
     /// Returns a channel with every fact that this agent learns first-hand from now on, encoded for
     /// [`Self::add_from_retired`]. Only the channel of the first call gets any.
-    pub fn late_facts(&self) -> mpsc::Receiver<Vec<u8>> {
+    pub fn start_forwarding_to_successor(&self) -> mpsc::Receiver<Vec<u8>> {
         let (sender, facts) = mpsc::channel(QUEUE_MAX);
         self.successor.get_or_init(|| sender);
         facts

@@ -109,7 +109,7 @@ impl LastingKeys {
 
     /// Returns the key that only this node has.
     #[must_use]
-    pub fn own(&self) -> &[u8; 32] {
+    pub fn own_key(&self) -> &[u8; 32] {
         &self.own
     }
 
@@ -139,7 +139,7 @@ impl LastingKeys {
 
     /// Saves the keys that this node learns, and passes those of former secrets on to its
     /// followers. Never returns.
-    pub async fn share(&self, members: &MemberClient) {
+    pub async fn save_and_share_former_keys(&self, members: &MemberClient) {
         let mut changes = self.used.subscribe();
         loop {
             let mut former = changes.borrow_and_update().clone();
@@ -192,7 +192,7 @@ async fn inform_followers(members: &MemberClient, keys: Vec<UsedCredentialsKey>)
         let mut due = known.clone();
         due.retain(|member| !informed.contains(&member.id));
         let requests = due.into_iter().map(|member| {
-            let reply = members.tell(member, MemberRequest::LoginKeys(keys.clone()));
+            let reply = members.ask_yes_or_no(member, MemberRequest::LoginKeys(keys.clone()));
             async move {
                 timeout(RETRY_INTERVAL, reply)
                     .await
@@ -210,8 +210,8 @@ async fn inform_followers(members: &MemberClient, keys: Vec<UsedCredentialsKey>)
 
 /// Returns the [`FOLLOWERS`] members after this node in the order of IDs, which wraps around.
 fn followers(roster: &Roster) -> Vec<Member> {
-    let after = roster.members.range(roster.me.id..);
-    let around = after.chain(roster.members.range(..roster.me.id));
+    let after = roster.other_members.range(roster.me.id..);
+    let around = after.chain(roster.other_members.range(..roster.me.id));
     around.take(FOLLOWERS).map(|(_, member)| *member).collect()
 }
 
@@ -251,7 +251,7 @@ mod tests {
             let secrets = Vec::from_iter(secrets.iter().map(|byte| Redacted::new(vec![*byte])));
             LastingKeys::open(directory.path(), &secrets)
         };
-        let own = *open(&[0]).own();
+        let own = *open(&[0]).own_key();
         assert_eq!(open(&[0, 1]).credentials_keys(), [credentials_key(&[0])]);
         for old in 0..13 {
             open(&[old + 1, old]);
@@ -261,6 +261,6 @@ mod tests {
 
         let outdated = open(&[12]);
         assert_eq!(outdated.credentials_keys(), [credentials_key(&[12])]);
-        assert_eq!(*outdated.own(), own);
+        assert_eq!(*outdated.own_key(), own);
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! - `Subject::Access` is a grant for the repository. In a server's scope, it says whether the
 //!   server accepts a password.
-//! - `Subject::FileAccess` is a *narrow* grant: for one of a hub's files, for a *class* (a group)
+//! - `Subject::NarrowAccess` is a *narrow* grant: for one of a hub's files, for a *class* (a group)
 //!   of them, for the repository's manifests, or for one pulled image.
 //!
 //! Grants sort before all other subjects of a scope, and several functions rely on that.
@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_common::sizes::{LOG_TARGET, Sizes};
+use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
 use darter_tracker::Digest;
 
-use crate::fact::{CREDENTIALS_TTL, Fact, FactValue, Facts, Grantee, Scope, Subject};
+use crate::fact::{DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Facts, Grantee, Scope, Subject};
 
 /// The memory that a fact takes besides its texts.
 const FACT_BYTES: usize = 250;
@@ -114,12 +114,12 @@ impl FactTable {
             self.end_narrow_grants(scope, grantee, merged.withdrawn_at);
         }
         let withdrawn_before = before.as_ref().map(|before| before.withdrawn_at);
-        if let Some(password) = subject.password(scope)
+        if let Some(password) = subject.server_password_grantee(scope)
             && merged.withdrawn_at > withdrawn_before.unwrap_or_default()
         {
             self.end_grants_of_password(scope, password, merged.withdrawn_at, now);
         }
-        if before.is_none() && subject.grantee().is_some() && subject.pulled_image().is_none() {
+        if before.is_none() && subject.grantee().is_some() && subject.granted_image().is_none() {
             self.make_room_for_grant(scope);
         }
         self.bytes += FACT_BYTES + text_bytes(scope, &subject, &merged);
@@ -134,7 +134,7 @@ impl FactTable {
         let before = self.bytes;
         let subjects = self.scopes.values().flat_map(BTreeMap::keys);
         let image_pullers: BTreeSet<Grantee> = subjects
-            .filter(|subject| subject.pulled_image().is_some())
+            .filter(|subject| subject.granted_image().is_some())
             .filter_map(Subject::grantee)
             .collect();
         self.retain(|scope, subject, fact| {
@@ -147,14 +147,15 @@ impl FactTable {
             // A refusal is kept for long, because a member that was away may bring back the grant
             // that the refusal has ended. A password's fact at a whole server is kept as long,
             // because it has the time of any rejection.
-            let records_an_end = fact.value().is_none() || subject.password(scope).is_some();
+            let records_an_end =
+                fact.value().is_none() || subject.server_password_grantee(scope).is_some();
             let lifetime = match credentials_ttl {
                 Some(credentials_ttl) => credentials_ttl,
                 // A grant for a pulled image does not expire here, but in `expire_absent_images`.
                 // Its credentials need their other facts for as long as that grant exists.
                 None if image_pullers.contains(&grantee) => Duration::MAX,
                 None if records_an_end => ABSENT_IMAGE_TTL,
-                None => CREDENTIALS_TTL,
+                None => DEFAULT_REPOSITORY_GRANT_TTL,
             };
             now.since(fact.changed_at()) < lifetime
         });
@@ -170,7 +171,7 @@ impl FactTable {
     ) {
         self.retain(|_, subject, fact| {
             now.since(fact.confirmed_at) < ABSENT_IMAGE_TTL
-                || subject.pulled_image().is_none_or(|image| is_held(&image))
+                || subject.granted_image().is_none_or(|image| is_held(&image))
         });
     }
 
@@ -184,11 +185,11 @@ impl FactTable {
         is_held: impl Fn(&Digest) -> bool,
         is_in_use: impl Fn(&Scope, &Subject) -> bool,
     ) {
-        tracing::debug!(target: LOG_TARGET, "the table of facts is full");
+        tracing::debug!(target: THRESHOLD_LOG_TARGET, "the table of facts is full");
         let digest = |(subject, fact): (&Subject, &Fact)| {
             let named = fact.last_value.as_ref().and_then(FactValue::digest);
             named
-                .or_else(|| subject.pulled_image())
+                .or_else(|| subject.granted_image())
                 .or_else(|| subject.possessed_blob())
         };
         let mut ranked = Vec::new();
@@ -247,7 +248,7 @@ impl FactTable {
         at: WallTime,
         now: WallTime,
     ) {
-        let owner = password.as_grant_owner();
+        let owner = password.as_image_grant_value();
         let repositories = self.scopes.range(server..);
         let ended: Vec<(Scope, Grantee)> = repositories
             .take_while(|(scope, _)| scope.server == server.server)
@@ -268,7 +269,7 @@ impl FactTable {
     /// Removes the grantee's grants for files, manifests and images that are not newer than a
     /// refusal.
     fn end_narrow_grants(&mut self, scope: &Scope, grantee: Grantee, withdrawn_at: WallTime) {
-        let first = Subject::FileAccess(grantee, String::new());
+        let first = Subject::NarrowAccess(grantee, String::new());
         let grants = self.scopes.get(scope).map(|facts| facts.range(first..));
         let grants = grants.into_iter().flatten();
         let ended: Vec<Subject> = grants
@@ -295,15 +296,16 @@ impl FactTable {
         let grants = facts.take_while(|(subject, _)| subject.grantee().is_some());
         let counted = grants
             .clone()
-            .filter(|(subject, _)| subject.pulled_image().is_none());
+            .filter(|(subject, _)| subject.granted_image().is_none());
         if counted.clone().count() < self.sizes.repository_grants_max {
             return;
         }
-        tracing::debug!(target: LOG_TARGET, "the limit on grants is reached");
+        tracing::debug!(target: THRESHOLD_LOG_TARGET, "the limit on grants is reached");
         // The path of a single file starts with a slash, and so does `MANIFESTS`. The name of a
-        // class of a hub's files (see `Subject::FileAccess`) does not, nor does an image's digest.
+        // class of a hub's files (see `Subject::NarrowAccess`) does not, nor does an image's
+        // digest.
         let is_class = |subject: &&Subject| match subject {
-            Subject::FileAccess(_, class) => !class.starts_with('/'),
+            Subject::NarrowAccess(_, class) => !class.starts_with('/'),
             _ => false,
         };
         let classes = grants.map(|(subject, _)| subject).filter(is_class);
@@ -313,7 +315,7 @@ impl FactTable {
                 (Subject::Access(Grantee::NoCredentials | Grantee::AnonymousToken), _) => 4,
                 (_, None) => 0,
                 (Subject::Access(Grantee::Token(_)), _) => 1,
-                (Subject::FileAccess(_, class), _) if class.starts_with('/') => 1,
+                (Subject::NarrowAccess(_, class), _) if class.starts_with('/') => 1,
                 _ if subject
                     .grantee()
                     .is_some_and(|grantee| class_holders.contains(&grantee)) =>
@@ -365,13 +367,13 @@ impl FactTable {
 /// Returns the size of the texts in a fact, its subject and its scope.
 pub(super) fn text_bytes(scope: &Scope, subject: &Subject, fact: &Fact) -> usize {
     let subject = match subject {
-        Subject::FileAccess(_, text)
+        Subject::NarrowAccess(_, text)
         | Subject::Tag(text)
-        | Subject::NarrowTag(text)
+        | Subject::TagForNoIndexClients(text)
         | Subject::Revision(text)
         | Subject::File(text)
         | Subject::Document(text)
-        | Subject::Realm(text) => text.len(),
+        | Subject::RealmOrBaselineOrManifestGet(text) => text.len(),
         _ => 0,
     };
     let value = match &fact.last_value {
@@ -451,7 +453,7 @@ mod tests {
     fn grants_for_a_model_card_displace_no_grant_for_all_files() {
         let mut table = FactTable::default();
         let files = |number, class: &str| {
-            Subject::FileAccess(Grantee::Credentials(bytes(number)), class.into())
+            Subject::NarrowAccess(Grantee::Credentials(bytes(number)), class.into())
         };
         let full_access = [access(0), files(0, "files")];
         for subject in full_access.clone() {
@@ -501,7 +503,7 @@ mod tests {
         for subject in [
             access(0),
             Subject::Access(Grantee::NoCredentials),
-            Subject::Name,
+            Subject::TrustedRepositoryName,
         ] {
             put(&mut table, "a", subject, yes(1));
         }
@@ -515,7 +517,7 @@ mod tests {
         let grantee = Grantee::Credentials(bytes(number));
         let grant = Subject::image_access(grantee, Digest::Sha256(bytes(number)));
         put(table, name, access(number), yes(1));
-        let owner = Fact::confirmed(grantee.as_grant_owner().unwrap(), at(1));
+        let owner = Fact::confirmed(grantee.as_image_grant_value().unwrap(), at(1));
         put(table, name, grant.clone(), owner);
         grant
     }
@@ -574,7 +576,10 @@ mod tests {
         let digest = |number| Digest::Sha256(bytes(number));
         let resolves_to =
             |number| Fact::confirmed(FactValue::Blob(digest(number), 1), at(number as u64));
-        for older in [Subject::Tag("1".into()), Subject::NarrowTag("1".into())] {
+        for older in [
+            Subject::Tag("1".into()),
+            Subject::TagForNoIndexClients("1".into()),
+        ] {
             let mut table = FactTable::default();
             put(
                 &mut table,
@@ -605,7 +610,7 @@ mod tests {
     fn a_refusal_ends_the_grants_for_files() {
         let mut table = FactTable::default();
         let grantee = Grantee::Credentials(bytes(0));
-        let files = |grantee| Subject::FileAccess(grantee, "files".into());
+        let files = |grantee| Subject::NarrowAccess(grantee, "files".into());
         put(&mut table, "a", files(grantee), yes(1));
         put(&mut table, "a", files(Grantee::NoCredentials), yes(1));
         put(&mut table, "a", access(0), Fact::withdrawn(at(2)));

@@ -82,7 +82,7 @@ impl RuntimeClient {
 
     /// Returns the leases that have an expiry. The leases of containerd's pulls have one, and the
     /// leases of pods do not.
-    pub(crate) async fn leases(&self) -> io::Result<Vec<RuntimeLease>> {
+    pub(crate) async fn expiring_leases(&self) -> io::Result<Vec<RuntimeLease>> {
         let text = format!("labels.\"{EXPIRE_LABEL}\"");
         let method = "leases.v1.Leases/List";
         let list: LeaseList = self.call(method, TextMessage { text }).await?;
@@ -199,7 +199,7 @@ impl RuntimeClient {
 
     /// Returns the snapshot of the top layer of each image that containerd has pulled. At the end
     /// of a pull, containerd names that snapshot in a label on the image's configuration blob.
-    pub(crate) async fn pulled_snapshots(&self) -> io::Result<BTreeSet<Digest>> {
+    pub(crate) async fn pulled_top_snapshots(&self) -> io::Result<BTreeSet<Digest>> {
         let label = format!("containerd.io/gc.ref.snapshot.{SNAPSHOTTER}");
         let text = format!("labels.\"{label}\"");
         let method = "content.v1.Content/List";

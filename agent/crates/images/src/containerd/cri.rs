@@ -30,7 +30,7 @@ struct ImageSpec {
 /// # Errors
 /// Fails with [`io::ErrorKind::Unsupported`] if the runtime has no image service, and with another
 /// kind if it is not running or still starting.
-pub async fn check(socket: &Path) -> io::Result<()> {
+pub async fn check_image_service(socket: &Path) -> io::Result<()> {
     let channel = Channel::connect(socket, NAMESPACE).await?;
     channel
         .call("runtime.v1.ImageService/ImageFsInfo", ())

@@ -54,7 +54,7 @@ impl OfflineGap {
     }
 
     /// Returns whether the gap follows from a setting that the operator has chosen.
-    pub(super) fn is_chosen(self) -> bool {
+    pub(super) fn is_caused_by_setting(self) -> bool {
         matches!(self, Self::Deny | Self::Direct | Self::LoginsOff)
     }
 }
@@ -62,7 +62,7 @@ impl OfflineGap {
 impl From<NotServed> for OfflineGap {
     fn from(reason: NotServed) -> Self {
         match reason {
-            NotServed::Denied => Self::Deny,
+            NotServed::DenyPolicy => Self::Deny,
             NotServed::Unconfirmed => Self::Unconfirmed,
             NotServed::Withdrawn => Self::Withdrawn,
             NotServed::NoGrant => Self::NoReader,

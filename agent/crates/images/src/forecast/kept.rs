@@ -29,7 +29,7 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE_PER_MEMBER: Duration = Duration::from_secs(1);
 
 /// Runs the health check for the kept images.
-pub(crate) struct KeptWatch<'a> {
+pub(crate) struct KeptImagesCheck<'a> {
     pub(crate) repositories: &'a Repositories,
     pub(crate) keeper: &'a Keeper,
     pub(crate) facts: &'a FactStore,
@@ -37,7 +37,7 @@ pub(crate) struct KeptWatch<'a> {
     pub(crate) members: &'a MemberClient,
 }
 
-impl KeptWatch<'_> {
+impl KeptImagesCheck<'_> {
     /// Keeps `problem`, the text of the failing health check, up to date. Never returns.
     pub(crate) async fn run(&self, proxy: &dyn PullRoutes, problem: &Mutex<Option<String>>) {
         let mut gaps = BTreeMap::new();
@@ -68,7 +68,10 @@ impl KeptWatch<'_> {
         forecaster: &Forecaster<'_>,
         images: Vec<LocatedImage>,
     ) -> BTreeMap<ImageName, OfflineGap> {
-        let facts = self.facts.collect(&forecaster.filter(&images)).await;
+        let facts = self
+            .facts
+            .collect_from_cluster(&forecaster.fact_filter(&images))
+            .await;
         let mut gaps = BTreeMap::new();
         for image in images {
             let mut gap = unwanted_gap(forecaster, &facts, &image);
@@ -77,7 +80,7 @@ impl KeptWatch<'_> {
                 for digest in forecaster.current_digests(&facts, &image) {
                     if self
                         .search
-                        .latest(&image.name.with_digest(digest))
+                        .latest_in_cluster(&image.name.with_digest(digest))
                         .await
                         .is_some()
                     {
@@ -99,18 +102,18 @@ fn to_located_image(image: Image) -> Option<LocatedImage> {
     Some(LocatedImage {
         root,
         platforms: image
-            .children()
+            .child_manifests()
             .map(|digest| (digest, String::new()))
             .collect(),
         name: image.name,
         is_in_inventory: true,
-        // `complete` lists the manifests whose blobs the nodes have. It can stay empty, because
-        // `is_in_inventory` already says that clients of trusted registries can read all of this
-        // image's blobs.
-        complete: BTreeSet::new(),
-        may_be_elsewhere: false,
-        is_found_by_digest: true,
-        found_by_name: Some(root),
+        // `complete_manifests` lists the manifests whose blobs the nodes have. It can stay empty,
+        // because `is_in_inventory` already says that clients of trusted registries can read all of
+        // this image's blobs.
+        complete_manifests: BTreeSet::new(),
+        lacks_member_replies: false,
+        is_shared_by_digest: true,
+        shared_digest_for_name: Some(root),
         is_on_earlier_release: false,
     })
 }
@@ -125,7 +128,7 @@ fn unwanted_gap(
     forecaster
         .forecast(facts, image)
         .gap
-        .filter(|gap| !gap.is_chosen())
+        .filter(|gap| !gap.is_caused_by_setting())
 }
 
 /// Returns the text of the health check, which explains the first gap and names the other images.

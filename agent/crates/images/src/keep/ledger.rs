@@ -24,7 +24,7 @@ const FILE: SavedFile = SavedFile {
 
 /// The number of images that a rule keeps per repository: the latest, and four to roll back to. It
 /// also limits the signatures and the like that are kept without their image.
-pub(super) const BY_RULE_MAX: usize = 5;
+pub(super) const IMAGES_PER_RULE_MAX: usize = 5;
 
 /// The number of signatures and other attachments that a rule keeps per repository.
 const ATTACHMENTS_MAX: usize = 64;
@@ -79,7 +79,7 @@ impl KeepLedger {
             return KeepReply::Superseded;
         };
         self.orders.insert(name.clone(), order);
-        self.trim(name.repository());
+        self.trim(name.qualified_repository());
         if self.orders.len() > ORDERS_MAX {
             self.remove_oldest(|order| order.copies == 0);
         }
@@ -103,17 +103,19 @@ impl KeepLedger {
     }
 
     /// Returns the orders that are not releases.
-    pub(super) fn active(&self) -> impl Iterator<Item = &KeepOrder> {
+    pub(super) fn orders_except_releases(&self) -> impl Iterator<Item = &KeepOrder> {
         self.orders.values().filter(|order| order.copies > 0)
     }
 
     pub(super) fn images(&self) -> Vec<Image> {
-        self.active().map(|order| order.image.clone()).collect()
+        self.orders_except_releases()
+            .map(|order| order.image.clone())
+            .collect()
     }
 
     /// Returns all kept blobs with their lengths.
     pub(super) fn blobs(&self) -> BTreeMap<TaskId, u64> {
-        self.active()
+        self.orders_except_releases()
             .flat_map(|order| &order.image.contents)
             .map(|item| (item.task(), item.length))
             .collect()
@@ -124,18 +126,21 @@ impl KeepLedger {
     /// A few attachments may be kept without their image, because clients check a signature before
     /// they pull, so the signature arrives first.
     fn trim(&mut self, repository: &str) {
-        let is_in_repository = |order: &KeepOrder| order.image.name.repository() == repository;
+        let is_in_repository =
+            |order: &KeepOrder| order.image.name.qualified_repository() == repository;
         let subject = |order: &KeepOrder| subject_of(&order.image.name);
         let is_by_this_rule = |order: &KeepOrder| order.is_by_rule && is_in_repository(order);
-        self.limit(BY_RULE_MAX, |order| {
+        self.limit(IMAGES_PER_RULE_MAX, |order| {
             is_by_this_rule(order) && subject(order).is_none()
         });
-        let contents = self.active().filter(|order| is_in_repository(order));
+        let contents = self
+            .orders_except_releases()
+            .filter(|order| is_in_repository(order));
         let contents = contents.flat_map(|order| &order.image.contents);
         let kept: BTreeSet<Digest> = contents.map(|item| item.digest).collect();
         let is_orphan =
             |order: &KeepOrder| subject(order).is_some_and(|digest| !kept.contains(&digest));
-        self.limit(BY_RULE_MAX, |order| {
+        self.limit(IMAGES_PER_RULE_MAX, |order| {
             is_by_this_rule(order) && is_orphan(order)
         });
         self.limit(ATTACHMENTS_MAX, |order| {
@@ -181,7 +186,7 @@ pub(super) fn attachment_name(
     let hex = subject.hex();
     let attachment = attachment.hex();
     let tag = format!("{algorithm}-{hex}.{}", &attachment[..12]);
-    ImageName::new(name.registry(), name.path(), &tag)
+    ImageName::new(name.registry(), name.repository_path(), &tag)
 }
 
 /// Returns whether [`attachment_name`] has made up this name for the manifest `attachment`.
@@ -340,10 +345,16 @@ mod tests {
         }
         assert_eq!(ledger.clone().insert(by_rule("r/a:1", 1, &[1])), Superseded);
         assert_eq!(blobs(&ledger), [0, 3, 4, 5, 6, 7]);
-        ledger.apply_rules(|name| if name.repository() == "r/other" { 4 } else { 0 });
+        ledger.apply_rules(|name| {
+            if name.qualified_repository() == "r/other" {
+                4
+            } else {
+                0
+            }
+        });
         assert_eq!(
             ledger
-                .active()
+                .orders_except_releases()
                 .map(|order| order.copies)
                 .collect::<Vec<_>>(),
             [4]

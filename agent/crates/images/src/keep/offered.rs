@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use darter_tracker::Digest;
 
-use super::ledger::{BY_RULE_MAX, subject_of};
+use super::ledger::{IMAGES_PER_RULE_MAX, subject_of};
 use crate::image::{Image, ImageName};
 
 /// How often the keepers hear that an image is still in use. A *use* is anything that advances the
@@ -16,7 +16,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The images that have been offered, by name and root manifest.
 #[derive(Default)]
-pub(super) struct Offered {
+pub(super) struct SentKeepOrders {
     images: BTreeMap<(ImageName, Option<Digest>), LastOffer>,
 }
 
@@ -28,7 +28,7 @@ struct LastOffer {
     content_count: usize,
 }
 
-impl Offered {
+impl SentKeepOrders {
     pub(super) fn contains(&self, image: &Image) -> bool {
         self.images.contains_key(&image_key(image))
     }
@@ -36,7 +36,7 @@ impl Offered {
     /// Takes this node's images, latest first. Returns those that are new, have gained a platform
     /// or have been used again. Attachments, such as signatures, come last, so that their images
     /// are kept before them. `subject_of` returns `Some` only for an attachment.
-    pub(super) fn update(&mut self, mut images: Vec<Image>) -> Vec<Image> {
+    pub(super) fn update_and_select_due(&mut self, mut images: Vec<Image>) -> Vec<Image> {
         images.sort_by_key(|image| subject_of(&image.name).is_some());
         let before = std::mem::take(&mut self.images);
         // The times of each repository's images, latest first.
@@ -45,15 +45,15 @@ impl Offered {
             .iter()
             .filter(|image| subject_of(&image.name).is_none())
         {
-            let own = times.entry(image.name.repository().to_owned());
+            let own = times.entry(image.name.qualified_repository().to_owned());
             own.or_default().push(image.named_at);
         }
         images.retain(|image| {
-            let times = times.get(image.name.repository());
+            let times = times.get(image.name.qualified_repository());
             let times = times.map_or(&[][..], Vec::as_slice);
             // A rule keeps only a repository's latest images, so older ones are not offered.
             let is_too_old = times
-                .get(BY_RULE_MAX)
+                .get(IMAGES_PER_RULE_MAX)
                 .is_some_and(|time| image.named_at < *time);
             if is_too_old && subject_of(&image.name).is_none() {
                 return false;
@@ -92,7 +92,7 @@ mod tests {
     use crate::image::ImageContent;
 
     /// Offers images by tag, time and number of blobs, and returns the tags of the orders.
-    fn offer(offered: &mut Offered, images: &[(u8, u64, usize)]) -> Vec<String> {
+    fn offer(offered: &mut SentKeepOrders, images: &[(u8, u64, usize)]) -> Vec<String> {
         let image = |&(tag, seconds, contents): &(u8, u64, usize)| Image {
             name: format!("r/a:{tag}").parse().unwrap(),
             named_at: SystemTime::UNIX_EPOCH + Duration::from_secs(seconds),
@@ -105,14 +105,14 @@ mod tests {
                 contents
             ],
         };
-        let orders = offered.update(images.iter().map(image).collect());
+        let orders = offered.update_and_select_due(images.iter().map(image).collect());
         let tag = |image: &Image| image.name.tag().unwrap().to_owned();
         orders.iter().map(tag).collect()
     }
 
     #[test]
     fn an_image_is_offered_again_when_its_use_or_its_platforms_matter() {
-        let offered = &mut Offered::default();
+        let offered = &mut SentKeepOrders::default();
         assert_eq!(offer(offered, &[(2, 20, 3), (1, 10, 3)]), ["2", "1"]);
         assert!(offer(offered, &[(2, 25, 3), (1, 10, 3)]).is_empty());
         assert_eq!(offer(offered, &[(2, 25, 6), (1, 10, 3)]), ["2"]);

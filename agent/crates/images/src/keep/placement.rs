@@ -8,12 +8,13 @@ use darter_tracker::Role;
 /// Ranks *seeds* first, which are the agents whose role is to store blobs for the others. Takes one
 /// node from each zone before a second from any.
 ///
-/// The rank depends on the member's address (`peer`), because a member's ID changes with each
-/// restart. All images of a repository get the same ranking of nodes, because they share layers.
+/// The rank depends on the member's address (`peer_address`), because a member's ID changes with
+/// each restart. All images of a repository get the same ranking of nodes, because they share
+/// layers.
 pub(super) fn rank(repository: &str, members: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = members.into_iter().collect();
     let weight = |member: &Member| {
-        *blake3::hash(format!("{repository} {}", member.peer).as_bytes()).as_bytes()
+        *blake3::hash(format!("{repository} {}", member.peer_address).as_bytes()).as_bytes()
     };
     members.sort_by_cached_key(|member| (member.role != Role::Seed, weight(member)));
     let mut seen_in_zone = BTreeMap::new();
@@ -47,7 +48,7 @@ mod tests {
             Member {
                 id,
                 gossip: address,
-                peer: address,
+                peer_address: address,
                 epoch: 1,
                 role,
                 zone: u16::from(number % 3),
@@ -74,9 +75,9 @@ mod tests {
                 ranked
                     .iter()
                     .zip(restarted)
-                    .all(|(before, after)| before.peer == after.peer)
+                    .all(|(before, after)| before.peer_address == after.peer_address)
             );
-            used.insert(ranked[1].peer);
+            used.insert(ranked[1].peer_address);
         }
         assert_eq!(
             used.len(),

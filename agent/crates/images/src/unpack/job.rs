@@ -54,7 +54,7 @@ pub(super) enum JobError {
         "cache.runtime_blobs (the chart's runtimeBlobs) is not this containerd's directory, so \
          its free space is unknown"
     )]
-    OtherDisk,
+    WrongBlobDirectory,
     #[error("layer {0} does not match its diff ID in the image's configuration")]
     DiffId(Digest),
     #[error("layer {0} was not unpacked: {1}")]
@@ -81,29 +81,37 @@ impl UnpackJob {
         steps: &[UnpackStep<'_>],
         state: &watch::Sender<UnpackState>,
     ) -> Result<(), JobError> {
-        self.sweep().await?;
+        self.delete_ended_leases().await?;
         let ended = tokio::select! {
             ended = self.unpack(steps, state) => ended,
             error = self.wait_until_full() => Err(error),
         };
-        ended.and(self.sweep().await.map_err(JobError::from))
+        ended.and(self.delete_ended_leases().await.map_err(JobError::from))
     }
 
-    /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_ended`] chooses
-    /// them.
-    pub(super) async fn sweep(&self) -> io::Result<()> {
+    /// Deletes the agent's leases that are no longer needed, as [`LeaseView::next_to_delete`]
+    /// chooses them.
+    pub(super) async fn delete_ended_leases(&self) -> io::Result<()> {
         // `pulled` has the top snapshot of each image that containerd has pulled. It is needed only
         // if some image's lease exists, of whatever age.
-        let pulled = if self.leases().await?.images(Duration::ZERO).is_empty() {
+        let pulled = if self
+            .leases()
+            .await?
+            .image_lease_ids(Duration::ZERO)
+            .is_empty()
+        {
             BTreeSet::new()
         } else {
-            self.runtime.pulled_snapshots().await.unwrap_or_default()
+            self.runtime
+                .pulled_top_snapshots()
+                .await
+                .unwrap_or_default()
         };
         loop {
             let leases = self.leases().await?;
             // Without layers, `have_room` says whether the required free space is left now.
             let is_full = matches!(self.disks.have_room(&[]).await, Ok(false));
-            let Some(id) = leases.next_ended(self.ttl, &pulled, is_full) else {
+            let Some(id) = leases.next_to_delete(self.ttl, &pulled, is_full) else {
                 return Ok(());
             };
             self.runtime.delete_lease(id).await?;
@@ -125,11 +133,11 @@ impl UnpackJob {
             return Ok(());
         };
         self.wait_for_pulls().await?;
-        if self.runtime.pulled_snapshots().await?.contains(&top) {
+        if self.runtime.pulled_top_snapshots().await?.contains(&top) {
             return Ok(());
         }
         let work_lease = self
-            .lease_layers(leases::new_work_id(), JOB_TIMEOUT, steps)
+            .lease_layers(leases::new_work_lease_id(), JOB_TIMEOUT, steps)
             .await?;
         self.check_disk(&work_lease).await?;
         let mut missing = self.missing(steps).await?;
@@ -138,8 +146,8 @@ impl UnpackJob {
             return Err(JobError::Space);
         }
         loop {
-            let id = leases::new_work_id();
-            let pull_begins = self.wait_for_leases(LeaseView::is_pulling);
+            let id = leases::new_work_lease_id();
+            let pull_begins = self.wait_for_leases(LeaseView::is_runtime_pulling);
             tokio::select! {
                 ended = self.attempt(&id, missing, steps.len(), state) => break ended?,
                 pulling = pull_begins, if restarts < RESTARTS_MAX => pulling?,
@@ -155,7 +163,7 @@ impl UnpackJob {
             missing = left;
         }
         let superseded = self.leases().await?.of_image(top);
-        self.lease_layers(leases::new_image_id(top), self.ttl, steps)
+        self.lease_layers(leases::new_image_lease_id(top), self.ttl, steps)
             .await?;
         for id in superseded {
             self.runtime.delete_lease(id).await?;
@@ -171,7 +179,7 @@ impl UnpackJob {
             return Ok(());
         }
         // The ID serves only as content that no earlier blob has.
-        let test_blob = Bytes::from(leases::new_work_id());
+        let test_blob = Bytes::from(leases::new_work_lease_id());
         let digest = sha256(&test_blob);
         let length = test_blob.len() as u64;
         leased_client
@@ -180,7 +188,7 @@ impl UnpackJob {
         if self.disks.has_blob(digest).await {
             Ok(())
         } else {
-            Err(JobError::OtherDisk)
+            Err(JobError::WrongBlobDirectory)
         }
     }
 
@@ -230,7 +238,7 @@ impl UnpackJob {
         let length = step.layer.length;
         let mut attempts = 1;
         while !leased_client.has_blob(step.blob).await? {
-            let chunks = content::open(&self.pulls, task, length, 0..length).await;
+            let chunks = content::open_without_upstream(&self.pulls, task, length, 0..length).await;
             let chunks = chunks.map_err(io::Error::other)?.map_err(io::Error::other);
             match leased_client.write_blob(step.blob, length, chunks).await {
                 Err(_) if attempts < COPY_ATTEMPTS => sleep(COPY_RETRY_DELAY).await,
@@ -245,7 +253,7 @@ impl UnpackJob {
     async fn wait_for_pulls(&self) -> io::Result<()> {
         let ended = timeout(
             WAIT_MAX,
-            self.wait_for_leases(|leases| !leases.is_pulling()),
+            self.wait_for_leases(|leases| !leases.is_runtime_pulling()),
         );
         ended.await.unwrap_or(Ok(()))
     }
@@ -269,7 +277,7 @@ impl UnpackJob {
     }
 
     async fn leases(&self) -> io::Result<LeaseView> {
-        let leases = self.runtime.leases().await?;
+        let leases = self.runtime.expiring_leases().await?;
         Ok(LeaseView::new(leases, SystemTime::now()))
     }
 
@@ -308,7 +316,7 @@ async fn extract(
         .extract(key, step.parent, &layer.media_type, step.blob, layer.length)
         .await;
     let (archive_digest, archive_length) = extracted.map_err(failed)?;
-    if !step.accepts(&archive_digest, archive_length) {
+    if !step.matches_extracted_archive(&archive_digest, archive_length) {
         return Err(JobError::DiffId(step.blob));
     }
     leased_client

@@ -49,7 +49,7 @@ impl LeaseView {
     ///
     /// With containerd 1.6, deleting a lease can make a running pull fail. So while a pull may be
     /// running, a lease is returned only if the disk is full.
-    pub(super) fn next_ended(
+    pub(super) fn next_to_delete(
         &self,
         ttl: Duration,
         pulled: &BTreeSet<Digest>,
@@ -58,8 +58,8 @@ impl LeaseView {
         if !is_full && self.may_be_pulling() {
             return None;
         }
-        let is_crowded = is_full || self.images(Duration::ZERO).len() > IMAGES_MAX;
-        let old = self.images(if is_crowded { Duration::ZERO } else { ttl });
+        let is_crowded = is_full || self.image_lease_ids(Duration::ZERO).len() > IMAGES_MAX;
+        let old = self.image_lease_ids(if is_crowded { Duration::ZERO } else { ttl });
         let pulled = pulled.iter().flat_map(|top| self.of_image(*top));
         let work = self.with_prefix(WORK_PREFIX, Duration::ZERO);
         work.into_iter().chain(pulled).chain(old).next()
@@ -71,7 +71,7 @@ impl LeaseView {
     }
 
     /// Returns whether a pull is running that the agent's work could slow down.
-    pub(super) fn is_pulling(&self) -> bool {
+    pub(super) fn is_runtime_pulling(&self) -> bool {
         self.has_pull(PULL_AGE_MIN)
     }
 
@@ -84,7 +84,7 @@ impl LeaseView {
     }
 
     /// Returns the image leases of at least this age, oldest first.
-    pub(super) fn images(&self, age_min: Duration) -> Vec<String> {
+    pub(super) fn image_lease_ids(&self, age_min: Duration) -> Vec<String> {
         self.with_prefix(IMAGE_PREFIX, age_min)
     }
 
@@ -106,11 +106,11 @@ impl LeaseView {
     }
 }
 
-pub(super) fn new_image_id(chain_id: Digest) -> String {
+pub(super) fn new_image_lease_id(chain_id: Digest) -> String {
     image_prefix(chain_id) + &unique_suffix()
 }
 
-pub(super) fn new_work_id() -> String {
+pub(super) fn new_work_lease_id() -> String {
     WORK_PREFIX.to_owned() + &unique_suffix()
 }
 
@@ -138,8 +138,8 @@ mod tests {
 
     #[test]
     fn only_a_recent_lease_of_another_program_is_a_pull() {
-        let image = new_image_id(Digest::Sha256([1; 32]));
-        let work = new_work_id();
+        let image = new_image_lease_id(Digest::Sha256([1; 32]));
+        let work = new_work_lease_id();
         for (id, age, expected) in [
             ("123-abcd", 10, (true, false)),
             ("123-abcd", 1000, (true, true)),
@@ -148,15 +148,19 @@ mod tests {
             (&work, 1000, (false, false)),
         ] {
             let view = view(&[(id, age)]);
-            assert_eq!((view.may_be_pulling(), view.is_pulling()), expected, "{id}");
+            assert_eq!(
+                (view.may_be_pulling(), view.is_runtime_pulling()),
+                expected,
+                "{id}"
+            );
         }
     }
 
     #[test]
     fn leases_end_in_order_and_only_a_full_disk_overrides_a_pull() {
         let chains = [1, 2].map(|byte| Digest::Sha256([byte; 32]));
-        let [new, old] = chains.map(new_image_id);
-        let work = new_work_id();
+        let [new, old] = chains.map(new_image_lease_id);
+        let work = new_work_lease_id();
         let new = (&*new, 1000);
         let old = (&*old, 5000);
         let work = (&*work, 10);
@@ -177,7 +181,7 @@ mod tests {
         ] {
             let ttl = Duration::from_secs(ttl);
             let pulled = BTreeSet::from_iter(pulled);
-            let next = view(&leases).next_ended(ttl, &pulled, is_full);
+            let next = view(&leases).next_to_delete(ttl, &pulled, is_full);
             assert_eq!(next.as_deref(), expected.map(|(id, _)| id), "{leases:?}");
         }
     }

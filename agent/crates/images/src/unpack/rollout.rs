@@ -85,16 +85,16 @@ impl Rollouts {
     }
 
     /// Returns the next image that a member has announced.
-    pub(crate) async fn next(&self) -> Option<UnpackPlan> {
+    pub(crate) async fn next_announced_plan(&self) -> Option<UnpackPlan> {
         self.queued.lock().await.recv().await
     }
 
     /// Announces the new images that this node's containerd pulls.
-    pub(crate) async fn watch(&self) {
+    pub(crate) async fn announce_runtime_pulls(&self) {
         if !self.repositories.unpacks_any() {
             return;
         }
-        let served = self.inventory.facts.subscribe_to_served();
+        let served = self.inventory.facts.subscribe_to_served_manifests();
         let served = stream::unfold(served, |mut served| async move {
             loop {
                 match served.recv().await {
@@ -119,7 +119,7 @@ impl Rollouts {
         // The proxy records the repository's name just after its first manifest, so the name may
         // not be there yet.
         sleep(POLL_INTERVAL).await;
-        let repository = self.inventory.facts.repository(&scope)?;
+        let repository = self.inventory.facts.trusted_repository_name(&scope)?;
         if !self.repositories.policy(&repository).unpack {
             return None;
         }
@@ -150,7 +150,7 @@ impl Rollouts {
     /// Waits until containerd has a manifest or a blob, and returns for how long it has had it.
     async fn wait_until_stored(&self, item: ImageContent) -> Duration {
         loop {
-            match self.inventory.content.stored_at(item).await {
+            match self.inventory.content.runtime_stored_at(item).await {
                 Some(at) => return at.elapsed().unwrap_or_default(),
                 None => sleep(POLL_INTERVAL).await,
             }
@@ -163,10 +163,14 @@ impl Rollouts {
         }
         // The inner `None` means that this node is the home. A home replies `false` if its
         // configuration does not set `unpack` for the repository.
-        if let Some(&Some(home)) = self.members.homes(plan.name.repository()).first() {
+        if let Some(&Some(home)) = self
+            .members
+            .ranked_as_home_of(plan.name.qualified_repository())
+            .first()
+        {
             let told = self
                 .members
-                .tell(home, ImageRequest::Announce(plan.clone()));
+                .ask_yes_or_no(home, ImageRequest::BroadcastRollout(plan.clone()));
             if timeout(ANNOUNCE_TIMEOUT, told).await == Ok(Some(true)) {
                 return;
             }
@@ -176,7 +180,7 @@ impl Rollouts {
 
     /// Queues an image that a member has announced. Returns `false` if this node has seen the image
     /// recently, or does not unpack the images of its repository.
-    pub(crate) fn receive(&self, plan: &UnpackPlan) -> bool {
+    pub(crate) fn enqueue_if_new(&self, plan: &UnpackPlan) -> bool {
         let is_new = self.is_enabled_for(plan) && self.record_if_unseen(plan);
         if is_new && self.queue.try_send(plan.clone()).is_err() {
             let reason = format!("{QUEUED_MAX} images are waiting already");
@@ -187,12 +191,17 @@ impl Rollouts {
 
     /// Returns whether the configuration sets `unpack` for the plan's repository.
     pub(crate) fn is_enabled_for(&self, plan: &UnpackPlan) -> bool {
-        self.repositories.policy(plan.name.repository()).unpack
+        self.repositories
+            .policy(plan.name.qualified_repository())
+            .unpack
     }
 
     /// Tells all members about an image, so that they can unpack it ahead of their own pulls.
     pub(crate) async fn broadcast(&self, plan: &UnpackPlan) {
-        let tell = |member| self.members.tell(member, ImageRequest::Ahead(plan.clone()));
+        let tell = |member| {
+            self.members
+                .ask_yes_or_no(member, ImageRequest::RolloutBegun(plan.clone()))
+        };
         self.members.query_all(BROADCAST_TIMEOUT, tell).await;
     }
 
@@ -201,8 +210,8 @@ impl Rollouts {
         let Some(chain_id) = plan.chain_id() else {
             return false;
         };
-        let key = (plan.name.repository().to_owned(), chain_id);
-        self.seen.insert_new(key)
+        let key = (plan.name.qualified_repository().to_owned(), chain_id);
+        self.seen.insert_if_absent(key)
     }
 }
 

@@ -5,7 +5,7 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use darter_common::headers::fit_in_cache_entry;
-use darter_common::sizes::{LOG_TARGET, Sizes};
+use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
 use darter_facts::fact::Scope;
 use darter_images::manifest::Descriptor;
 use darter_tracker::Digest;
@@ -100,7 +100,7 @@ impl AccessCache {
         };
         self.access_results.insert(query, entry);
         if self.access_results.is_full() {
-            tracing::debug!(target: LOG_TARGET, "the cache of access results is full");
+            tracing::debug!(target: THRESHOLD_LOG_TARGET, "the cache of access results is full");
         }
     }
 
@@ -124,7 +124,7 @@ impl AccessCache {
     }
 
     /// Revokes all clients' grants for an item.
-    pub(super) fn forget(&mut self, repository: &Repository, item: RepositoryItem) {
+    pub(super) fn revoke_item_grants(&mut self, repository: &Repository, item: RepositoryItem) {
         self.access_results.revoke(|query, access_result| {
             access_result.is_grant() && query.item == item && query.repository == *repository
         });
@@ -132,7 +132,7 @@ impl AccessCache {
 
     /// Returns when the registry was asked, if the cached result is a grant. That grant may have
     /// expired, and the client may have been refused since.
-    pub(super) fn granted_at(&self, query: &AccessQuery) -> Option<Instant> {
+    pub(super) fn granted_at_even_if_ended(&self, query: &AccessQuery) -> Option<Instant> {
         let entry = self.access_results.peek(query)?;
         entry.value.is_grant().then_some(entry.decided_at)
     }
@@ -153,7 +153,7 @@ impl AccessCache {
     fn refused_at(&self, query: &AccessQuery) -> Option<Instant> {
         let scope = query.repository.scope();
         let refusals =
-            [scope.root(), scope].map(|scope| self.refused.peek(&(scope, query.identity)));
+            [scope.server_scope(), scope].map(|scope| self.refused.peek(&(scope, query.identity)));
         refusals.into_iter().flatten().max().copied()
     }
 }

@@ -38,14 +38,18 @@ struct BlobAccess {
 
 impl BlobGrants {
     /// Returns whether the client's grants for manifests now cover the blobs that those list.
-    pub(crate) fn covers_blobs(&self, repository: &Repository, client: &Principal) -> bool {
-        !self.defers(repository, client, None, Instant::now())
+    pub(crate) fn manifest_grants_cover_blobs(
+        &self,
+        repository: &Repository,
+        client: &Principal,
+    ) -> bool {
+        !self.defer_if_blobs_unproved(repository, client, None, Instant::now())
     }
 
     /// Returns whether a grant from the time `at` is deferred until the client is served a byte of
     /// a blob. If so, and if the grant is for a `manifest`, that manifest is kept until
-    /// [`Self::insert`] returns it.
-    pub(super) fn defers(
+    /// [`Self::record_read_and_take_deferred`] returns it.
+    pub(super) fn defer_if_blobs_unproved(
         &self,
         repository: &Repository,
         client: &Principal,
@@ -93,7 +97,7 @@ impl BlobGrants {
 
     /// Records that a request sent `at` was served a byte of a blob. Returns the client's deferred
     /// manifests, whose grants the caller must now record.
-    pub(crate) fn insert(
+    pub(crate) fn record_read_and_take_deferred(
         &self,
         repository: &Repository,
         client: &Principal,

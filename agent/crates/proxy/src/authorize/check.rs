@@ -24,7 +24,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::timeout;
 
 use super::destination;
-use super::headers::{API_VERSION, DIGEST, is_web_page, known_manifest_type};
+use super::headers::{API_VERSION, DIGEST, is_html_or_xml, known_manifest_type};
 use super::query::{AccessResult, RepositoryItem};
 
 /// The registry's headers that are passed on to clients. All others, including cookies, are
@@ -71,7 +71,7 @@ pub(super) async fn item(
         Err(error) => return result_of_error(error),
     };
     let head = async || {
-        let head = upstream.follow(&Method::HEAD, request, None).await;
+        let head = upstream.request_blob(&Method::HEAD, request, None).await;
         head.ok()
             .filter(|followed| followed.response.status().is_success())
     };
@@ -175,7 +175,7 @@ async fn send_check(
     if by_get {
         return upstream.get_range(request, &(0..1)).await;
     }
-    let followed = upstream.follow(&Method::HEAD, request, None).await?;
+    let followed = upstream.request_blob(&Method::HEAD, request, None).await?;
     let status = followed.response.status();
     // Do not retry when the registry is rate limiting.
     let is_rate_limited = followed.by_requested_server && status == StatusCode::TOO_MANY_REQUESTS;
@@ -211,7 +211,7 @@ async fn is_content(
         _ if is_encoded(headers) => return false,
         Some(reported) => return *reported == item.digest.to_string(),
         None if item.is_manifest => return known_manifest_type(headers).is_some(),
-        None if is_web_page(headers) => return false,
+        None if is_html_or_xml(headers) => return false,
         None if followed.blob_length() > Some(MESSAGE_BYTES_MAX) => return !is_text,
         None if !by_get && !is_text => return true,
         None if by_get && followed.response.status() == StatusCode::OK => Ok(followed),

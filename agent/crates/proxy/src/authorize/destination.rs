@@ -10,7 +10,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
-use crate::signed::is_signature;
+use crate::signed::is_signature_parameter;
 
 /// The header in which the result of an access check (`AccessResult`) carries the destinations. It
 /// never leaves the agent.
@@ -71,9 +71,11 @@ fn stable_form(url: &Uri) -> String {
     let names = pairs.clone().map(parameter_name);
     let is_stable = |pair: &&str| {
         let name = parameter_name(pair);
-        // `is_signature` knows the exact parameters of the signing schemes of S3, Google Cloud
-        // Storage, CloudFront and Azure.
-        !pair.is_empty() && !looks_like_signature(name) && !is_signature(names.clone(), name)
+        // `is_signature_parameter` knows the exact parameters of the signing schemes of S3, Google
+        // Cloud Storage, CloudFront and Azure.
+        !pair.is_empty()
+            && !looks_like_signature(name)
+            && !is_signature_parameter(names.clone(), name)
     };
     let query = Vec::from_iter(pairs.filter(is_stable)).join("&");
     let host = url.authority().map_or("", |authority| authority.as_str());

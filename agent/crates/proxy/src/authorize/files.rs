@@ -32,13 +32,13 @@ const CHECKS_MAX: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
 /// The recent checks.
 pub(crate) struct FileChecks {
-    /// The last check for each [`UpstreamRequest::key`].
+    /// The last check for each [`UpstreamRequest::url_and_credentials_hash`].
     checks: Mutex<GrantCache<blake3::Hash, Arc<FileCheck>>>,
     /// Has two kinds of entry. The hash of a server and credentials maps to `true` if the server
-    /// has accepted those credentials. An [`UpstreamRequest::key`] maps to `false` if the last
-    /// check of that request was refused. The table grants nothing: it only chooses between HEAD
-    /// and GET for a check.
-    pub(crate) accepted: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
+    /// has accepted those credentials. An [`UpstreamRequest::url_and_credentials_hash`] maps to
+    /// `false` if the last check of that request was refused. The table grants nothing: it only
+    /// chooses between HEAD and GET for a check.
+    pub(crate) head_or_get_hints: LruTable<blake3::Hash, bool, { CHECKS_MAX.get() }>,
 }
 
 /// One check, which may still be in flight.
@@ -53,7 +53,7 @@ impl Default for FileChecks {
     fn default() -> Self {
         Self {
             checks: Mutex::new(GrantCache::new(CHECKS_MAX)),
-            accepted: LruTable::default(),
+            head_or_get_hints: LruTable::default(),
         }
     }
 }
@@ -74,7 +74,10 @@ impl FileChecks {
             self.forget(request);
             return ask.await;
         }
-        let (check, expires_at) = self.join_check(request.key(), fingerprint(request, by_get));
+        let (check, expires_at) = self.join_check(
+            request.url_and_credentials_hash(),
+            fingerprint(request, by_get),
+        );
         let mut ask = Box::pin(ask);
         // Only the first of concurrent requests asks here, and the others wait for its grant.
         let mut own_result = None;
@@ -89,7 +92,7 @@ impl FileChecks {
 
     /// Makes the client's next request for the file need a new check.
     pub(crate) fn forget(&self, request: &UpstreamRequest) {
-        lock(&self.checks).remove(&request.key());
+        lock(&self.checks).remove(&request.url_and_credentials_hash());
     }
 
     /// Returns the check that covers a request, or else a new one, and the time that it expires.

@@ -90,7 +90,7 @@ impl PasswordHasher {
 
     /// Returns an identity's names in a repository, one for each secret. Returns `None` if they
     /// need a slow hash that is not cached.
-    pub(super) fn known_names(
+    pub(super) fn names_if_cached(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
@@ -124,8 +124,8 @@ impl PasswordHasher {
         repository: &Repository,
         identity: OutageIdentity,
     ) -> Vec<GranteeName> {
-        let known = || self.known_names(repository, identity);
-        if let (None, Some(credential)) = (known(), identity.password()) {
+        let known = || self.names_if_cached(repository, identity);
+        if let (None, Some(credential)) = (known(), identity.password_hash()) {
             let hash_permit = self.hash_permit.clone().lock_owned().await;
             // Another request may have computed the hash during the wait.
             if known().is_none() {
@@ -146,8 +146,8 @@ impl PasswordHasher {
     ) {
         {
             let mut deferred = lock(&self.deferred);
-            let known = self.known_names(&repository, identity);
-            let (None, Some(credential)) = (&known, identity.password()) else {
+            let known = self.names_if_cached(&repository, identity);
+            let (None, Some(credential)) = (&known, identity.password_hash()) else {
                 drop(deferred);
                 return then(known.unwrap_or_default());
             };
@@ -223,7 +223,11 @@ mod tests {
     #[tokio::test]
     async fn the_stored_names_of_a_password_and_of_a_token_are_fixed() {
         let secrets = [Redacted::new(b"secret".into())];
-        let hasher = PasswordHasher::new(&secrets, FactStore::alone().into(), &Sizes::DEFAULT);
+        let hasher = PasswordHasher::new(
+            &secrets,
+            FactStore::without_peers_or_disk().into(),
+            &Sizes::DEFAULT,
+        );
         let repository = Repository {
             registry: "https://r.example".parse().unwrap(),
             name: "app".into(),
@@ -260,7 +264,11 @@ mod tests {
     #[tokio::test]
     async fn a_waiting_client_overtakes_deferred_work_except_its_own() {
         let secrets = [Redacted::new(b"secret".into())];
-        let hasher = PasswordHasher::new(&secrets, FactStore::alone().into(), &Sizes::DEFAULT);
+        let hasher = PasswordHasher::new(
+            &secrets,
+            FactStore::without_peers_or_disk().into(),
+            &Sizes::DEFAULT,
+        );
         let repository = Repository {
             registry: "https://r.example".parse().unwrap(),
             name: "app".into(),

@@ -89,6 +89,6 @@ pub(crate) fn named_digest(headers: &HeaderMap) -> Option<Digest> {
 }
 
 /// Returns whether a response is HTML or any kind of XML, such as a package feed.
-pub(crate) fn is_web_page(headers: &HeaderMap) -> bool {
+pub(crate) fn is_html_or_xml(headers: &HeaderMap) -> bool {
     list_elements(headers, &CONTENT_TYPE).any(|kind| kind.contains("html") || kind.contains("xml"))
 }

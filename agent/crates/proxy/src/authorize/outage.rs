@@ -19,7 +19,8 @@ use darter_facts::access::{
     AccessRequest, CredentialName, Credentials, NotServed, RequiredGrant, may_serve,
 };
 use darter_facts::fact::{
-    CREDENTIALS_TTL, Fact, FactValue, Grantee, MANIFESTS, SHORT_LIVED, Subject,
+    DEFAULT_REPOSITORY_GRANT_TTL, Fact, FactValue, Grantee, MANIFESTS_ONLY_CLASS,
+    SHORT_LIVED_PASSWORD_MARK, Subject,
 };
 use darter_tracker::Digest;
 use tokio::time::timeout;
@@ -73,7 +74,7 @@ pub(crate) enum StaleAccess {
     /// The outage policy (`when_registry_down`) does not give it to this client.
     Denied,
     /// The registry has never confirmed it, or has deleted or blocked it.
-    Unknown,
+    UnconfirmedOrWithdrawn,
 }
 
 /// The grants of clients, as the cluster's facts record them.
@@ -162,8 +163,9 @@ impl OutageGrants {
     ///
     /// A `class` names a subset of the repository's content. Without one, the grant is for the
     /// repository. A class of a hub's files (see `hub::resource`) is granted in addition to the
-    /// repository. The class [`MANIFESTS`] is granted instead of the repository. If the request was
-    /// for the manifest of an `image`, credentials also get a lasting grant for that image.
+    /// repository. The class [`MANIFESTS_ONLY_CLASS`] is granted instead of the repository. If the
+    /// request was for the manifest of an `image`, credentials also get a lasting grant for that
+    /// image.
     pub(crate) fn grant(
         &self,
         repository: &Repository,
@@ -185,14 +187,14 @@ impl OutageGrants {
                     at.plus(GRANT_TTL),
                     at.plus(
                         self.credentials_ttl
-                            .unwrap_or(CREDENTIALS_TTL)
+                            .unwrap_or(DEFAULT_REPOSITORY_GRANT_TTL)
                             .max(GRANT_TTL),
                     ),
                 ),
             ),
             // This is a cloud's short-lived password. The text tells the forecast that a new node,
             // which gets another password, cannot use the grant.
-            OutageIdentity::ShortLived(_) => FactValue::Text(SHORT_LIVED.to_owned()),
+            OutageIdentity::ShortLived(_) => FactValue::Text(SHORT_LIVED_PASSWORD_MARK.to_owned()),
             _ => FactValue::Yes,
         };
         let facts = self.facts.clone();
@@ -201,14 +203,14 @@ impl OutageGrants {
             // A name is retired if its secret has been removed from this agent's configuration.
             for name in names.iter().filter(|name| !name.is_retired) {
                 let grantee = name.in_repository;
-                if class.as_deref() != Some(MANIFESTS) {
+                if class.as_deref() != Some(MANIFESTS_ONLY_CLASS) {
                     facts.record(&scope, Subject::Access(grantee), value.clone(), at);
                 }
-                // `FileAccess` is the subject for every class, including `MANIFESTS`.
+                // `NarrowAccess` is the subject for every class, including `MANIFESTS_ONLY_CLASS`.
                 if let Some(class) = class.clone() {
                     facts.record(
                         &scope,
-                        Subject::FileAccess(grantee, class),
+                        Subject::NarrowAccess(grantee, class),
                         value.clone(),
                         at,
                     );
@@ -216,14 +218,14 @@ impl OutageGrants {
                 // The value of the image's grant, `owner`, is the name that the credentials have
                 // for the registry as a whole. So the grant ends when the registry rejects those
                 // credentials.
-                if let Some((image, owner)) = image.zip(name.at_registry.as_grant_owner()) {
+                if let Some((image, owner)) = image.zip(name.at_registry.as_image_grant_value()) {
                     facts.record(&scope, Subject::image_access(grantee, image), owner, at);
                     let registry_access = Subject::Access(name.at_registry);
-                    facts.record(&scope.root(), registry_access, FactValue::Yes, at);
+                    facts.record(&scope.server_scope(), registry_access, FactValue::Yes, at);
                 }
             }
         };
-        if let Some(names) = self.hasher.known_names(repository, identity) {
+        if let Some(names) = self.hasher.names_if_cached(repository, identity) {
             return record(names);
         }
         let hasher = self.hasher.clone();
@@ -234,7 +236,7 @@ impl OutageGrants {
 
     /// Ends the grants of `identity` in a repository, on all nodes. If `repository` is a registry's
     /// root, that ends its grants in all repositories.
-    pub(crate) async fn refuse(&self, repository: &Repository, identity: OutageIdentity) {
+    pub(crate) async fn revoke_grants(&self, repository: &Repository, identity: OutageIdentity) {
         if !self.records_grants(repository, identity) {
             return;
         }
@@ -248,7 +250,7 @@ impl OutageGrants {
                 facts.withdraw(&scope, Subject::Access(name.in_repository), at);
             }
         };
-        if let Some(names) = self.hasher.known_names(repository, identity) {
+        if let Some(names) = self.hasher.names_if_cached(repository, identity) {
             return withdraw(names);
         }
         // The refusal is recorded twice: in the background, in case the client leaves, and here, so
@@ -284,7 +286,7 @@ impl OutageGrants {
             credentials_ttl: self.credentials_ttl,
             credentials,
             needs,
-            images: Vec::new(),
+            covering_image_manifests: Vec::new(),
         }
     }
 
@@ -301,7 +303,9 @@ impl OutageGrants {
 
     /// Returns the names under which facts know the node identity in a repository.
     pub(crate) fn node_identity_names(&self, repository: &Repository) -> Vec<Grantee> {
-        let names = self.hasher.known_names(repository, OutageIdentity::Node);
+        let names = self
+            .hasher
+            .names_if_cached(repository, OutageIdentity::Node);
         let names = names.into_iter().flatten();
         names.map(|name| name.in_repository).collect()
     }
@@ -337,7 +341,7 @@ impl OutageGrants {
         let parent = |child: &Digest| self.parents.get(&(repository.clone(), identity, *child));
         // A grant for any manifest or index above the content covers it. A blob is no image itself.
         let lineage = std::iter::successors(Some(digest), parent).take(IMAGE_LEVELS);
-        request.images = lineage.skip(usize::from(is_blob)).collect();
+        request.covering_image_manifests = lineage.skip(usize::from(is_blob)).collect();
 
         // The other members are not asked about a blob that this node knows, usually from its
         // manifest. They are always asked about any other content, because another member may have
@@ -351,8 +355,10 @@ impl OutageGrants {
         let content = subject.map(|subject| self.get(repository, &subject));
         match may_serve(&*self.facts, &request, content.as_ref(), WallTime::now()) {
             Ok(_) => StaleAccess::Granted(content.unwrap_or_default()),
-            Err(NotServed::Denied | NotServed::NoGrant) => StaleAccess::Denied,
-            Err(NotServed::Unconfirmed | NotServed::Withdrawn) => StaleAccess::Unknown,
+            Err(NotServed::DenyPolicy | NotServed::NoGrant) => StaleAccess::Denied,
+            Err(NotServed::Unconfirmed | NotServed::Withdrawn) => {
+                StaleAccess::UnconfirmedOrWithdrawn
+            }
         }
     }
 
@@ -375,7 +381,7 @@ impl OutageGrants {
     }
 
     /// Returns whether the upstream's last response to `identity` was a grant, however old.
-    pub(crate) async fn is_accepted(
+    pub(crate) async fn was_last_granted(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
@@ -384,8 +390,8 @@ impl OutageGrants {
         self.has_any_grant(repository, &names).await
     }
 
-    /// Like [`Self::is_accepted`], but a grant to anonymous clients counts as well.
-    pub(crate) async fn had_access(
+    /// Like [`Self::was_last_granted`], but a grant to anonymous clients counts as well.
+    pub(crate) async fn had_own_or_public_access(
         &self,
         repository: &Repository,
         identity: OutageIdentity,
@@ -405,7 +411,7 @@ impl OutageGrants {
         let mut grants = Vec::new();
         for name in names {
             grants.push(Subject::Access(name.in_repository));
-            grants.push(Subject::manifest_access(name.in_repository));
+            grants.push(Subject::manifests_only_access(name.in_repository));
         }
         self.facts.fetch(&repository.scope(), grants.clone()).await;
         grants
@@ -415,7 +421,7 @@ impl OutageGrants {
 
     /// Returns whether a fact has a value that is younger than `credentials_ttl`. Without that
     /// setting, a value of any age counts.
-    pub(crate) fn is_recent(&self, fact: &Fact) -> bool {
+    pub(crate) fn is_within_credentials_ttl(&self, fact: &Fact) -> bool {
         fact.value().is_some()
             && self
                 .credentials_ttl

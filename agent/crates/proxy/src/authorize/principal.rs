@@ -83,7 +83,7 @@ impl OutageIdentity {
     pub(crate) const ANONYMOUS: [Self; 2] = [Self::NoCredentials, Self::AnonymousToken];
 
     /// Returns the identity of the tokens that a token service issues for this request.
-    pub(crate) fn at_realm(request: &UpstreamRequest) -> Self {
+    pub(crate) fn for_token_request(request: &UpstreamRequest) -> Self {
         let credential = request.credential_hash();
         if !request.has_credentials() {
             Self::AnonymousToken
@@ -108,7 +108,7 @@ impl OutageIdentity {
 
     /// Returns the hash of this identity's password or other lasting secret. Such a secret could be
     /// guessed, so the caller must hash it again, slowly, before it names a stored grant.
-    pub(crate) fn password(self) -> Option<CredentialHash> {
+    pub(crate) fn password_hash(self) -> Option<CredentialHash> {
         match self {
             Self::Credentials(hash) | Self::ShortLived(hash) => Some(hash),
             Self::NoCredentials | Self::AnonymousToken | Self::Token(..) | Self::Node => None,
@@ -118,7 +118,7 @@ impl OutageIdentity {
     /// Returns whether this identity gets a grant of its own for each image that it pulls. By
     /// default, such a grant outlasts the one for the whole repository (see `facts::access`).
     pub(crate) fn gets_lasting_grants(self) -> bool {
-        self == Self::Node || self.password().is_some()
+        self == Self::Node || self.password_hash().is_some()
     }
 
     pub(crate) fn is_anonymous(self) -> bool {
@@ -150,7 +150,7 @@ impl Principal {
             // The agent signs in for this client. `undelegated` is the request as the client would
             // send it itself, with the password in `Authorization`.
             (
-                OutageIdentity::at_realm(&undelegated),
+                OutageIdentity::for_token_request(&undelegated),
                 IdentityProof::Delegated { signed_in_at: None },
             )
         } else if bearer_token(headers).is_some() {
@@ -229,7 +229,7 @@ impl Principal {
     /// Returns the way in which the client has signed in.
     pub(crate) fn scheme(&self) -> SignInScheme {
         match self.proof {
-            IdentityProof::Nothing => SignInScheme::Open,
+            IdentityProof::Nothing => SignInScheme::NoSignIn,
             IdentityProof::Password => SignInScheme::Basic,
             _ => SignInScheme::Bearer,
         }
@@ -255,8 +255,8 @@ impl Principal {
     /// A Bearer challenge refuses a request without `Authorization`, but not the anonymous token
     /// that its client may still get. A token that the registry has accepted before has probably
     /// just expired, and the client's next token will show whether access has ended.
-    pub(crate) fn refused_by(&self, response: &HeaderMap) -> Vec<OutageIdentity> {
-        let says = |error| token::has_error(response, error);
+    pub(crate) fn identities_refused_by(&self, response: &HeaderMap) -> Vec<OutageIdentity> {
+        let says = |error| token::challenge_has_error(response, error);
         let wants_token = token::challenge_parameters(response).is_some();
         match self.proof {
             IdentityProof::Nothing if wants_token => vec![self.identity],
@@ -380,7 +380,7 @@ mod tests {
                 .collect();
             let response = HeaderMap::from_iter([(WWW_AUTHENTICATE, challenge.parse().unwrap())]);
             Principal::of(&UpstreamRequest::new(http::Uri::default(), headers))
-                .refused_by(&response)
+                .identities_refused_by(&response)
                 .len()
         };
         let alice = [("authorization", "Basic alice")];

@@ -8,7 +8,7 @@ use darter_common::registry::RegistryPath;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Scope, Subject};
-use darter_facts::possession::scoped_task;
+use darter_facts::possession::repository_task_in_domain;
 use darter_tracker::{Digest, TaskId};
 use darter_upstream::{CredentialHash, Upstream, UpstreamError, UpstreamRequest};
 use http::{HeaderMap, Response};
@@ -21,9 +21,9 @@ pub(crate) struct Repository {
     /// The server that is asked for it.
     pub(crate) registry: Server,
     /// The name between `/v2/` and `/blobs/`, such as `library/alpine`. If a pull-through cache
-    /// serves two registries under one URL, [`UpstreamRequest::name_suffix`] is appended to tell
-    /// them apart. If the path does not begin with `/v2/`, the name includes the path's start. An
-    /// empty name stands for the registry as a whole.
+    /// serves two registries under one URL, [`UpstreamRequest::repository_name_suffix`] is appended
+    /// to tell them apart. If the path does not begin with `/v2/`, the name includes the path's
+    /// start. An empty name stands for the registry as a whole.
     pub(crate) name: String,
     /// The value of `when_registry_down` for this server.
     pub(crate) policy: WhenRegistryDown,
@@ -38,9 +38,9 @@ impl Repository {
         policy: WhenRegistryDown,
     ) -> Self {
         let name = if path.name.is_empty() {
-            path.repository()
+            path.prefixed_repository()
         } else {
-            path.repository() + &request.name_suffix()
+            path.prefixed_repository() + &request.repository_name_suffix()
         };
         Self {
             registry,
@@ -60,7 +60,7 @@ impl Repository {
     }
 
     /// Returns the registry as a whole.
-    pub(crate) fn root(&self) -> Self {
+    pub(crate) fn registry_root(&self) -> Self {
         Self {
             name: String::new(),
             ..self.clone()
@@ -94,7 +94,7 @@ impl Repository {
     /// Returns this repository's task for a digest. No other repository shares that task. `context`
     /// is the hash's domain separator. Returns `None` for a SHA-512 digest.
     pub(crate) fn task(&self, context: &str, digest: Digest) -> Option<TaskId> {
-        scoped_task(context, &self.scope(), digest)
+        repository_task_in_domain(context, &self.scope(), digest)
     }
 
     /// Returns the key under which the repository's facts are stored.

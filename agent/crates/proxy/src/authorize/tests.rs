@@ -38,7 +38,7 @@ fn digest(letter: char) -> Digest {
 }
 
 fn authorizer(upstream: Arc<Upstream>) -> Authorizer {
-    let facts = FactStore::alone();
+    let facts = FactStore::without_peers_or_disk();
     let secret = Redacted::new(b"secret".into());
     Authorizer::new(
         upstream,
@@ -134,7 +134,7 @@ impl AuthorizerFixture {
     fn show_byte(&self, client: &[(&str, &str)], name: &str) {
         let client = Principal::of(&origin("http://x/", client));
         let readers = &self.authorizer.blob_grants;
-        readers.insert(&self.repository(name), &client, Instant::now());
+        readers.record_read_and_take_deferred(&self.repository(name), &client, Instant::now());
     }
 
     /// Gives a manifest to a client that is known to read blobs.
@@ -405,7 +405,7 @@ async fn after_a_refusal_a_password_needs_another_byte() {
         fixture
             .authorizer
             .blob_grants
-            .covers_blobs(&fixture.repository("a"), &alice)
+            .manifest_grants_cover_blobs(&fixture.repository("a"), &alice)
     };
     granted(&fixture.ask(ALICE, "a", 'd').await);
     assert!(reads());

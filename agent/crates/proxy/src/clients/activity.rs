@@ -73,7 +73,7 @@ impl Activity {
     }
 
     /// Counts a request or a tunnel, until the result is dropped.
-    pub(crate) fn begin_use(&self) -> UseGuard {
+    pub(crate) fn track_request_or_tunnel(&self) -> UseGuard {
         *lock(&self.state).uses.get_or_insert(0) += 1;
         UseGuard {
             activity: self.clone(),
@@ -90,7 +90,7 @@ impl Activity {
     /// Updates the counts of HTTP/2 responses. The connection is stalled while all open responses
     /// are unread, which the socket does not show, because HTTP/2's flow control stops the writes
     /// before they reach it.
-    pub(crate) fn count_streams(&self, update: impl FnOnce(&mut ResponseCounts)) {
+    pub(crate) fn update_response_counts(&self, update: impl FnOnce(&mut ResponseCounts)) {
         let mut state = lock(&self.state);
         update(&mut state.streams);
         let is_stalled = state.streams.open > 0 && state.streams.unread == state.streams.open;
@@ -99,7 +99,7 @@ impl Activity {
     }
 
     /// Marks the connection as aborted; see [`WatchedConnection::on_abort`].
-    pub(crate) fn abort(&self) {
+    pub(crate) fn mark_aborted(&self) {
         lock(&self.state).is_aborted = true;
     }
 

@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, Id};
 use tokio::time::Instant;
 
 use super::activity::Activity;
-use crate::listener::transfers::NEXT_REQUEST_MAX;
+use crate::listener::transfers::REQUEST_GAP_MAX;
 
 /// The connection limits of a port.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,7 @@ pub struct ConnectionLimits {
     /// Returns since when a client has been idle. Idle clients are evicted when others are waiting.
     pub idle_since: fn(&Activity) -> Option<Instant>,
     /// How long a client must be idle before it can be evicted. For a keep-alive connection between
-    /// two requests, [`NEXT_REQUEST_MAX`] applies instead, because a client in the middle of a job
+    /// two requests, [`REQUEST_GAP_MAX`] applies instead, because a client in the middle of a job
     /// sends its next request within that time.
     pub evictable_after: Duration,
     /// How long a client may stop reading before it is disconnected, even if no others are waiting.
@@ -152,13 +152,13 @@ impl<C> ConnectionSlots<C> {
             let unused = slot
                 .activity
                 .between_requests_since()
-                .map(|since| since + NEXT_REQUEST_MAX);
+                .map(|since| since + REQUEST_GAP_MAX);
             let idle = (self.limits.idle_since)(&slot.activity)
                 .map(|since| since + self.limits.evictable_after);
             Some((unused.or(idle)?, slot.task.id()))
         };
         // A client that becomes idle later cannot be evictable before this.
-        let next_check = now + self.limits.evictable_after.min(NEXT_REQUEST_MAX);
+        let next_check = now + self.limits.evictable_after.min(REQUEST_GAP_MAX);
         let Some((at, task)) = candidates
             .filter_map(evictable_at)
             .min_by_key(|(at, _)| *at)

@@ -21,7 +21,7 @@ pub(crate) fn configured(config: &Config) -> Vec<(EndpointKind, EndpointSettings
         if let Some(url) = (kind.upstream_url)(&config.endpoints) {
             let settings = EndpointSettings {
                 url: url.clone(),
-                is_explicit: config.is_set_explicitly(kind.key),
+                is_url_configured: config.is_set_explicitly(kind.config_key),
             };
             enabled.push((*kind, settings));
         }

@@ -16,7 +16,7 @@ pub(crate) struct EndpointKind {
     /// The path of the agent below which the upstream appears, such as `/hf`.
     pub(crate) prefix: &'static str,
     /// The configuration key that has the upstream's URL.
-    pub(crate) key: &'static str,
+    pub(crate) config_key: &'static str,
     /// Returns the value of that key. `None` disables the endpoint.
     pub(crate) upstream_url: fn(&EndpointsConfig) -> Option<&Uri>,
     pub(crate) parse: Parser,

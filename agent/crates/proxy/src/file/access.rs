@@ -4,7 +4,7 @@
 //! [`GRANT_TTL`], to any member. A fetch of pieces counts, so nodes that download the file together
 //! need no further request, and a URL that works only once can be shared. Members tell each other
 //! of such bytes with a *note*: a short value that the file's home keeps for the cluster
-//! (`Pulls::note`).
+//! (`Pulls::read_or_write_note`).
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub(super) async fn describe(
 ) -> AccessResult {
     // This table has `true` for an *account* (a server and credentials) that its server has
     // accepted, and `false` for the key of a request whose last check was refused.
-    let accepted = &services.authorizer.files.accepted;
+    let accepted = &services.authorizer.files.head_or_get_hints;
     let server = file.url.host().unwrap_or_default().as_bytes();
     let account = blake3::keyed_hash(file.credential_hash().as_bytes(), server);
     // A password that the server has not yet accepted is checked with a GET. Other credentials are
@@ -45,9 +45,10 @@ pub(super) async fn describe(
         list_elements(&file.headers, &AUTHORIZATION).any(|value| value.starts_with("basic "));
     let is_new_password =
         has_password && file.url.query().is_none() && accepted.get(&account).is_none();
-    let may_be_refused = is_new_password || accepted.get(&file.key()) == Some(false);
+    let may_be_refused =
+        is_new_password || accepted.get(&file.url_and_credentials_hash()) == Some(false);
     let access_result = check_file(&services.upstream, file, by_get || may_be_refused).await;
-    accepted.lock().pop(&file.key());
+    accepted.lock().pop(&file.url_and_credentials_hash());
     match &access_result {
         AccessResult::Granted { headers, .. } | AccessResult::UnknownLength { headers } => {
             accepted.insert(account, true);
@@ -69,7 +70,7 @@ pub(super) async fn describe(
             }
         }
         AccessResult::Refused(response) if matches!(response.status().as_u16(), 401 | 403) => {
-            accepted.insert(file.key(), false);
+            accepted.insert(file.url_and_credentials_hash(), false);
         }
         _ => {}
     }
@@ -77,11 +78,15 @@ pub(super) async fn describe(
 }
 
 /// Returns whether the client may read `file`, which the swarm began to open at `started_at`.
-pub(super) async fn is_granted(services: &Services, file: &Content, started_at: Instant) -> bool {
+pub(super) async fn confirm_read_access(
+    services: &Services,
+    file: &Content,
+    started_at: Instant,
+) -> bool {
     let request = &file.upstream_request;
     // This table says when an upstream last sent bytes for a URL and credentials.
-    let fetched_at = &services.upstream.fetched_at;
-    let checks_in_flight = &services.authorizer.file_reads;
+    let fetched_at = &services.upstream.last_granted_at;
+    let checks_in_flight = &services.authorizer.file_checks_in_flight;
     let check = async {
         let note = read_note(services, request).shared();
         if let Ok(Some(at)) = timeout(NOTE_TIMEOUT, note.clone()).await {
@@ -96,14 +101,18 @@ pub(super) async fn is_granted(services: &Services, file: &Content, started_at: 
             else => None,
         }
     };
-    let read_at = match fetched_at.get(&request.key()) {
+    let read_at = match fetched_at.get(&request.url_and_credentials_hash()) {
         Some(at) if at.elapsed() < GRANT_TTL => Some(at),
-        _ => checks_in_flight.share(request.key(), check).await,
+        _ => {
+            checks_in_flight
+                .run_or_join_shared(request.url_and_credentials_hash(), check)
+                .await
+        }
     };
     let Some(read_at) = read_at else {
         return false;
     };
-    fetched_at.insert(request.key(), read_at);
+    fetched_at.insert(request.url_and_credentials_hash(), read_at);
     // The note is written only if the upstream has sent bytes since this request began. An earlier
     // time tells the other members nothing new.
     if read_at >= started_at {
@@ -142,10 +151,10 @@ async fn read_first_byte(services: &Services, file: &Content) -> Option<Instant>
     extra_headers.extend(tag.map(|tag| (IF_NONE_MATCH, tag.clone())));
     let upstream = &services.upstream;
     let requested_at = Instant::now();
-    let followed = upstream.follow(&Method::GET, &file.upstream_request, Some(extra_headers));
+    let followed = upstream.request_blob(&Method::GET, &file.upstream_request, Some(extra_headers));
     let followed = followed.await.ok()?;
     let has_length = grant.length.is_none() || grant.length == followed.blob_length();
     let is_not_modified = tag.is_some() && followed.response.status() == StatusCode::NOT_MODIFIED;
-    (is_not_modified || has_length && followed.has_version(&file.upstream_request))
+    (is_not_modified || has_length && followed.is_success_with_version(&file.upstream_request))
         .then_some(requested_at)
 }

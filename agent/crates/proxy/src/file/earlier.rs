@@ -27,7 +27,7 @@ const FORMER_CREDENTIALS: [&str; 6] = [
 
 /// Returns the earlier name of a file. The caller may use it only if the file has a current name
 /// too, which shows that the file may be shared.
-pub(super) fn name(
+pub(super) fn task_in_earlier_release(
     request: &UpstreamRequest,
     hints: &FileHints,
     response: &HeaderMap,

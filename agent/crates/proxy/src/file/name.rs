@@ -8,7 +8,7 @@
 
 use darter_common::cache_control::CacheControl;
 use darter_common::headers::list_elements;
-use darter_facts::possession::claimed_task;
+use darter_facts::possession::per_upstream_task;
 use darter_swarm::hash;
 use darter_tracker::TaskId;
 use darter_upstream::{FileVersion, UpstreamRequest};
@@ -17,7 +17,7 @@ use http::header::{
 };
 
 use crate::client_request::FileHints;
-use crate::signed::is_signature;
+use crate::signed::is_signature_parameter;
 
 /// The domain separator for the task names of files.
 const CONTEXT: &str = "darter: one version of a file";
@@ -86,7 +86,7 @@ pub(crate) fn for_version(
     if let Some(digest) = digest {
         // Only a SHA-256 digest fits into a task ID, where pulls can check the bytes against it. A
         // SHA-512 digest is only hashed into the name.
-        if let Some(claimed_task) = claimed_task(digest, &name.hasher) {
+        if let Some(claimed_task) = per_upstream_task(digest, &name.hasher) {
             return Some(claimed_task);
         }
         name.add_field(digest.as_bytes());
@@ -201,7 +201,9 @@ pub(super) fn strip_parameters(url: &str, filter: &[String], strips_signature: b
     let unsigned: Vec<&str> = retained
         .iter()
         .copied()
-        .filter(|pair| !strips_signature || !is_signature(names.clone(), parameter_name(pair)))
+        .filter(|pair| {
+            !strips_signature || !is_signature_parameter(names.clone(), parameter_name(pair))
+        })
         .collect();
     // A client can make any URL look signed, so the name must differ from the plain URL's. No real
     // URL has the prefix below, because a URL cannot contain a space.

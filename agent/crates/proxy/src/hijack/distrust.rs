@@ -27,7 +27,7 @@ impl DistrustWarnings {
 
     /// Logs the remedy, unless it was logged recently for this host. Returns whether it logged.
     pub(super) fn warn_once(&self, host: &Server) -> bool {
-        if !self.hosts.insert_new(host.clone()) {
+        if !self.hosts.insert_if_absent(host.clone()) {
             return false;
         }
         let registry = host.authority();

@@ -14,7 +14,7 @@ use crate::client_request::ClientRequest;
 use crate::endpoint::query_suffix;
 
 /// The commit that a revision resolves to.
-pub(super) const COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
+pub(super) const COMMIT_HEADER: HeaderName = HeaderName::from_static("x-repo-commit");
 
 /// A header that huggingface_hub adds to every request.
 const TRACE_ID: HeaderName = HeaderName::from_static("x-amzn-trace-id");
@@ -54,7 +54,7 @@ pub(super) fn is_at_commit(url: &Uri) -> bool {
 
 /// Returns the commit that the hub's response names.
 pub(super) fn named_commit(response: &HeaderMap) -> Option<&str> {
-    let commit = response.get(COMMIT)?.to_str().ok()?;
+    let commit = response.get(COMMIT_HEADER)?.to_str().ok()?;
     is_commit(commit).then_some(commit)
 }
 
@@ -94,7 +94,7 @@ pub(super) fn commit_location(
         format!(
             "{}{}",
             commit_url.path(),
-            query_suffix(&client_request.requested)
+            query_suffix(&client_request.requested_url)
         )
     });
     // A client would take a path that begins with two slashes for another host.
@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn clients_that_resume_at_a_location_get_the_commit() {
         let commit = "c".repeat(40);
-        let response = HeaderMap::from_iter([(COMMIT, commit.parse().unwrap())]);
+        let response = HeaderMap::from_iter([(COMMIT_HEADER, commit.parse().unwrap())]);
         let url = |revision: &str| format!("https://hub.example/o/m/resolve/{revision}/d/w?a=1");
         for (method, program, revision, is_redirected) in [
             ("HEAD", "unknown/None; hf_hub/1.9.2", "main", true),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use darter_common::expiring::Expiring;
 use darter_common::headers::fit_in_cache_entry;
 use darter_common::lock::lock;
-use darter_common::sizes::{LOG_TARGET, Sizes};
+use darter_common::sizes::{Sizes, THRESHOLD_LOG_TARGET};
 use darter_upstream::{Auth, CredentialHash, UpstreamRequest};
 use http::Uri;
 use tokio::sync::Semaphore;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::file_url;
 use super::metadata::HubFile;
-use super::prepare::Preparation;
+use super::prepare::OutagePreparation;
 use crate::authorize::GRANT_TTL;
 use crate::authorize::grant_cache::{CachedGrant, GrantCache};
 use crate::background::BackgroundTasks;
@@ -42,7 +42,7 @@ pub(crate) struct HubGrants {
     preparations: BackgroundTasks,
     /// The permits to hold a listing in memory. None is held while the agent waits for a client, so
     /// a slow client cannot block the others.
-    pub(super) read_slots: Semaphore,
+    pub(super) listing_permits: Semaphore,
 }
 
 impl HubGrants {
@@ -51,7 +51,7 @@ impl HubGrants {
             files: Mutex::new(GrantCache::new(sizes.hub_grants_max)),
             prepared: Arc::new(Expiring::new(sizes.hub_grants_max, PREPARATION_INTERVAL)),
             preparations: BackgroundTasks::new(PREPARATIONS_MAX),
-            read_slots: Semaphore::new(READ_SLOTS_MAX),
+            listing_permits: Semaphore::new(READ_SLOTS_MAX),
         }
     }
 
@@ -86,14 +86,14 @@ impl HubGrants {
             let mut grants = lock(&self.files);
             grants.insert((url, head.credential_hash()), grant);
             if grants.is_full() {
-                tracing::debug!(target: LOG_TARGET, "the table of hub grants is full");
+                tracing::debug!(target: THRESHOLD_LOG_TARGET, "the table of hub grants is full");
             }
         }
     }
 
     /// Starts to save a commit's metadata for an outage, unless that was recently done for the same
     /// credentials.
-    pub(super) fn prepare(&self, work: Preparation) {
+    pub(super) fn spawn_outage_preparation(&self, work: OutagePreparation) {
         let repository = work.hub_facts.resource.repository.clone();
         let key = (
             repository,
@@ -105,7 +105,7 @@ impl HubGrants {
             // The key is recorded inside the background task. If `preparations` is full, it drops
             // the task, and the commit must not count as prepared.
             self.preparations.spawn(async move {
-                if prepared.insert_new(key) {
+                if prepared.insert_if_absent(key) {
                     work.run().await;
                 }
             });

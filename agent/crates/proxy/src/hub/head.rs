@@ -14,12 +14,13 @@ use super::metadata::{HubFile, parse_file};
 use super::redirect::REDIRECTS_MAX;
 use crate::authorize::{AccessResult, check_file};
 use crate::endpoint::unescape;
-use crate::forward::{UpstreamResponse, failure_of_head};
-use crate::open::FILE_BYTES_MIN;
+use crate::forward::{UpstreamResponse, adapt_head_failure};
+use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::{Failure, Outcome, Reply, ServedFrom};
 
 use super::{
-    API_TIMEOUT, HubRefusal, HubRequest, agent_request, file_url, paths, raw_file_request,
+    API_TIMEOUT, HubRefusal, HubRequest, file_url, paths, raw_file_request,
+    whole_unconditional_request,
 };
 
 /// Maximum size of the response to the API's call `paths-info` for one file.
@@ -38,7 +39,7 @@ impl HubRequest<'_> {
             let forwarder = &self.services.forwarder;
             let follows_redirects = false;
             let mut upstream_response = forwarder
-                .read(&Method::HEAD, &head_request, follows_redirects)
+                .send_without_body(&Method::HEAD, &head_request, follows_redirects)
                 .await?;
             let response = &mut upstream_response.response;
             // In a chain of redirects, the first response may be the only one that names the
@@ -50,13 +51,13 @@ impl HubRequest<'_> {
             let inherited = if is_same_repository { commit } else { None };
             commit = response
                 .headers()
-                .get(file_url::COMMIT)
+                .get(file_url::COMMIT_HEADER)
                 .cloned()
                 .or(inherited);
             if let Some(commit) = &commit {
                 response
                     .headers_mut()
-                    .insert(file_url::COMMIT, commit.clone());
+                    .insert(file_url::COMMIT_HEADER, commit.clone());
             }
             self.record_commit(&upstream_response);
             let status = upstream_response.response.status();
@@ -71,12 +72,12 @@ impl HubRequest<'_> {
                 || status.is_redirection() && headers.contains_key(LOCATION))
                 && let Some(mut file) = parse_file(&head_request.url, headers)
             {
-                file.is_in_storage = location.is_some_and(|url| !is_on_hub(&url));
+                file.redirects_to_storage = location.is_some_and(|url| !is_on_hub(&url));
                 // A redirect to the server that stores the file would give the client the bytes, so
                 // it counts as a grant. A short file needs no grant, because it comes from the hub
                 // and not from the swarm.
-                file.is_granted = file.is_in_storage || file.length < FILE_BYTES_MIN;
-                if file.digest.is_none() && file.tag_as_digest().is_some() {
+                file.is_granted = file.redirects_to_storage || file.length < SWARM_FILE_BYTES_MIN;
+                if file.digest.is_none() && file.etag_as_digest().is_some() {
                     file.digest = self.digest_from_api(upstream_request, &file).await;
                 }
                 self.grants.insert(upstream_request, &file);
@@ -90,13 +91,13 @@ impl HubRequest<'_> {
                 None => return Ok(Err(upstream_response)),
             }
         }
-        Err(UpstreamError::Broken("it redirected too often").into())
+        Err(UpstreamError::InvalidResponse("it redirected too often").into())
     }
 
     /// Returns whether the hub gives the client a byte of this very file, and not a sign-in page.
     pub(super) async fn can_read_first_byte(&self, file: &HubFile) -> Result<bool, Failure> {
         let upstream_request =
-            agent_request(&self.client_request.upstream_request, file.url.clone());
+            whole_unconditional_request(&self.client_request.upstream_request, file.url.clone());
         let by_get = true;
         let access_result = check_file(&self.services.upstream, &upstream_request, by_get).await;
         Ok(match access_result {
@@ -114,7 +115,7 @@ impl HubRequest<'_> {
         let upstream_request = &self.client_request.upstream_request;
         let follows_redirects = false;
         let upstream_response = forwarder
-            .read(&Method::GET, upstream_request, follows_redirects)
+            .send_without_body(&Method::GET, upstream_request, follows_redirects)
             .await?;
         Ok(Reply::bypassed(
             self.require_success(upstream_response)?,
@@ -142,7 +143,7 @@ impl HubRequest<'_> {
         }
         let (repository, revision, path) = file_url::split(file.url.path())?;
         let url = paths::api_url(self.hub, repository, &format!("paths-info/{revision}"), "")?;
-        let mut call = agent_request(upstream_request, url);
+        let mut call = whole_unconditional_request(upstream_request, url);
         call.headers.insert(
             CONTENT_TYPE,
             HeaderValue::from_static("application/x-www-form-urlencoded"),
@@ -190,20 +191,20 @@ impl HubRequest<'_> {
             upstream_request.url = head_response.url.clone();
             let follows_redirects = false;
             let upstream_response = forwarder
-                .read(&Method::GET, &upstream_request, follows_redirects)
+                .send_without_body(&Method::GET, &upstream_request, follows_redirects)
                 .await;
             match upstream_response
                 .map(|upstream_response| forwarder.require_success(upstream_response))
             {
                 Ok(Ok(response)) => return Ok(Reply::bypassed(response, MissReason::Unsuited)),
-                Ok(Err(failure)) if failure.refusal().is_some() => {
+                Ok(Err(failure)) if failure.upstream_refusal_status().is_some() => {
                     return Err(HubRefusal::attach(refusal, failure));
                 }
                 _ => {}
             }
         }
-        let failed = |failure| failure_of_head(failure, &client_request.method);
+        let failed = |failure| adapt_head_failure(failure, &client_request.method);
         let response = self.require_success(head_response).map_err(failed)?;
-        Ok(Reply::new(response, ServedFrom::Other))
+        Ok(Reply::new(response, ServedFrom::NotSwarmContent))
     }
 }

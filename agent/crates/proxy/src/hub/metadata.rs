@@ -44,7 +44,7 @@ pub(super) struct HubFile {
     /// Whether `url` names a commit, and not a branch or tag that can move (see `file_url`).
     pub(super) is_at_commit: bool,
     /// Whether the hub redirects to another server, its storage, for the file's bytes.
-    pub(super) is_in_storage: bool,
+    pub(super) redirects_to_storage: bool,
     /// Whether the client may read the file without a further check. A description alone gives no
     /// access to a cached file.
     pub(super) is_granted: bool,
@@ -55,7 +55,7 @@ pub(super) struct HubFile {
 impl HubFile {
     /// Returns the entity tag as a SHA-256, if it has that form. The result need not be the file's
     /// SHA-256: only a tag from `X-Linked-Etag` is known to be that.
-    pub(super) fn tag_as_digest(&self) -> Option<Digest> {
+    pub(super) fn etag_as_digest(&self) -> Option<Digest> {
         let tag = self.headers.get(ETAG)?.to_str().ok()?;
         format!("sha256:{}", tag.trim_matches('"')).parse().ok()
     }
@@ -71,7 +71,7 @@ impl HubFile {
 }
 
 /// Returns the file that a response describes, if it has a length and an entity tag. The caller
-/// decides `is_in_storage` and `is_granted`, which are `false` in the result.
+/// decides `redirects_to_storage` and `is_granted`, which are `false` in the result.
 pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     let linked = response.get(LINKED_TAG);
     let (tag, size) = match linked {
@@ -112,7 +112,7 @@ pub(super) fn parse_file(url: &Uri, response: &HeaderMap) -> Option<HubFile> {
     let commit_url = at_commit(url, response);
     Some(HubFile {
         is_at_commit: commit_url.is_some(),
-        is_in_storage: false,
+        redirects_to_storage: false,
         is_granted: false,
         url: commit_url.unwrap_or_else(|| url.clone()),
         length,

@@ -15,7 +15,7 @@ use http::header::{ETAG, LOCATION};
 use http::{HeaderMap, Response, StatusCode};
 use serde::Deserialize;
 
-use super::file_url::{self, COMMIT};
+use super::file_url::{self, COMMIT_HEADER};
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile};
 use super::refs::{HubRefs, described_commit};
 use super::resource::{HubItem, HubResource};
@@ -39,12 +39,12 @@ pub(super) struct HubFacts {
     pub(super) resource: HubResource,
     /// When the request arrived. Facts get this time, so that a refusal which overtakes the
     /// response still counts as newer.
-    pub(super) at: WallTime,
+    pub(super) requested_at: WallTime,
 }
 
 /// Returns whether a response of the API has masked hashes. It is then not saved, because other
 /// clients need the real ones.
-pub(super) fn is_masked(body: &[u8]) -> bool {
+pub(super) fn has_masked_hashes(body: &[u8]) -> bool {
     str::from_utf8(body).is_ok_and(|text| text.contains(MASKED_HASH))
 }
 
@@ -87,7 +87,7 @@ impl HubFacts {
                 .with_query(query)
                 .identity,
             resource,
-            at: WallTime::now(),
+            requested_at: WallTime::now(),
         })
     }
 
@@ -99,7 +99,7 @@ impl HubFacts {
 
     /// Records the commit that a response names, and returns it.
     pub(super) fn learn_commit<'a>(&self, headers: &'a HeaderMap) -> Option<&'a str> {
-        let commit = headers.get(COMMIT)?.to_str().ok()?;
+        let commit = headers.get(COMMIT_HEADER)?.to_str().ok()?;
         self.record_commit(&self.resource.revision, commit);
         Some(commit)
     }
@@ -107,7 +107,7 @@ impl HubFacts {
     /// Updates the facts from the head of a response, and returns whether the hub has refused the
     /// client. `was_served` finds out whether the hub has served the same thing to the client
     /// before.
-    pub(super) async fn learn(
+    pub(super) async fn learn_whether_refused(
         &self,
         status: StatusCode,
         headers: &HeaderMap,
@@ -128,7 +128,7 @@ impl HubFacts {
             }
             (403, None) => true,
             (404, Some("RevisionNotFound")) if self.may_save() => {
-                grants.withdraw(&self.repository, self.revision());
+                grants.withdraw(&self.repository, self.revision_subject());
                 false
             }
             (404, Some(ENTRY_MISSING)) => {
@@ -143,14 +143,14 @@ impl HubFacts {
             (404, None) | (410, _) if commit.is_none() || status == StatusCode::GONE => {
                 let was_served = was_served.await;
                 if was_served && !file_url::is_commit(&self.resource.revision) {
-                    grants.withdraw(&self.repository, self.revision());
+                    grants.withdraw(&self.repository, self.revision_subject());
                 }
                 was_served
             }
             _ => false,
         };
         if is_refused {
-            grants.refuse(&self.repository, self.identity).await;
+            grants.revoke_grants(&self.repository, self.identity).await;
         }
         is_refused
     }
@@ -160,7 +160,7 @@ impl HubFacts {
     pub(super) fn record_file(&self, file: &HubFile) {
         // A gateway may respond with its sign-in page, of any content type. Only a hub names a
         // commit, so a response without one is not recorded.
-        let Some(commit) = file.headers.get(COMMIT) else {
+        let Some(commit) = file.headers.get(COMMIT_HEADER) else {
             return;
         };
         let mut saved =
@@ -170,7 +170,7 @@ impl HubFacts {
             .headers
             .push((LOCATION.to_string(), file.url.path().to_owned()));
         let commit = commit.to_str().ok();
-        let class = self.class().filter(|_| file.is_in_storage);
+        let class = self.class().filter(|_| file.redirects_to_storage);
         // `is_at_commit` says that the commit is in `file.url`, in place of any branch or tag.
         let revision = match commit {
             Some(commit) if file.is_at_commit => commit,
@@ -195,7 +195,7 @@ impl HubFacts {
                 // A stale response takes its headers from the file's description.
                 saved.headers.clear();
                 self.record_response(self.body_subject(&file), saved);
-                self.record_read(&file);
+                self.record_read_grant(&file);
             }
         })
     }
@@ -239,7 +239,7 @@ impl HubFacts {
             let (Ok((_, body)) | Err(body)) = saved;
             if let Some(revision) = self.learn_from_api_response(body)
                 && let Ok((saved, _)) = saved
-                && !is_masked(body)
+                && !has_masked_hashes(body)
             {
                 self.record_served(&revision, saved, self.class());
             }
@@ -251,11 +251,11 @@ impl HubFacts {
     fn learn_from_api_response(&self, body: &[u8]) -> Option<String> {
         let revision = &self.resource.revision;
         match self.resource.item {
-            HubItem::Revision => {
+            HubItem::RevisionDescription => {
                 described_commit(body).inspect(|commit| self.record_commit(revision, commit))
             }
             HubItem::Refs => {
-                for (name, commit) in HubRefs::parse(body)?.targets() {
+                for (name, commit) in HubRefs::parse(body)?.names_with_commits() {
                     self.record_commit(&name, &commit);
                 }
                 Some(revision.clone())
@@ -283,16 +283,16 @@ impl HubFacts {
     }
 
     /// Returns the *class* to which a successful read of this kind proves access: all files, one
-    /// file, or the list of branches and tags (see [`HubResource::classes`]). Returns `None` if it
-    /// proves access only to the repository's descriptions and listings.
+    /// file, or the list of branches and tags (see [`HubResource::grant_classes`]). Returns `None`
+    /// if it proves access only to the repository's descriptions and listings.
     fn class(&self) -> Option<String> {
-        self.resource.classes().into_iter().next()
+        self.resource.grant_classes().into_iter().next()
     }
 
     /// Records the grant of a client that has got bytes of a file, unless those are a gateway's
     /// sign-in page.
-    pub(super) fn record_read(&self, file: &HubFile) {
-        if file.headers.contains_key(COMMIT) {
+    pub(super) fn record_read_grant(&self, file: &HubFile) {
+        if file.headers.contains_key(COMMIT_HEADER) {
             self.grant(self.class());
         }
     }
@@ -302,7 +302,13 @@ impl HubFacts {
         if self.may_save() {
             let grants = &self.authorizer.outage_grants;
             let image = None;
-            grants.grant(&self.repository, self.identity, class, image, self.at);
+            grants.grant(
+                &self.repository,
+                self.identity,
+                class,
+                image,
+                self.requested_at,
+            );
         }
     }
 
@@ -313,7 +319,7 @@ impl HubFacts {
     fn record_fact(&self, subject: Subject, value: FactValue) {
         if self.may_save() {
             let grants = &self.authorizer.outage_grants;
-            grants.record(&self.repository, subject, value, self.at);
+            grants.record(&self.repository, subject, value, self.requested_at);
         }
     }
 
@@ -330,7 +336,7 @@ impl HubFacts {
 
     /// Returns a saved API response about a commit. A commit never changes, so the members are
     /// asked only if this node has no such response.
-    pub(super) async fn document(&self, subject: Subject) -> Option<SavedResponse> {
+    pub(super) async fn saved_commit_response(&self, subject: Subject) -> Option<SavedResponse> {
         let mut fact = self.get(&subject);
         if fact.value().is_none() {
             fact = self.fetch(subject).await;
@@ -342,7 +348,7 @@ impl HubFacts {
     }
 
     /// Returns the subject of the requested branch, tag or commit.
-    pub(super) fn revision(&self) -> Subject {
+    pub(super) fn revision_subject(&self) -> Subject {
         Subject::Revision(self.resource.revision.clone())
     }
 

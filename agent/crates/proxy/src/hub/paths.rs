@@ -14,7 +14,7 @@ use crate::outcome::Refusal;
 /// The endpoint for a model hub.
 pub(crate) const ENDPOINT: EndpointKind = EndpointKind {
     prefix: PREFIX,
-    key: "endpoints.hf",
+    config_key: "endpoints.hf",
     upstream_url: |config| config.hf.as_ref(),
     parse,
 };
@@ -61,7 +61,7 @@ pub(crate) fn is_file(hub: &Endpoint, url: &Uri) -> bool {
 }
 
 /// Returns whether `url` is a call of the API about a repository.
-pub(super) fn is_repository_call(hub: &Endpoint, url: &Uri) -> bool {
+pub(super) fn is_repository_api_url(hub: &Endpoint, url: &Uri) -> bool {
     let call = hub
         .relative_path(url)
         .and_then(|path| path.strip_prefix("/api/")?.split_once('/'));
@@ -71,7 +71,7 @@ pub(super) fn is_repository_call(hub: &Endpoint, url: &Uri) -> bool {
 /// Returns whether `url` lists the files of a repository.
 pub(super) fn is_listing(hub: &Endpoint, url: &Uri) -> bool {
     let is_listing_call = |path: &str| path.contains("/tree/") || path.contains("/paths-info/");
-    is_repository_call(hub, url) && hub.relative_path(url).is_some_and(is_listing_call)
+    is_repository_api_url(hub, url) && hub.relative_path(url).is_some_and(is_listing_call)
 }
 
 /// Returns the URL of a call of the API about `repository`, which is a path as in a file's URL.
@@ -108,7 +108,7 @@ mod tests {
         ] {
             let settings = EndpointSettings {
                 url: base.parse().unwrap(),
-                is_explicit: true,
+                is_url_configured: true,
             };
             let hub = Endpoint::new(PREFIX, &settings).unwrap();
             for (path, is_file, is_list) in [

@@ -17,7 +17,7 @@ use http::{HeaderMap, Method, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use tokio::time::timeout;
 
-use super::outage::{HubFacts, is_listing, is_masked};
+use super::outage::{HubFacts, has_masked_hashes, is_listing};
 use super::refs::described_commit;
 use super::resource::{DESCRIPTION_QUERIES, HubItem, HubResource};
 use super::tree::{FIRST_PAGE_QUERY, NextPage};
@@ -37,7 +37,7 @@ const PAGES_MAX: usize = 10;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The background work that prepares one commit.
-pub(super) struct Preparation {
+pub(super) struct OutagePreparation {
     pub(super) hub: Arc<Endpoint>,
     pub(super) services: Arc<Services>,
     pub(super) hub_facts: HubFacts,
@@ -46,25 +46,25 @@ pub(super) struct Preparation {
     pub(super) headers: HeaderMap,
 }
 
-impl Preparation {
+impl OutagePreparation {
     pub(super) async fn run(self) {
         let _ = timeout(TIMEOUT, self.get_all()).await;
     }
 
     /// Gets the pages of the listing (`HubItem::ROOT`), and then the description
-    /// (`HubItem::Revision`). Stops at the first failure.
+    /// (`HubItem::RevisionDescription`). Stops at the first failure.
     async fn get_all(&self) -> Option<()> {
         let mut query = FIRST_PAGE_QUERY.to_owned();
         for _ in 0..PAGES_MAX {
             let page = self.get(HubItem::ROOT, &[&query]).await?;
             match NextPage::from_headers(&documents::headers(&page)) {
                 NextPage::Query(next) => query = next,
-                // `Unknown` is a next page whose link has no query, or one that may have a
+                // `NotSaved` is a next page whose link has no query, or one that may have a
                 // credential.
-                NextPage::End | NextPage::Unknown => break,
+                NextPage::End | NextPage::NotSaved => break,
             }
         }
-        self.get(HubItem::Revision, &DESCRIPTION_QUERIES)
+        self.get(HubItem::RevisionDescription, &DESCRIPTION_QUERIES)
             .await
             .map(drop)
     }
@@ -75,7 +75,9 @@ impl Preparation {
         let hub_facts = &self.hub_facts;
         for query in queries {
             // Reading the document leaves a copy in this node's cache, beside the model's files.
-            if let Some(saved) = hub_facts.document(item.subject(query, &self.commit)).await
+            if let Some(saved) = hub_facts
+                .saved_commit_response(item.subject(query, &self.commit))
+                .await
                 && let Some(chunks) =
                     documents::open(&self.services.blobs, &hub_facts.repository, &saved).await
                 && chunks.try_for_each(|_| future::ok(())).await.is_ok()
@@ -107,7 +109,7 @@ impl Preparation {
         let mut upstream_request = UpstreamRequest::new(url, self.headers.clone());
         let follows_redirects = false;
         let first = forwarder
-            .read(&Method::GET, &upstream_request, follows_redirects)
+            .send_without_body(&Method::GET, &upstream_request, follows_redirects)
             .await
             .ok()?;
         let followed =
@@ -129,7 +131,7 @@ impl Preparation {
         };
         // The hub masks the files' hashes for a client that may not read the files. Other clients
         // need the real hashes, so such a body is not saved.
-        if head.status != StatusCode::OK || !is_valid || is_masked(&body) {
+        if head.status != StatusCode::OK || !is_valid || has_masked_hashes(&body) {
             return None;
         }
         let saved = documents::store(

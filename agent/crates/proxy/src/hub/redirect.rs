@@ -47,7 +47,7 @@ pub(super) async fn follow(
         let follows_redirects = false;
         upstream_response = services
             .forwarder
-            .read(&Method::GET, request, follows_redirects)
+            .send_without_body(&Method::GET, request, follows_redirects)
             .await?;
     }
     Ok(upstream_response)

@@ -26,10 +26,10 @@ const TARGET: &str = "targetCommit";
 pub(super) struct HubRefs(pub(super) Value);
 
 impl HubRefs {
-    /// Returns `None` if the body is not JSON, or has no `targets`.
+    /// Returns `None` if the body is not JSON, or has no `names_with_commits`.
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let refs = Self(serde_json::from_slice(body).ok()?);
-        let has_targets = !refs.targets().is_empty();
+        let has_targets = !refs.names_with_commits().is_empty();
         has_targets.then_some(refs)
     }
 
@@ -41,7 +41,7 @@ impl HubRefs {
 
     /// Returns the names of branches and tags with their commits, `main` first. A name that looks
     /// like a commit is left out, because its fact would replace the fact about that commit.
-    pub(super) fn targets(&self) -> Vec<(String, String)> {
+    pub(super) fn names_with_commits(&self) -> Vec<(String, String)> {
         let Self(document) = self;
         let lists = KINDS.iter().filter_map(|kind| document[kind].as_array());
         let mut targets: Vec<_> = lists

@@ -79,7 +79,7 @@ pub(crate) struct HubResource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum HubItem {
     /// The description of the revision, which names its commit.
-    Revision,
+    RevisionDescription,
     /// The listing of the folder with this path, which is empty or begins with a slash.
     Tree(String),
     /// The file with this path, which begins with a slash.
@@ -97,7 +97,7 @@ impl HubItem {
     pub(super) fn subject(&self, query: &str, revision: &str) -> Subject {
         match self {
             Self::File(path) => Subject::File(format!("{revision} {path}")),
-            Self::Revision => Subject::hub_description(query, revision),
+            Self::RevisionDescription => Subject::hub_description(query, revision),
             Self::Tree(path) => Subject::hub_listing(query, revision, path),
             Self::Refs => Subject::Document(format!("refs {query}")),
         }
@@ -118,12 +118,12 @@ impl HubResource {
             repository,
             revision: unescape(revision)?,
             item,
-            query: canonical(url.query().unwrap_or_default()),
+            query: canonical_query(url.query().unwrap_or_default()),
         })
     }
 
     /// Returns the repository's name, such as `org/model`, without a kind such as `datasets`.
-    pub(super) fn name(&self, hub: &Endpoint) -> &str {
+    pub(super) fn repository_name(&self, hub: &Endpoint) -> &str {
         let path = self.repository.strip_prefix(hub.base_path());
         let path = path.unwrap_or(&self.repository);
         let mut kinds = ["/datasets/", "/spaces/", "/kernels/", "/"].into_iter();
@@ -137,7 +137,7 @@ impl HubResource {
     /// commit. For such a call the agent waits longer too, because the branch may have moved since
     /// the stale response was saved.
     pub(super) fn silence_timeout(&self) -> Duration {
-        let names_commit = matches!(self.item, HubItem::Revision | HubItem::Refs);
+        let names_commit = matches!(self.item, HubItem::RevisionDescription | HubItem::Refs);
         if names_commit && !file_url::is_commit(&self.revision) {
             SILENCE_TIMEOUT
         } else {
@@ -147,7 +147,7 @@ impl HubResource {
 
     /// Returns the grant that a client needs for this read in an outage.
     pub(super) fn required_grant(&self) -> RequiredGrant {
-        let classes = self.classes();
+        let classes = self.grant_classes();
         if classes.is_empty() {
             RequiredGrant::Repository
         } else {
@@ -157,14 +157,14 @@ impl HubResource {
 
     /// Returns the classes of files whose grants cover this read. A successful read earns a grant
     /// for the first. There are none if a grant for the repository, without a class, is enough.
-    pub(super) fn classes(&self) -> Vec<String> {
+    pub(super) fn grant_classes(&self) -> Vec<String> {
         match &self.item {
             HubItem::File(path) if GATED_ENDINGS.iter().any(|ending| path.ends_with(ending)) => {
                 vec![ALL_FILES_CLASS.into()]
             }
             HubItem::File(path) => vec![path.clone(), ALL_FILES_CLASS.into()],
             HubItem::Refs => vec![REFS_CLASS.into(), ALL_FILES_CLASS.into()],
-            HubItem::Revision | HubItem::Tree(_) => Vec::new(),
+            HubItem::RevisionDescription | HubItem::Tree(_) => Vec::new(),
         }
     }
 }
@@ -173,7 +173,7 @@ impl HubResource {
 fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, HubItem)> {
     let path = hub
         .relative_path(url)
-        .filter(|path| paths::is_repository_call(hub, url) && !has_dot_segments(path))?;
+        .filter(|path| paths::is_repository_api_url(hub, url) && !has_dot_segments(path))?;
     let segments: Vec<&str> = path.strip_prefix("/api/")?.split('/').collect();
     let (kind, segments) = segments.split_first()?;
     // A repository's name has one segment or two, and ends where the name of a call begins.
@@ -189,9 +189,9 @@ fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, 
     // A call without a revision means the default branch. The list of branches and tags has no
     // revision, and gets the default branch too.
     let (revision, item) = match rest {
-        [] => (MAIN, HubItem::Revision),
+        [] => (MAIN, HubItem::RevisionDescription),
         ["refs"] => (MAIN, HubItem::Refs),
-        ["revision", revision] => (*revision, HubItem::Revision),
+        ["revision", revision] => (*revision, HubItem::RevisionDescription),
         ["tree", revision, folder @ ..] => {
             let folder: String = folder.iter().map(|segment| format!("/{segment}")).collect();
             (*revision, HubItem::Tree(unescape(&folder)?))
@@ -212,7 +212,7 @@ fn parse_api_call<'a>(hub: &Endpoint, url: &'a Uri) -> Option<(String, &'a str, 
 
 /// Orders the parameters and drops those that change nothing. Clients spell booleans in upper and
 /// lower case. Returns `None` if a parameter is not among `PARAMETERS`.
-pub(super) fn canonical(query: &str) -> Option<String> {
+pub(super) fn canonical_query(query: &str) -> Option<String> {
     let mut parameters = Vec::new();
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match (&*name, &*value.to_lowercase()) {
@@ -239,7 +239,7 @@ mod tests {
     fn parse(path: &str) -> Option<HubResource> {
         let settings = EndpointSettings {
             url: "https://hub.example/base".parse().unwrap(),
-            is_explicit: true,
+            is_url_configured: true,
         };
         let hub = Endpoint::new(paths::PREFIX, &settings).unwrap();
         HubResource::parse(

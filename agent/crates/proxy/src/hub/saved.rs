@@ -15,7 +15,7 @@ use super::stale::StaleContent;
 use super::{HubRequest, file_url};
 use crate::authorize::Repository;
 use crate::documents;
-use crate::open::FILE_BYTES_MIN;
+use crate::open::SWARM_FILE_BYTES_MIN;
 use crate::outcome::Reply;
 
 /// Names the tasks under which the cluster saves the documents of one repository of the hub.
@@ -27,7 +27,7 @@ impl HubDocuments {
     /// swarm anyway.
     #[must_use]
     pub fn is_small_file(length: u64) -> bool {
-        length < FILE_BYTES_MIN
+        length < SWARM_FILE_BYTES_MIN
     }
 
     /// Returns the task of a document, or `None` if the document is empty or too long to be saved.
@@ -49,18 +49,21 @@ impl HubRequest<'_> {
     /// credentials need the same grant as in an outage with `when_registry_down: seen`.
     pub(crate) async fn saved_api_response(&self) -> Option<Reply> {
         let resource = &self.hub_facts.as_ref()?.resource;
-        // `Revision` is the description, and `Tree` is the listing of a folder.
-        let is_api_call = matches!(resource.item, HubItem::Revision | HubItem::Tree(_));
+        // `RevisionDescription` is the description, and `Tree` is the listing of a folder.
+        let is_api_call = matches!(
+            resource.item,
+            HubItem::RevisionDescription | HubItem::Tree(_)
+        );
         if !is_api_call || !file_url::is_commit(&resource.revision) {
             return None;
         }
         let found = self.find_stale(WhenRegistryDown::Seen).await?;
-        // `Absent` is a 404, and `Json` is a response that the agent has composed. A description
-        // that is composed from the listing (see `description`) has only some of the fields, so the
-        // hub's own is preferred.
+        // `Absent` is a 404, and `ComposedJson` is a response that the agent has composed. A
+        // description that is composed from the listing (see `description`) has only some of the
+        // fields, so the hub's own is preferred.
         let is_usable = match found.content {
             StaleContent::Absent(_) => false,
-            StaleContent::Json(_) => resource.item != HubItem::Revision,
+            StaleContent::ComposedJson(_) => resource.item != HubItem::RevisionDescription,
             _ => true,
         };
         if !is_usable {

@@ -22,7 +22,7 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::sync::Semaphore;
 
 use super::description;
-use super::file_url::{self, COMMIT};
+use super::file_url::{self, COMMIT_HEADER};
 use super::metadata::{ENTRY_MISSING, ERROR_CODE, HubFile, parse_file};
 use super::outage::HubFacts;
 use super::refs::HubRefs;
@@ -32,7 +32,7 @@ use crate::adapter::Services;
 use crate::client_request::ClientRequest;
 use crate::documents;
 use crate::endpoint::Endpoint;
-use crate::open::FILE_BYTES_MIN;
+use crate::open::SWARM_FILE_BYTES_MIN;
 
 /// The most pages of a listing that are searched. A preheat of one folder of a model saves as many
 /// pages of the whole model's listing. A longer listing is not used.
@@ -56,7 +56,7 @@ pub(super) enum StaleContent {
     /// A saved response of the hub's API.
     Saved(SavedResponse),
     /// A response of the API that the agent has composed.
-    Json(Bytes),
+    ComposedJson(Bytes),
 }
 
 /// The place where the cluster has a file's bytes.
@@ -74,7 +74,7 @@ pub(super) struct StaleSearch<'a> {
     pub(super) hub: &'a Endpoint,
     pub(super) client_request: &'a ClientRequest,
     /// Limits the number of searches that hold a listing in memory.
-    pub(super) read_slots: &'a Semaphore,
+    pub(super) listing_permits: &'a Semaphore,
     pub(super) hub_facts: &'a HubFacts,
     pub(super) policy: WhenRegistryDown,
 }
@@ -92,7 +92,7 @@ impl StaleSearch<'_> {
             return self.refs().await;
         }
         // This fact has the commit that the requested branch, tag or commit last resolved to.
-        let revision = hub_facts.fetch(hub_facts.revision()).await;
+        let revision = hub_facts.fetch(hub_facts.revision_subject()).await;
         let commit = match revision.value() {
             Some(FactValue::Text(commit)) => commit,
             // No member has seen this revision resolved or withdrawn. There may be responses under
@@ -207,7 +207,7 @@ impl StaleSearch<'_> {
         let url = self.hub.server.url(path);
         let url = url.filter(|url| self.hub.relative_path(url).is_some())?;
         let file = HubFile {
-            is_in_storage: false,
+            redirects_to_storage: false,
             // `run` checks the client's access before it returns the response.
             is_granted: true,
             is_at_commit: file_url::is_at_commit(&url),
@@ -216,7 +216,7 @@ impl StaleSearch<'_> {
             digest: saved.digest,
             headers,
         };
-        let is_named_by_digest = file.digest.is_some() && file.length >= FILE_BYTES_MIN;
+        let is_named_by_digest = file.digest.is_some() && file.length >= SWARM_FILE_BYTES_MIN;
         let body = if self.client_request.is_get() && !is_named_by_digest {
             self.file_body(&file).await
         } else {
@@ -242,12 +242,12 @@ impl StaleSearch<'_> {
             (HubItem::Tree(path), [FIRST_PAGE_QUERY | "recursive=1"]) => {
                 (path, SearchKind::Descendants)
             }
-            (HubItem::Revision, _) if parameters.iter().all(is_supported) => {
+            (HubItem::RevisionDescription, _) if parameters.iter().all(is_supported) => {
                 return self.description(commit).await;
             }
             _ => return None,
         };
-        let mut headers = HeaderMap::from_iter([(COMMIT, commit.try_into().ok()?)]);
+        let mut headers = HeaderMap::from_iter([(COMMIT_HEADER, commit.try_into().ok()?)]);
         match self
             .search_listing(commit, TreeSearch::new(path, search_kind)?)
             .await?
@@ -258,7 +258,7 @@ impl StaleSearch<'_> {
             }
             SearchResult::Folder(entries) => self.json(entries),
             SearchResult::File(listed) => {
-                headers.insert(ETAG, listed.tag.try_into().ok()?);
+                headers.insert(ETAG, listed.etag.try_into().ok()?);
                 headers.insert(CONTENT_LENGTH, listed.length.into());
                 let mut file = parse_file(self.client_request.url(), &headers)?;
                 file.digest = listed.digest;
@@ -276,7 +276,7 @@ impl StaleSearch<'_> {
     async fn api_response(&self, saved: SavedResponse) -> Option<StaleContent> {
         if matches!(
             self.hub_facts.resource.item,
-            HubItem::Revision | HubItem::Tree(_)
+            HubItem::RevisionDescription | HubItem::Tree(_)
         ) {
             let repository = &self.hub_facts.repository;
             drop(documents::open(&self.services.blobs, repository, &saved).await?);
@@ -295,8 +295,8 @@ impl StaleSearch<'_> {
             .into_iter()
             .filter(|query| *query != requested);
         for query in others.filter(has_requested_fields) {
-            let subject = HubItem::Revision.subject(query, commit);
-            if let Some(saved) = self.hub_facts.document(subject).await
+            let subject = HubItem::RevisionDescription.subject(query, commit);
+            if let Some(saved) = self.hub_facts.saved_commit_response(subject).await
                 && let Some(stale_content) = self.api_response(saved).await
             {
                 return Some(stale_content);
@@ -306,9 +306,9 @@ impl StaleSearch<'_> {
         let SearchResult::Folder(listing) = self.search_listing(commit, search).await? else {
             return None;
         };
-        let _permit = self.read_slots.acquire().await.ok()?;
+        let _permit = self.listing_permits.acquire().await.ok()?;
         self.json(description::compose(
-            resource.name(self.hub),
+            resource.repository_name(self.hub),
             commit,
             &listing,
         )?)
@@ -325,7 +325,7 @@ impl StaleSearch<'_> {
         loop {
             let page = self
                 .hub_facts
-                .document(HubItem::ROOT.subject(&query, commit));
+                .saved_commit_response(HubItem::ROOT.subject(&query, commit));
             let page = page.await?;
             let next = NextPage::from_headers(&documents::headers(&page));
             pages.push(page);
@@ -335,7 +335,7 @@ impl StaleSearch<'_> {
                 _ => return None,
             }
         }
-        let _permit = self.read_slots.acquire().await.ok()?;
+        let _permit = self.listing_permits.acquire().await.ok()?;
         for page in pages {
             search.read(&self.read(&page).await?)?;
         }
@@ -367,12 +367,12 @@ impl StaleSearch<'_> {
         let hub_facts = self.hub_facts;
         // The subject of the list is the same for any revision. A request for the list counts as
         // one for `main`, so the second subject is that branch's commit.
-        let subjects = [hub_facts.subject(MAIN), hub_facts.revision()];
+        let subjects = [hub_facts.subject(MAIN), hub_facts.revision_subject()];
         let allows = self
             .access_check(hub_facts.resource.required_grant(), subjects.to_vec())
             .await;
         let [list, main] = subjects.map(|subject| hub_facts.get(&subject));
-        let _permit = self.read_slots.acquire().await.ok()?;
+        let _permit = self.listing_permits.acquire().await.ok()?;
         let (mut refs, confirmed_at) = if let Some(saved) =
             list.response().filter(|_| allows(&list))
             && let Some(body) = self.read(saved).await
@@ -383,7 +383,7 @@ impl StaleSearch<'_> {
         } else {
             return None;
         };
-        let targets = refs.targets();
+        let targets = refs.names_with_commits();
         let names = targets
             .iter()
             .map(|(name, _)| Subject::Revision(name.clone()));
@@ -425,6 +425,8 @@ impl StaleSearch<'_> {
     /// is used up.
     fn json(&self, text: String) -> Option<StaleContent> {
         let reservation = self.services.forwarder.buffers.reserve(text.len())?;
-        Some(StaleContent::Json(reservation.hold(text.into())))
+        Some(StaleContent::ComposedJson(
+            reservation.attach_to(text.into()),
+        ))
     }
 }

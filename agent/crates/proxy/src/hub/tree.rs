@@ -8,7 +8,7 @@ use http::HeaderMap;
 use http::header::LINK;
 use serde_json::{Value, json};
 
-use super::resource::canonical;
+use super::resource::canonical_query;
 use crate::documents::DOCUMENT_BYTES_MAX;
 
 /// The query of the listing's first page.
@@ -22,7 +22,7 @@ pub(super) enum NextPage {
     Query(String),
     /// There is a next page, but it is not saved. Its link has no query, or one with an unknown
     /// parameter, which may be a credential.
-    Unknown,
+    NotSaved,
 }
 
 impl NextPage {
@@ -34,8 +34,10 @@ impl NextPage {
         let Some((url, _)) = links.find(|(_, relation)| relation.contains("next")) else {
             return Self::End;
         };
-        let query = url.split_once('?').and_then(|(_, query)| canonical(query));
-        query.map_or(Self::Unknown, Self::Query)
+        let query = url
+            .split_once('?')
+            .and_then(|(_, query)| canonical_query(query));
+        query.map_or(Self::NotSaved, Self::Query)
     }
 }
 
@@ -62,7 +64,7 @@ pub(super) enum SearchResult {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct ListedFile {
     /// The hash that the hub sends as the entity tag.
-    pub(super) tag: String,
+    pub(super) etag: String,
     pub(super) length: u64,
     pub(super) digest: Option<Digest>,
 }
@@ -121,7 +123,7 @@ impl<'a> TreeSearch<'a> {
             } else if self.search_kind == SearchKind::File && path == self.path {
                 let sha256 = entry["lfs"]["oid"].as_str();
                 self.file = Some(ListedFile {
-                    tag: sha256.or(entry["oid"].as_str())?.to_owned(),
+                    etag: sha256.or(entry["oid"].as_str())?.to_owned(),
                     length: entry["size"].as_u64()?,
                     digest: sha256.and_then(|hex| format!("sha256:{hex}").parse().ok()),
                 });

@@ -19,7 +19,10 @@ use crate::authorize::Repository;
 ///
 /// This covers HTTP and HTTPS, the registry's other names, and any pull-through cache (`via`) in
 /// front of it.
-pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Repository, String)>> {
+pub(crate) fn repositories_with_tag(
+    mirror: &Mirror,
+    image: &str,
+) -> Option<BTreeSet<(Repository, String)>> {
     let written = ImageReference::parse_qualified(image).ok();
     let name = written
         .filter(|reference| reference.tag.is_some() && reference.digest.is_none())?
@@ -35,7 +38,7 @@ pub(crate) fn tags_of(mirror: &Mirror, image: &str) -> Option<BTreeSet<(Reposito
     let request_for = |url| UpstreamRequest::new(url, HeaderMap::new());
     let mirrored = mirrored.map(|mirrored| UpstreamRequest {
         // This is the name by which a pull-through cache, if there is one, knows the registry.
-        namespace: mirror.namespace(&mirrored.named),
+        namespace: mirror.pull_through_namespace(&mirrored.named),
         ..request_for(mirrored.url)
     });
     let direct = direct.filter_map(|url| url.parse().ok()).map(request_for);

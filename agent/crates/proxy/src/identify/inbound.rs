@@ -28,7 +28,7 @@ const HOST_BYTES_MAX: usize = 253 + 6;
 
 /// Returns whether a request has passed a gateway. A gateway that adds no header may still show
 /// itself by speaking HTTP/1.0.
-pub(super) fn has_gateway(version: Version, headers: &HeaderMap) -> bool {
+pub(super) fn came_through_gateway(version: Version, headers: &HeaderMap) -> bool {
     version < Version::HTTP_11
         || GATEWAY_HEADERS
             .iter()
@@ -39,7 +39,7 @@ pub(super) fn has_gateway(version: Version, headers: &HeaderMap) -> bool {
 /// while it waits. Other clients, and some gateways, mistake an interim response for the final one.
 pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
     version == Version::HTTP_11
-        && !has_gateway(version, headers)
+        && !came_through_gateway(version, headers)
         && Quirks::from_headers(headers).has(Quirk::NeedsHeartbeats)
 }
 
@@ -48,18 +48,19 @@ pub(crate) fn needs_heartbeats(version: Version, headers: &HeaderMap) -> bool {
 #[derive(Clone, Default)]
 pub(crate) struct Inbound {
     /// Whether the client is known to be on this machine, so that it may reach any host. That is so
-    /// if client and listener are both on loopback, for any loopback client if `passes_through` is
-    /// set, and for the requests that the agent builds for a preheat or a forecast.
+    /// if client and listener are both on loopback, for any loopback client if
+    /// `is_pass_through_mode` is set, and for the requests that the agent builds for a preheat or a
+    /// forecast.
     pub(crate) is_trusted_client: bool,
     /// Whether the client connected over loopback. A hostile web page can do that too.
-    pub(crate) is_local: bool,
+    pub(crate) is_loopback_client: bool,
     /// Whether the client is on this host, and has connected to the address that
     /// `darter node configure` gives a runtime: loopback, or the listener's only address.
     pub(crate) is_at_runtime_address: bool,
     /// Whether the listener has TLS. A browser then accepts only the names in its certificate.
     pub(crate) is_tls: bool,
     /// The address that the client has connected to.
-    pub(crate) address: Option<SocketAddr>,
+    pub(crate) agent_address: Option<SocketAddr>,
     /// Whether the client is this agent's *preheat*, which downloads content before any other
     /// client asks for it.
     pub(crate) is_preheat: bool,
@@ -71,14 +72,14 @@ pub(crate) struct Inbound {
     pub(crate) agent_signs_in: bool,
     /// Whether the agent is asking the registry about an image that containerd already has
     /// (`confirm`). `darter status` leaves such requests out.
-    pub(crate) is_confirmation: bool,
+    pub(crate) is_image_confirmation: bool,
     /// The registry that this listener mirrors, if it is a port for that one registry. On any other
     /// port, the mirror's settings apply.
     pub(crate) port_registry: Option<Server>,
     /// Whether the listener is `endpoints.listen`, which serves only the endpoints and S3.
     pub(crate) endpoints_only: bool,
     /// Whether the agent has no usable configuration, and is only a plain proxy for local clients.
-    pub(crate) passes_through: bool,
+    pub(crate) is_pass_through_mode: bool,
     /// The target of the tunnel that has carried the request, if the agent intercepts its TLS.
     pub(crate) intercepted_host: Option<Server>,
 }
@@ -110,16 +111,17 @@ impl Inbound {
         url: Option<&Uri>,
     ) -> Option<String> {
         let headers = &request.headers;
-        let is_confidential = self.is_local || self.is_tls || self.intercepted_host.is_some();
-        let has_gateway = has_gateway(request.version, headers);
+        let is_confidential =
+            self.is_loopback_client || self.is_tls || self.intercepted_host.is_some();
+        let has_gateway = came_through_gateway(request.version, headers);
         if !is_confidential || has_gateway || quirks.has(Quirk::NeedsRegistryRealm) {
             return None;
         }
-        // A client with `IgnoresCertsD` fetches tokens without the CAs in its `certs.d` directory,
-        // so it would reject the agent's certificate.
+        // A client with `IgnoresCertsDForTokens` fetches tokens without the CAs in its `certs.d`
+        // directory, so it would reject the agent's certificate.
         let has_agents_certificate =
             self.intercepted_host.is_some() || self.is_tls && url.is_none();
-        if has_agents_certificate && quirks.has(Quirk::IgnoresCertsD) {
+        if has_agents_certificate && quirks.has(Quirk::IgnoresCertsDForTokens) {
             return None;
         }
         let Some(url) = url else {

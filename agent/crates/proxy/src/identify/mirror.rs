@@ -2,16 +2,16 @@
 //! `ns` parameter, the listener's port or the configuration. The agent may ask a pull-through cache
 //! (`via`) in that registry's place.
 
-use darter_common::host::{DOCKER_HUB, HostPort};
+use darter_common::host::{DOCKER_HUB_HOSTS, HostPort};
 use darter_common::quirks::{Quirk, Quirks};
-use darter_common::registry::API;
+use darter_common::registry::API_ROOT_PATH;
 use darter_common::server::{Server, ServerError};
 use darter_config::{HostNames, HostPattern};
 use darter_upstream::Namespace;
 use http::Uri;
 
 use crate::endpoint::{query_suffix, unescape};
-use crate::links::{LinkMap, NAMESPACE, has_namespace};
+use crate::links::{LinkMap, NS_PARAMETER_PREFIX, has_ns_parameter};
 use crate::outcome::Refusal;
 
 /// The mirror's settings.
@@ -23,7 +23,7 @@ pub struct MirrorSettings {
     /// Whether the operator has set `remote`. Its default, Docker Hub, applies only to Docker,
     /// which uses mirrors only for Docker Hub. Other clients may mean any registry, and would leak
     /// its credentials to Docker Hub.
-    pub is_explicit: bool,
+    pub is_remote_explicit: bool,
     /// Keeps mirrored blobs out of the swarm.
     pub direct: bool,
     /// Pull-through caches: the URL of each, with a pattern for the registry behind it. A registry
@@ -31,14 +31,14 @@ pub struct MirrorSettings {
     pub via: Vec<(HostPattern, Uri)>,
     /// The names that a loopback client may send in `Host`. Others are refused, to prevent DNS
     /// rebinding.
-    pub names: HostNames,
+    pub accepted_host_names: HostNames,
 }
 
 /// Returns the server of a registry's API. Users write Docker Hub as in image references
 /// (`docker.io`), but its API is at `registry-1.docker.io`.
 pub(crate) fn api_server(registry: Server) -> Result<Server, ServerError> {
-    if registry.host() == DOCKER_HUB[0] {
-        return Server::https(&format!("{}:{}", DOCKER_HUB[1], registry.port()));
+    if registry.host() == DOCKER_HUB_HOSTS[0] {
+        return Server::https(&format!("{}:{}", DOCKER_HUB_HOSTS[1], registry.port()));
     }
     Ok(registry)
 }
@@ -49,7 +49,7 @@ struct ViaRegistry {
     /// The registry behind it.
     behind: HostPattern,
     server: Server,
-    /// The path that replaces [`API`] (`/v2`).
+    /// The path that replaces [`API_ROOT_PATH`] (`/v2`).
     base_path: String,
 }
 
@@ -92,14 +92,14 @@ impl Mirror {
             .map(|remote| api_server(remote.parse()?));
         Ok(Self {
             remote: remote.transpose()?,
-            is_explicit: settings.is_explicit,
+            is_explicit: settings.is_remote_explicit,
             via: via.collect::<Result<_, ServerError>>()?,
         })
     }
 
     /// Returns patterns for `remote` and the pull-through caches, which count as trusted
     /// registries.
-    pub(super) fn patterns(&self) -> impl Iterator<Item = HostPattern> {
+    pub(super) fn trusted_host_patterns(&self) -> impl Iterator<Item = HostPattern> {
         let caches = self.via.iter().map(|via| &via.server);
         let servers = self.remote.iter().chain(caches);
         servers.map(|server| server.address().into())
@@ -107,9 +107,10 @@ impl Mirror {
 
     /// Returns whether there is a pull-through cache whose API is below `prefix` on `server`.
     pub(super) fn has_via_under(&self, server: &Server, prefix: &str) -> bool {
-        let root = format!("{prefix}{API}/");
+        let root = format!("{prefix}{API_ROOT_PATH}/");
         self.via.iter().any(|via| {
-            via.server.address() == server.address() && rebase_path(API, &via.base_path) == root
+            via.server.address() == server.address()
+                && rebase_path(API_ROOT_PATH, &via.base_path) == root
         })
     }
 
@@ -126,7 +127,7 @@ impl Mirror {
 
     /// Returns whether a request or the operator names the server to mirror.
     pub(super) fn is_server_specified(&self, uri: &Uri) -> bool {
-        self.is_explicit && self.remote.is_some() || has_namespace(uri)
+        self.is_explicit && self.remote.is_some() || has_ns_parameter(uri)
     }
 
     /// Maps a path to its registry. `port_registry` is the registry of the request's port, if that
@@ -142,7 +143,7 @@ impl Mirror {
         let remote = self.remote.as_ref().filter(|_| remote_applies);
         let named = match &namespace {
             Some(namespace) => self
-                .registry_for_namespace(namespace, quirks.has(Quirk::ReplacesDockerHub))
+                .registry_for_namespace(namespace, quirks.has(Quirk::TreatsMirrorAsDockerHub))
                 .ok_or(Refusal::Malformed("ns is not the name of a registry"))?,
             None => port_registry
                 .or(remote)
@@ -152,8 +153,10 @@ impl Mirror {
         let separator = if query.is_empty() { "" } else { "?" };
         let named_url = named.url(&format!("{}{separator}{query}", uri.path()));
         let named_url = named_url.ok_or(Refusal::Malformed("the path is invalid"))?;
-        let without_cache = || (named_url.clone(), links(API));
-        let (url, links) = self.via(&named, &named_url).unwrap_or_else(without_cache);
+        let without_cache = || (named_url.clone(), links(API_ROOT_PATH));
+        let (url, links) = self
+            .pull_through_url(&named, &named_url)
+            .unwrap_or_else(without_cache);
         Ok(MirroredRequest {
             named,
             named_url,
@@ -164,7 +167,7 @@ impl Mirror {
 
     /// Returns the URL that corresponds to `url` in the pull-through cache in front of `named`, if
     /// there is one.
-    pub(super) fn via(&self, named: &Server, url: &Uri) -> Option<(Uri, LinkMap)> {
+    pub(super) fn pull_through_url(&self, named: &Server, url: &Uri) -> Option<(Uri, LinkMap)> {
         let via = self.via.iter().find(|via| named.matches(&via.behind))?;
         let path = rebase_path(url.path(), &via.base_path) + &query_suffix(url);
         Some((via.server.url(&path)?, links(&via.base_path)))
@@ -172,7 +175,7 @@ impl Mirror {
 
     /// Returns the name by which the pull-through cache in front of `named` knows that registry, if
     /// there is such a cache.
-    pub(super) fn namespace(&self, named: &Server) -> Option<Namespace> {
+    pub(super) fn pull_through_namespace(&self, named: &Server) -> Option<Namespace> {
         let cache = self.via.iter().find(|via| named.matches(&via.behind))?;
         let name = named
             .authority()
@@ -199,11 +202,11 @@ impl Mirror {
         // `ns`, as version 29 does. A pull-through cache for Docker Hub takes precedence.
         let replaces_docker_hub =
             is_docker && self.is_explicit && !self.via.iter().any(|via| named.matches(&via.behind));
-        // `DOCKER_HUB` has all names of Docker Hub, and `docker.io` is the first.
+        // `DOCKER_HUB_HOSTS` has all names of Docker Hub, and `docker.io` is the first.
         let is_meant = |remote: &&Server| {
             remote.address() == named.address()
-                || named.host() == DOCKER_HUB[0]
-                    && (replaces_docker_hub || DOCKER_HUB.contains(&remote.host()))
+                || named.host() == DOCKER_HUB_HOSTS[0]
+                    && (replaces_docker_hub || DOCKER_HUB_HOSTS.contains(&remote.host()))
         };
         let remote = self.remote.as_ref().filter(is_meant).cloned();
         remote.or_else(|| api_server(named).ok())
@@ -213,20 +216,20 @@ impl Mirror {
 /// Returns the map between the agent's `/v2` and `base_path` at the contacted registry.
 fn links(base_path: &str) -> LinkMap {
     LinkMap {
-        prefix: API.to_owned(),
+        prefix: API_ROOT_PATH.to_owned(),
         base_path: base_path.to_owned(),
         ..LinkMap::default()
     }
 }
 
-/// Moves a path from [`API`] to `base_path`. A request for `/v2/` itself goes to the pull-through
-/// cache's own API root, which is `/v2/` for a `base_path` of `/v2/hub`.
+/// Moves a path from [`API_ROOT_PATH`] to `base_path`. A request for `/v2/` itself goes to the
+/// pull-through cache's own API root, which is `/v2/` for a `base_path` of `/v2/hub`.
 fn rebase_path(path: &str, base_path: &str) -> String {
-    match path.strip_prefix(API) {
-        Some("" | "/") if base_path != API => {
+    match path.strip_prefix(API_ROOT_PATH) {
+        Some("" | "/") if base_path != API_ROOT_PATH => {
             let root = format!("{base_path}/")
                 .find("/v2/")
-                .map_or(base_path, |at| &base_path[..at + API.len()]);
+                .map_or(base_path, |at| &base_path[..at + API_ROOT_PATH.len()]);
             format!("{root}/")
         }
         Some(rest) if rest.starts_with('/') => format!("{base_path}{rest}"),
@@ -240,7 +243,7 @@ fn split_namespace(query: &str) -> Result<(Option<String>, String), Refusal> {
     let mut namespace = None;
     let mut rest = Vec::new();
     for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let Some(value) = parameter.strip_prefix(NAMESPACE) else {
+        let Some(value) = parameter.strip_prefix(NS_PARAMETER_PREFIX) else {
             rest.push(parameter);
             continue;
         };
@@ -266,7 +269,7 @@ mod tests {
     /// The user agent of all BuildKit builders, including Docker's.
     const BUILDER: &str = "buildkit/v0.32";
 
-    fn mirror(remote: &str, is_explicit: bool, via: &[(&str, &str)]) -> Mirror {
+    fn mirror(remote: &str, is_remote_explicit: bool, via: &[(&str, &str)]) -> Mirror {
         let names = |of| host_aliases(of).map(|name| name.parse().unwrap());
         let via = via
             .iter()
@@ -274,10 +277,10 @@ mod tests {
             .collect();
         Mirror::new(&MirrorSettings {
             remote: Some(remote.into()),
-            is_explicit,
+            is_remote_explicit,
             direct: false,
             via,
-            names: HostNames::default(),
+            accepted_host_names: HostNames::default(),
         })
         .unwrap()
     }

@@ -19,13 +19,13 @@ use http::{HeaderMap, HeaderValue};
 use super::inbound::Inbound;
 use super::mirror::Mirror;
 use crate::client_request::{ClientRequest, Item};
-use crate::links::NAMESPACE;
+use crate::links::NS_PARAMETER_PREFIX;
 use crate::node_identity::NodeIdentity;
 use crate::realm::RealmKeys;
 use crate::settings::ProxySettings;
 
 /// The start of an `Authorization` that holds a sealed password.
-pub const SEALED_PASSWORD: &str = "DarterSealed ";
+pub const SEALED_PASSWORD_PREFIX: &str = "DarterSealed ";
 
 /// Seals a node's passwords for the agents that have these settings.
 pub struct PasswordSealer {
@@ -53,8 +53,10 @@ impl PasswordSealer {
 
     /// Returns the server that an agent contacts when containerd asks for images of `registry`.
     #[must_use]
-    pub fn contacted(&self, registry: &str) -> Option<Server> {
-        let uri = format!("/v2/?{NAMESPACE}{registry}").parse().ok()?;
+    pub fn contacted_server(&self, registry: &str) -> Option<Server> {
+        let uri = format!("/v2/?{NS_PARAMETER_PREFIX}{registry}")
+            .parse()
+            .ok()?;
         let request = self.mirror.resolve(&uri, Quirks::default(), None).ok()?;
         Server::from_url(&request.url).ok()
     }
@@ -64,13 +66,17 @@ impl PasswordSealer {
     #[must_use]
     pub fn seal(&self, server: &Server, password: &HeaderValue) -> Option<String> {
         let sealed = self.keys.seal_node_password(server, password)?;
-        Some(format!("{SEALED_PASSWORD}{sealed}"))
+        Some(format!("{SEALED_PASSWORD_PREFIX}{sealed}"))
     }
 }
 
 /// Removes all sealed passwords from a request, so that none is forwarded, and returns the first.
 pub(super) fn take_sealed(headers: &mut HeaderMap) -> Option<String> {
-    let is_sealed = |value: &HeaderValue| value.as_bytes().starts_with(SEALED_PASSWORD.as_bytes());
+    let is_sealed = |value: &HeaderValue| {
+        value
+            .as_bytes()
+            .starts_with(SEALED_PASSWORD_PREFIX.as_bytes())
+    };
     let values = headers.get_all(AUTHORIZATION);
     let first = values.iter().find(|value| is_sealed(value))?.clone();
     let others: Vec<_> = values
@@ -86,21 +92,25 @@ pub(super) fn take_sealed(headers: &mut HeaderMap) -> Option<String> {
         first
             .to_str()
             .ok()?
-            .strip_prefix(SEALED_PASSWORD)?
+            .strip_prefix(SEALED_PASSWORD_PREFIX)?
             .to_owned(),
     )
 }
 
 /// Makes the agent sign in with a sealed password, if the request reads from the registry that the
 /// password is sealed for, and has no `Authorization` of its own.
-pub(super) fn redeem(keys: &RealmKeys, sealed: &str, client_request: &mut ClientRequest) {
+pub(super) fn use_sealed_password(
+    keys: &RealmKeys,
+    sealed: &str,
+    client_request: &mut ClientRequest,
+) {
     let is_registry_api = client_request
         .resource()
         .is_some_and(|resource| *resource != Resource::Other);
     if is_registry_api
         && client_request.is_read()
         && !client_request.upstream_request.has_authorization()
-        && let Some(password) = keys.open_node_password(&client_request.contacted, sealed)
+        && let Some(password) = keys.open_node_password(&client_request.contacted_server, sealed)
     {
         client_request
             .upstream_request
@@ -121,9 +131,9 @@ pub(super) fn identity(
     // The password goes only to the registry in the image's name, and never to a pull-through
     // cache. A client cannot have it sent without TLS; only the operator's setting `insecure_http`
     // can. `is_same_server` applies that setting to both URLs.
-    let registry = &client_request.contacted;
+    let registry = &client_request.contacted_server;
     let with_tls = Server::https(&registry.authority()).ok()?.url("/")?;
-    let is_safe = *registry == client_request.named
+    let is_safe = *registry == client_request.named_server
         && upstream.is_same_server(client_request.url(), &with_tls)
         && client_request.url().query().is_none();
     // A request is *anonymized* if the agent has removed the client's credentials from it, because
@@ -132,7 +142,7 @@ pub(super) fn identity(
         return None;
     }
     let name = ImageName::from_registry_path(&registry.authority(), path)?;
-    NodeIdentity::for_repository(providers, name.repository())
+    NodeIdentity::for_repository(providers, name.qualified_repository())
 }
 
 /// Returns whether a request may use the node's client certificate and its identity. Only a client
@@ -146,7 +156,8 @@ pub(super) fn may_act_as_node(
 ) -> bool {
     // A *trusted client* is known to be on this machine, as the agent's own preheat is. A
     // *confirmation* is the agent's own request for an image that containerd already has.
-    let is_on_node = inbound.is_local || inbound.is_trusted_client || inbound.is_confirmation;
+    let is_on_node =
+        inbound.is_loopback_client || inbound.is_trusted_client || inbound.is_image_confirmation;
     let is_endpoint =
         client_request.is_at_endpoint || matches!(client_request.item, Item::Hub(_) | Item::S3);
     is_on_node && !has_gateway && !inbound.endpoints_only && !is_endpoint

@@ -38,10 +38,10 @@ pub(crate) struct Rules {
 pub(crate) struct RuleDecision<'a> {
     /// Whether the swarm may serve the URL if it is a path of a registry's API, such as a blob's or
     /// a manifest's.
-    pub(crate) blobs: bool,
+    pub(crate) shares_blobs: bool,
     /// Whether the swarm may serve the URL if it is any other file. This needs a matching rule,
     /// except for a package that a mirror's client asks for.
-    pub(crate) files: bool,
+    pub(crate) shares_files: bool,
     /// Whether the operator explicitly excluded the swarm.
     pub(crate) direct: bool,
     /// Whether the scheme becomes https.
@@ -49,22 +49,22 @@ pub(crate) struct RuleDecision<'a> {
     /// The host that replaces the URL's.
     pub(crate) redirect: Option<&'a HostPort>,
     /// The names of the query parameters that do not identify the file, separated by `&`.
-    pub(crate) filter: Option<&'a str>,
+    pub(crate) ignored_query_parameters: Option<&'a str>,
 }
 
 impl RuleDecision<'_> {
     /// Bypasses the swarm and rewrites nothing.
     pub(crate) const UNMATCHED: Self = Self {
-        blobs: false,
-        files: false,
+        shares_blobs: false,
+        shares_files: false,
         direct: false,
         use_https: false,
         redirect: None,
-        filter: None,
+        ignored_query_parameters: None,
     };
     /// Serves blobs from the swarm and rewrites nothing.
     pub(crate) const SWARM: Self = Self {
-        blobs: true,
+        shares_blobs: true,
         ..Self::UNMATCHED
     };
 
@@ -102,12 +102,12 @@ impl Rules {
             return RuleDecision::UNMATCHED;
         };
         RuleDecision {
-            blobs: !rule.direct,
-            files: !rule.direct,
+            shares_blobs: !rule.direct,
+            shares_files: !rule.direct,
             direct: rule.direct,
             use_https: rule.use_https,
-            redirect: rule.redirect.as_ref(),
-            filter: rule.filter.as_deref(),
+            redirect: rule.replacement_host.as_ref(),
+            ignored_query_parameters: rule.ignored_query_params.as_deref(),
         }
     }
 
@@ -119,7 +119,7 @@ impl Rules {
         match sample_blob_url(url) {
             Some(blob) if !self.rules.iter().any(|rule| rule.regex.is_match(&text)) => {
                 RuleDecision {
-                    blobs: self.decide(&blob).blobs,
+                    shares_blobs: self.decide(&blob).shares_blobs,
                     ..RuleDecision::UNMATCHED
                 }
             }
@@ -146,10 +146,10 @@ impl Rules {
             .iter()
             .any(|suffix| client_url.path().ends_with(suffix));
         RuleDecision {
-            blobs: !image_rule.is_some_and(|rule| rule.direct),
-            files: rule.map_or(is_package, |rule| !rule.direct),
+            shares_blobs: !image_rule.is_some_and(|rule| rule.direct),
+            shares_files: rule.map_or(is_package, |rule| !rule.direct),
             direct: rule.or(image_rule).is_some_and(|rule| rule.direct),
-            filter: rule.and_then(|rule| rule.filter.as_deref()),
+            ignored_query_parameters: rule.and_then(|rule| rule.ignored_query_params.as_deref()),
             ..RuleDecision::UNMATCHED
         }
     }
@@ -157,7 +157,10 @@ impl Rules {
     /// Returns the redirect targets of the rules. They count as trusted registries, like those that
     /// the configuration lists.
     pub(crate) fn redirect_hosts(&self) -> impl Iterator<Item = HostPattern> {
-        let hosts = self.rules.iter().filter_map(|rule| rule.redirect.clone());
+        let hosts = self
+            .rules
+            .iter()
+            .filter_map(|rule| rule.replacement_host.clone());
         hosts.map(HostPattern::from)
     }
 }
@@ -178,14 +181,14 @@ mod tests {
             regex: regex.parse().unwrap(),
             direct,
             use_https,
-            redirect: None,
-            filter: None,
+            replacement_host: None,
+            ignored_query_params: None,
         }
     }
 
     fn redirect(regex: &str, direct: bool, use_https: bool, host: &str) -> RuleConfig {
         RuleConfig {
-            redirect: Some(host.parse().unwrap()),
+            replacement_host: Some(host.parse().unwrap()),
             ..rule(regex, direct, use_https)
         }
     }
@@ -194,7 +197,7 @@ mod tests {
     fn outcome(rules: &Rules, url: &str) -> (bool, String) {
         let decision = rules.decide(url);
         (
-            decision.blobs,
+            decision.shares_blobs,
             decision.rewrite(url.parse().unwrap()).unwrap().to_string(),
         )
     }
@@ -223,7 +226,7 @@ mod tests {
                 };
                 let rules = Rules::new(&rules);
                 let decision = rules.decide_mirrored([&url("r"), &url("cache")]);
-                assert_eq!(decision.blobs, uses_swarm, "{rules:?} {rest}");
+                assert_eq!(decision.shares_blobs, uses_swarm, "{rules:?} {rest}");
             }
         }
     }

@@ -10,14 +10,14 @@ use http::request::Parts;
 use http::{HeaderMap, Uri};
 
 use super::inbound::Inbound;
-use super::{INVALID_PATH, Identifier, RawRequest};
+use super::{INVALID_PATH, RawRequest, RequestIdentifier};
 use crate::client_request::{ClientRequest, FileHints, Item};
-use crate::links::has_namespace;
+use crate::links::has_ns_parameter;
 use crate::outcome::Refusal;
 use crate::realm::REALM_PATH;
 use crate::s3::signature;
 
-impl Identifier {
+impl RequestIdentifier {
     /// Returns the S3 store that a request is for, if any. `url` is the absolute URL, if the client
     /// uses the agent as a proxy.
     pub(super) fn s3_store_for(
@@ -45,10 +45,10 @@ impl Identifier {
             return Ok(if is_image { None } else { store });
         }
         // The links of a package index, and those of a mirrored server, may be presigned too. So a
-        // signature in the query does not override another meaning of the path. `has_namespace`
+        // signature in the query does not override another meaning of the path. `has_ns_parameter`
         // finds the parameter in which a mirror's client names its registry.
         let has_other_meaning = is_image
-            || has_registries && (inbound.port_registry.is_some() || has_namespace(uri))
+            || has_registries && (inbound.port_registry.is_some() || has_ns_parameter(uri))
             || has_registries && uri.path().starts_with("/v2/")
             || uri.path().starts_with(REALM_PATH)
             || self.endpoints.find(uri.path()).is_some();
@@ -59,7 +59,7 @@ impl Identifier {
             && !is_signed
             && !request.quirks.has(Quirk::SpeaksS3);
         let is_for_store =
-            signature::has_signed_header(headers) || !has_other_meaning && !is_mirrored;
+            signature::is_signed_in_authorization(headers) || !has_other_meaning && !is_mirrored;
         // `default` is the store for clients that use the agent's own address as their S3 endpoint.
         Ok(self.s3.default.clone().filter(|_| is_for_store))
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use darter_common::quirks::Quirk;
 use darter_common::registry::Resource;
-use darter_upstream::keep_credentials;
+use darter_upstream::retain_only_credentials;
 use http::header::RANGE;
 use http::{HeaderMap, Uri};
 
@@ -45,14 +45,14 @@ impl SealedUrls {
         {
             return None;
         }
-        let path = client_request.requested.path_and_query()?.as_str();
+        let path = client_request.requested_url.path_and_query()?.as_str();
         // The stored form of the headers also has the credentials with which the agent signs in for
         // the client.
         let mut credentials = client_request
             .upstream_request
             .stored_headers()
             .into_owned();
-        keep_credentials(&mut credentials);
+        retain_only_credentials(&mut credentials);
         if credentials.is_empty() {
             return Some(path.to_owned());
         }
@@ -70,7 +70,7 @@ impl SealedUrls {
 }
 
 /// Removes the parameter with the sealed credentials from a URL, and returns its value.
-pub(super) fn take(url: &mut Uri) -> Option<String> {
+pub(super) fn take_credentials(url: &mut Uri) -> Option<String> {
     let (rest, sealed) = url.path_and_query()?.as_str().rsplit_once(PARAMETER)?;
     let mut parts = url.clone().into_parts();
     let sealed = sealed.to_owned();

@@ -53,13 +53,13 @@ impl S3Stores {
     /// Returns whether an absolute URL names the listener itself, or a Kubernetes Service in front
     /// of it.
     pub(super) fn is_agent(&self, url: &Uri, inbound: &Inbound) -> bool {
-        let (Ok(named), Some(listener)) = (Server::from_url(url), inbound.address) else {
+        let (Ok(named), Some(listener)) = (Server::from_url(url), inbound.agent_address) else {
             return false;
         };
         let is_listed = self.own_names.iter().any(|pattern| named.matches(pattern));
-        // `is_local` means that the client has connected over loopback.
+        // `is_loopback_client` means that the client has connected over loopback.
         let is_own_host = named.host().parse() == Ok(listener.ip().to_canonical())
-            || inbound.is_local && named.host() == "localhost";
+            || inbound.is_loopback_client && named.host() == "localhost";
         // On the listener for the endpoints, one of `own_names` counts with any port, because a
         // Service may have another port than the listener behind it.
         (is_own_host || is_listed) && named.port() == listener.port()
@@ -125,7 +125,7 @@ mod tests {
             ..S3Stores::default()
         };
         let inbound = Inbound {
-            address: "10.0.0.1:65003".parse().ok(),
+            agent_address: "10.0.0.1:65003".parse().ok(),
             endpoints_only: true,
             ..Inbound::default()
         };

@@ -8,7 +8,7 @@ use http::Uri;
 use url::{Origin, Position, Url};
 
 use super::html;
-use super::paths::{FILES, PREFIX, PackagePath, scheme_of};
+use super::paths::{PACKAGES_FOLDER, PREFIX, PackagePath, scheme_of};
 use crate::endpoint::Endpoint;
 use crate::rewrite;
 
@@ -147,8 +147,10 @@ impl IndexPage {
         let Some(path) = resolved.path().strip_prefix(PREFIX) else {
             return false;
         };
-        // The agent would read a path below `FILES` as that of a package on another server.
-        !path.starts_with(FILES) && Some(path) == url.path().strip_prefix(self.index.base_path())
+        // The agent would read a path below `PACKAGES_FOLDER` as that of a package on another
+        // server.
+        !path.starts_with(PACKAGES_FOLDER)
+            && Some(path) == url.path().strip_prefix(self.index.base_path())
     }
 
     /// Points the link of an HTML tag at the agent. Returns `None` if the tag stays as it is.
@@ -207,7 +209,7 @@ mod tests {
         let url = format!("{index}/simple/a/");
         let settings = EndpointSettings {
             url: index.parse().unwrap(),
-            is_explicit: true,
+            is_url_configured: true,
         };
         let index = Arc::new(Endpoint::new(PREFIX, &settings).unwrap());
         let [url, base] = [&url, redirect.unwrap_or(&url)].map(|it| it.parse().unwrap());

@@ -26,7 +26,7 @@ use crate::outcome::Refusal;
 /// The endpoint for a Python package index.
 pub(crate) const ENDPOINT: EndpointKind = EndpointKind {
     prefix: PREFIX,
-    key: "endpoints.pypi",
+    config_key: "endpoints.pypi",
     upstream_url: |config| config.pypi.as_ref(),
     parse,
 };
@@ -35,7 +35,7 @@ pub(crate) const ENDPOINT: EndpointKind = EndpointKind {
 pub(crate) const PREFIX: &str = "/pypi";
 
 /// The folder of packages, below [`PREFIX`].
-pub(super) const FILES: &str = "/files/";
+pub(super) const PACKAGES_FOLDER: &str = "/files/";
 
 /// In a package's path, this precedes each segment of the path of the page that links to it. No
 /// host name begins with it.
@@ -61,7 +61,7 @@ fn parse(index: &Arc<Endpoint>, request: EndpointRequest<'_>) -> Result<Target, 
         });
     };
     if !is_read {
-        return Err(Refusal::ReadOnly);
+        return Err(Refusal::WriteToLinkedHost);
     }
     // `links` maps the URLs in the response's headers to paths of the agent. The digest is taken
     // out before their prefix is built, because such a URL leads to another file of the server,
@@ -111,7 +111,7 @@ pub(super) struct PackagePath<'a> {
 impl<'a> PackagePath<'a> {
     /// Parses a path below [`PREFIX`]. Returns `None` if it is not that of a package.
     fn parse(path: &'a str) -> Option<Self> {
-        let rest = path.strip_prefix(FILES)?;
+        let rest = path.strip_prefix(PACKAGES_FOLDER)?;
         let (digest, mut rest) = match rest.split_once('/') {
             Some((digest, rest)) if digest.len() == 64 && !digest.starts_with(PAGE_MARK) => {
                 (format!("sha256:{digest}").parse().ok(), rest)
@@ -156,7 +156,7 @@ impl<'a> PackagePath<'a> {
         let segments = page.split('/').skip(1);
         let page: String = segments.flat_map(|segment| ["~", segment, "/"]).collect();
         format!(
-            "{PREFIX}{FILES}{}{page}{}",
+            "{PREFIX}{PACKAGES_FOLDER}{}{page}{}",
             digest.unwrap_or_default(),
             self.server
         )

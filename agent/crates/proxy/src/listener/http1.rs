@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::heartbeat::{self, Heartbeat};
 use super::limits::{BUFFER_BYTES_MAX, HEADERS_TIMEOUT, IDLE_TIMEOUT};
-use super::transfers::NEXT_REQUEST_MAX;
+use super::transfers::REQUEST_GAP_MAX;
 use crate::body::ResponseBody;
 use crate::clients::activity::Activity;
 use crate::framing::closes_connection;
@@ -66,9 +66,9 @@ pub(super) async fn serve<F>(
             };
             if !supports_chunks && !response.headers().contains_key(CONTENT_LENGTH) {
                 // Such a body ends when its connection closes, so only a TCP reset can signal a
-                // failure. `abort` makes the close send one.
+                // failure. `mark_aborted` makes the close send one.
                 response = response.map(|body| {
-                    let body = body.inspect_err(move |_| activity.abort());
+                    let body = body.inspect_err(move |_| activity.mark_aborted());
                     body.boxed_unsync()
                 });
             }
@@ -97,7 +97,7 @@ pub(super) async fn serve<F>(
     let closing = async {
         stop.cancelled().await;
         // A connection that has never had a request may be about to send its first.
-        tokio::join!(requested.notified(), sleep(NEXT_REQUEST_MAX));
+        tokio::join!(requested.notified(), sleep(REQUEST_GAP_MAX));
     };
     let result = tokio::select! {
         result = connection.as_mut() => result,

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// The longest gap between two requests of a client that is in the middle of a job.
-pub const NEXT_REQUEST_MAX: Duration = Duration::from_secs(1);
+pub const REQUEST_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// How long a job may go on with only short requests, such as those for tokens and manifests. This
 /// is also the longest that a client which merely polls can delay a stop.
@@ -82,7 +82,7 @@ struct TransferState {
     /// The number of running transfers that began in an earlier generation.
     older_running: usize,
     /// The end of the last awaited transfer that carried content, or took at least
-    /// [`NEXT_REQUEST_MAX`].
+    /// [`REQUEST_GAP_MAX`].
     last_progress_at: Option<Instant>,
     /// The end of the last transfer of any kind.
     last_ended_at: Option<Instant>,
@@ -118,7 +118,7 @@ impl TransferState {
     /// has ever ended.
     fn next_request_deadline(&self) -> Option<Instant> {
         let limit = self.last_progress_at.max(self.waiting_since)? + SHORT_REQUESTS_MAX;
-        Some(limit.min(self.last_ended_at? + NEXT_REQUEST_MAX))
+        Some(limit.min(self.last_ended_at? + REQUEST_GAP_MAX))
     }
 }
 
@@ -270,7 +270,7 @@ impl Drop for Transfer {
                 state.older_running -= 1;
             }
             let now = Instant::now();
-            if self.is_awaited && (self.is_content || now >= self.started_at + NEXT_REQUEST_MAX) {
+            if self.is_awaited && (self.is_content || now >= self.started_at + REQUEST_GAP_MAX) {
                 state.last_progress_at = Some(now);
             }
             state.last_ended_at = Some(now);

@@ -42,7 +42,7 @@ pub(super) struct ResponseGuard {
 impl ResponseGuard {
     /// Counts a response until the returned value is dropped.
     pub(super) fn begin(activity: Activity) -> Self {
-        activity.count_streams(|count| count.open += 1);
+        activity.update_response_counts(|count| count.open += 1);
         Self {
             activity,
             unread: false,
@@ -52,7 +52,7 @@ impl ResponseGuard {
     fn set_unread(&mut self, unread: bool) {
         if unread != self.unread {
             self.unread = unread;
-            self.activity.count_streams(|count| {
+            self.activity.update_response_counts(|count| {
                 if unread {
                     count.unread += 1
                 } else {
@@ -74,7 +74,8 @@ impl ResponseGuard {
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.set_unread(false);
-        self.activity.count_streams(|count| count.open -= 1);
+        self.activity
+            .update_response_counts(|count| count.open -= 1);
     }
 }
 

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use darter_config::WhenRegistryDown;
-use darter_swarm::verdict::{ClientLimit, Verdict};
+use darter_swarm::verdict::{ObservedRateLimit, Verdict};
 use darter_upstream::UpstreamError;
 
 use super::RouteInfo;
@@ -258,7 +258,10 @@ impl Failover {
 
     /// Returns the routes on which the upstream rate-limits this client. Recording them after a
     /// stale response lets the client's next requests skip the retries.
-    pub(crate) fn limits(&self, now: Instant) -> impl Iterator<Item = (&RouteInfo, ClientLimit)> {
+    pub(crate) fn rate_limited_routes(
+        &self,
+        now: Instant,
+    ) -> impl Iterator<Item = (&RouteInfo, ObservedRateLimit)> {
         self.routes.iter().filter_map(move |route| route.limit(now))
     }
 
@@ -406,7 +409,7 @@ impl Failover {
     /// Returns whether no started route can get the client an authoritative response.
     fn have_all_failed(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let mut routes = self.routes.iter();
-        routes.all(|route| route.has_failed(upstreams, now))
+        routes.all(|route| route.has_failed_conclusively(upstreams, now))
     }
 
     /// Returns whether the client has a fallback that responds, and so can resolve its tag there.
@@ -423,7 +426,7 @@ impl Failover {
     fn candidates(&self, upstreams: &impl UpstreamView, now: Instant) -> Vec<Candidate> {
         let mut candidates = Vec::new();
         for route in &self.routes {
-            let verdict = if route.may_be_limited(upstreams, now) {
+            let verdict = if route.may_be_rate_limited(upstreams, now) {
                 Verdict::Limiting
             } else {
                 Verdict::Down
@@ -455,7 +458,7 @@ impl Failover {
         let Some(own) = self.routes.iter().find(|route| route.id == RouteId::Own) else {
             return FinalError::NotAttempted;
         };
-        if own.has_failure() {
+        if own.has_failed_attempt() {
             return FinalError::LastFailure;
         }
         match own.reason_to_abandon(upstreams) {

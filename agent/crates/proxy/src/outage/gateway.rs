@@ -17,7 +17,7 @@ use http::{HeaderMap, StatusCode};
 use super::RouteInfo;
 use super::monitor::UpstreamMonitor;
 use crate::adapter::Description;
-use crate::authorize::headers::{API_VERSION, is_web_page};
+use crate::authorize::headers::{API_VERSION, is_html_or_xml};
 use crate::outcome::Failure;
 
 /// Headers that only a model hub, such as Hugging Face, sends.
@@ -25,20 +25,20 @@ const HUB_HEADERS: [&str; 2] = ["x-error-code", "x-repo-commit"];
 
 /// Returns the result of an attempt, or a failure of the class `Down` if that result is the
 /// response of a gateway.
-pub(crate) async fn unmask(
+pub(crate) async fn reclassify_as_outage(
     monitor: &UpstreamMonitor,
     route: &RouteInfo,
     result: Result<Description, Failure>,
 ) -> Result<Description, Failure> {
     match result {
-        Err(failure) => Err(unmask_failure(monitor, route, failure).await),
+        Err(failure) => Err(reclassify_refusal_as_outage(monitor, route, failure).await),
         Ok(Description::Reply(reply)) => {
             let status = reply.response.status();
             let headers = reply.response.headers();
-            // `Reply::location` is set only for a redirect that the agent itself has chosen.
-            let is_received_redirect = is_redirect(status) && reply.location.is_none();
+            // `Reply::agent_location` is set only for a redirect that the agent itself has chosen.
+            let is_received_redirect = is_redirect(status) && reply.agent_location.is_none();
             let may_be_from_gateway =
-                (is_web_page(headers) || is_received_redirect) && !is_from_upstream(headers);
+                (is_html_or_xml(headers) || is_received_redirect) && !is_from_upstream(headers);
             if may_be_from_gateway
                 && monitor
                     .prober
@@ -71,18 +71,18 @@ pub(crate) async fn unmask(
 /// Reclassifies a refusal as an outage if a gateway gives the agent's own probe the same status.
 ///
 /// A 401 is authoritative, unless it asks for a token and a gateway has replaced the token service.
-pub(crate) async fn unmask_failure(
+pub(crate) async fn reclassify_refusal_as_outage(
     monitor: &UpstreamMonitor,
     route: &RouteInfo,
     mut failure: Failure,
 ) -> Failure {
-    // A web page in place of a token is a failure of the class `Broken`.
+    // A web page in place of a token is a failure of the class `InvalidResponse`.
     let may_lack_token = failure
         .challenge()
         .is_some_and(|challenge| asks_for_token(challenge.headers()))
-        || failure.error_class() == Some(ErrorClass::Broken);
+        || failure.error_class() == Some(ErrorClass::InvalidResponse);
     if let Some(token_service) = &route.token_service
-        && route.signs_in
+        && route.needs_token_service
         && may_lack_token
         && monitor.prober.gateway_status(token_service).await.is_some()
     {
@@ -114,9 +114,9 @@ fn is_from_upstream(headers: &HeaderMap) -> bool {
 /// Returns whether a challenge asks for a new token, and does not report `insufficient_scope`.
 fn asks_for_token(challenge: &HeaderMap) -> bool {
     token::url_without_scope(challenge).is_some()
-        && !token::has_error(challenge, "insufficient_scope")
+        && !token::challenge_has_error(challenge, "insufficient_scope")
 }
 
 fn bad_gateway() -> Failure {
-    UpstreamError::Failed(StatusCode::BAD_GATEWAY).into()
+    UpstreamError::ServerErrorStatus(StatusCode::BAD_GATEWAY).into()
 }

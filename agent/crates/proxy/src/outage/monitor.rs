@@ -20,7 +20,7 @@ use darter_common::metrics::Metrics;
 use darter_facts::FactStore;
 use darter_facts::fact::FactValue;
 use darter_facts::peer_probe::PeerProbes;
-use darter_swarm::verdict::ClientLimit;
+use darter_swarm::verdict::ObservedRateLimit;
 use darter_upstream::Upstream;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::probe::{
-    GATEWAY_TIMEOUT, ProbeError, ProbeRole, ProbeTarget, Prober, UPSTREAMS_MAX,
+    PROBE_WAIT_MAX, ProbeError, ProbeRole, ProbeTarget, Prober, UPSTREAMS_MAX,
     is_clearly_from_upstream,
 };
 use super::route::{Suspicion, UpstreamView};
@@ -51,7 +51,7 @@ const LIMIT_TTL: Duration = Duration::from_secs(60);
 const INTEREST_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// The same for an upstream whose outage is left out of the log and the metrics
-/// (`Suspicion::is_shown` is false), such as the registry behind a pull-through cache.
+/// (`Suspicion::is_shown_to_operator` is false), such as the registry behind a pull-through cache.
 const UNSHOWN_INTEREST_TTL: Duration = Duration::from_secs(3600);
 
 /// The same for a single tag at the registry behind a pull-through cache
@@ -76,8 +76,8 @@ const EXTENT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An upstream, a repository, a client, and a tag or branch (`RouteInfo::mutable_ref`). In place of
 /// the tag, `None` stands for all immutable content of the repository. An empty tag with
-/// `Repository::root`, which is the registry as a whole, stands for all requests of the client. See
-/// [`limit_keys`].
+/// `Repository::registry_root`, which is the registry as a whole, stands for all requests of the
+/// client. See [`limit_keys`].
 type LimitKey = (ProbeTarget, Repository, OutageIdentity, Option<String>);
 
 /// The status of an upstream that has been suspect, and the task that probes it.
@@ -94,7 +94,7 @@ pub(crate) struct UpstreamMonitor {
     statuses: Mutex<LruCache<ProbeTarget, Monitored>>,
     /// Notified when any upstream's status changes.
     pub(crate) changed: Arc<Notify>,
-    limits: Expiring<LimitKey, ClientLimit>,
+    limits: Expiring<LimitKey, ObservedRateLimit>,
     /// For each client, the repository in which its request for a tag has last got no response.
     last_hang: Expiring<(ProbeTarget, OutageIdentity), Repository>,
     /// The upstreams whose baseline has been refreshed within [`BASELINE_INTERVAL`].
@@ -149,7 +149,7 @@ impl UpstreamMonitor {
         });
         status.send_modify(|status| {
             status.health.on_suspicion(clock::now());
-            status.is_shown |= suspicion.is_shown;
+            status.is_shown_to_operator |= suspicion.is_shown_to_operator;
             if suspicion.asks_members {
                 status.asks_members = self.peer_probes.get().is_some();
             }
@@ -163,10 +163,10 @@ impl UpstreamMonitor {
         let now = clock::now();
         let was_taken_for_gateway = self.gateway_answered_last_probe(&target);
         self.update(&target, |status| status.on_probe_result(Ok(()), now, now));
-        self.end_limit(route);
+        self.forget_rate_limits(route);
         // If a working upstream was taken for a gateway, its baseline is out of date.
         if route.repository.allows_stale()
-            && (self.has_baseline.insert_new(target.clone()) || was_taken_for_gateway)
+            && (self.has_baseline.insert_if_absent(target.clone()) || was_taken_for_gateway)
         {
             let prober = self.prober.clone();
             let has_baseline = self.has_baseline.clone();
@@ -189,14 +189,15 @@ impl UpstreamMonitor {
         if !self.has_baseline.contains(target)
             && let Ok(response) = self.prober.probe_raw(target).await
         {
-            self.record_probe(target, &response);
+            self.record_baseline_if_due(target, &response);
         }
     }
 
     /// Takes the response to a caller's probe as the baseline, if one is due and the response is
     /// clearly the upstream's own.
-    pub(crate) fn record_probe<B>(&self, target: &ProbeTarget, response: &Response<B>) {
-        if is_clearly_from_upstream(response) && self.has_baseline.insert_new(target.clone()) {
+    pub(crate) fn record_baseline_if_due<B>(&self, target: &ProbeTarget, response: &Response<B>) {
+        if is_clearly_from_upstream(response) && self.has_baseline.insert_if_absent(target.clone())
+        {
             // `Yes` is the baseline of an upstream whose response has no unexpected status.
             self.prober.set_baseline(target, FactValue::Yes);
         }
@@ -205,10 +206,10 @@ impl UpstreamMonitor {
     /// Probes an upstream and returns the response's headers, at most once per
     /// [`HEADERS_INTERVAL`].
     pub(crate) async fn probe_headers(&self, target: &ProbeTarget) -> Option<HeaderMap> {
-        if !self.has_recent_headers.insert_new(target.clone()) {
+        if !self.has_recent_headers.insert_if_absent(target.clone()) {
             return None;
         }
-        let response = timeout(GATEWAY_TIMEOUT, self.prober.probe_raw(target)).await;
+        let response = timeout(PROBE_WAIT_MAX, self.prober.probe_raw(target)).await;
         let (head, ()) = response.ok()?.ok()?.into_parts();
         Some(head.headers)
     }
@@ -229,7 +230,7 @@ impl UpstreamMonitor {
     /// client was not allowed a stale response. The reply is added to those records. Only the
     /// health checks of `darter status` need the reply, so no client waits for it.
     pub(crate) fn find_outage_extent(&self, route: &RouteInfo, host: String) {
-        if !self.has_recent_extent.insert_new(host.clone()) {
+        if !self.has_recent_extent.insert_if_absent(host.clone()) {
             return;
         }
         let requests = Vec::from_iter(route.needed_upstreams().map(ProbeTarget::to_member_request));
@@ -261,10 +262,10 @@ impl UpstreamMonitor {
         for (target, since) in hot_restart::read(&self.facts) {
             self.suspect(&Suspicion {
                 upstream: target.clone(),
-                is_shown: false,
+                is_shown_to_operator: false,
                 asks_members: false,
             });
-            // An inherited outage is shown to the operator whatever `is_shown` says.
+            // An inherited outage is shown to the operator whatever `is_shown_to_operator` says.
             self.update(&target, |status| status.inherited_outage = Some(since));
         }
     }
@@ -277,7 +278,7 @@ impl UpstreamMonitor {
     }
 
     /// Records that the upstream limits the client of this route.
-    pub(crate) fn record_limit(&self, route: &RouteInfo, limit: ClientLimit) {
+    pub(crate) fn record_rate_limit(&self, route: &RouteInfo, limit: ObservedRateLimit) {
         let [request, content, everywhere] = limit_keys(route);
         self.limits.insert(request, limit);
         self.limits.insert(content, limit);
@@ -294,7 +295,7 @@ impl UpstreamMonitor {
     }
 
     /// Forgets the client's limits, because the upstream has responded to it.
-    pub(crate) fn end_limit(&self, route: &RouteInfo) {
+    pub(crate) fn forget_rate_limits(&self, route: &RouteInfo) {
         self.last_hang
             .remove(&(route.upstream.clone(), route.identity));
         for key in limit_keys(route) {
@@ -312,7 +313,7 @@ impl UpstreamView for UpstreamMonitor {
     }
 
     /// Returns the limit that a previous request of the same client has met on this route.
-    fn earlier_limit(&self, route: &RouteInfo) -> Option<ClientLimit> {
+    fn earlier_limit(&self, route: &RouteInfo) -> Option<ObservedRateLimit> {
         let [request, _, everywhere] = limit_keys(route);
         self.limits
             .get(&request)
@@ -331,7 +332,7 @@ fn limit_keys(route: &RouteInfo) -> [LimitKey; 3] {
     let keys = [
         (route.repository.clone(), route.mutable_ref.clone()),
         (route.repository.clone(), None),
-        (route.repository.root(), Some(String::new())),
+        (route.repository.registry_root(), Some(String::new())),
     ];
     keys.map(|(repository, name)| (route.upstream.clone(), repository, route.identity, name))
 }
@@ -343,7 +344,7 @@ fn shown_down_since(status: &UpstreamStatus) -> Option<WallTime> {
     }
     let since = status.health.down_since(SILENCE_TIMEOUT, clock::now())?;
     status
-        .is_shown
+        .is_shown_to_operator
         .then(|| WallTime::from_instant(since.into()))
 }
 
@@ -374,7 +375,7 @@ impl ProbeTask {
             self.changed.notify_waiters();
             let interest_ttl = match target.role {
                 ProbeRole::FallbackTag => TAG_INTEREST_TTL,
-                _ if status.is_shown => INTEREST_TTL,
+                _ if status.is_shown_to_operator => INTEREST_TTL,
                 _ if status.inherited_outage.is_some() => INHERITED_INTEREST_TTL,
                 _ => UNSHOWN_INTEREST_TTL,
             };
@@ -406,7 +407,7 @@ impl ProbeTask {
                         self.status.send_modify(|status| status.is_up_for_members = Some(is_up));
                     }
                 }
-                () = clock::wait_until(status.health.next_probe()) => {
+                () = clock::wait_until(status.health.next_probe_at()) => {
                     let sent_at = clock::now();
                     self.status.send_modify(|status| status.health.on_probe(sent_at));
                     let probe = prober.probe(&target);

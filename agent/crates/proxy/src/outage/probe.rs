@@ -32,7 +32,7 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::authorize::headers::{described_manifest, is_web_page, named_digest};
+use crate::authorize::headers::{described_manifest, is_html_or_xml, named_digest};
 
 /// The number of upstreams whose status is kept. The least recently used one is forgotten.
 pub(super) const UPSTREAMS_MAX: NonZeroUsize = NonZeroUsize::new(256).unwrap();
@@ -45,7 +45,7 @@ const TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a client's request waits for a probe, such as the one that shows whether its refusal
 /// has come from a gateway.
-pub(super) const GATEWAY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PROBE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// An unexpected status replaces the baseline only after this many probes in a row, each sent right
 /// after the upstream has served a client. One probe is not enough, because an upstream that keeps
@@ -118,11 +118,15 @@ impl ProbeTarget {
         }
     }
 
-    /// Returns where the baseline is stored among the facts. `Subject::Realm` with a path stands
-    /// for the baseline of any upstream, and not only for that of a token service.
+    /// Returns where the baseline is stored among the facts.
+    /// `Subject::RealmOrBaselineOrManifestGet` with a path stands for the baseline of any upstream,
+    /// and not only for that of a token service.
     fn baseline_key(&self) -> (Scope, Subject) {
         let scope = Scope::for_server(&self.server);
-        (scope, Subject::Realm(self.url.path().to_owned()))
+        (
+            scope,
+            Subject::RealmOrBaselineOrManifestGet(self.url.path().to_owned()),
+        )
     }
 }
 
@@ -232,7 +236,7 @@ impl Prober {
     pub(crate) async fn gateway_status(&self, target: &ProbeTarget) -> Option<StatusCode> {
         // Without a baseline, no probe could tell a gateway from the upstream.
         self.baseline(target).await?;
-        match timeout(GATEWAY_TIMEOUT, self.probe(target)).await {
+        match timeout(PROBE_WAIT_MAX, self.probe(target)).await {
             Ok(Err(ProbeError::Gateway(status))) => Some(status),
             _ => None,
         }
@@ -288,7 +292,7 @@ impl Prober {
         {
             let scope = Scope {
                 server: target.server.to_string(),
-                repository: path.repository(),
+                repository: path.prefixed_repository(),
             };
             let value = FactValue::Manifest(resolved_tag);
             self.facts
@@ -365,7 +369,8 @@ impl Prober {
 /// Returns whether the head of a response shows that the upstream itself has sent it.
 pub(super) fn is_clearly_from_upstream<B>(response: &Response<B>) -> bool {
     let status = response.status();
-    status == StatusCode::UNAUTHORIZED || (status.is_success() && !is_web_page(response.headers()))
+    status == StatusCode::UNAUTHORIZED
+        || (status.is_success() && !is_html_or_xml(response.headers()))
 }
 
 /// Returns the stored form of a result of [`Prober::send`]. `FactValue::Yes` means that the

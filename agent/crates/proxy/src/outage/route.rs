@@ -7,9 +7,10 @@
 //! hang, although it is not down.
 //!
 //! A route's `needed_upstreams` are its server and, if the agent signs in, the token service. Its
-//! `probed` upstreams include a known token service in either case. Its `tag_fallbacks` are the
-//! fallback's *root* (`/v2/`) and the requested tag there (`fallback_tag`), or nothing unless it
-//! has both. Its `mutable_ref` is the requested tag or branch.
+//! `upstreams_to_probe` upstreams include a known token service in either case. Its
+//! `fallback_root_and_tag` are the fallback's *root* (`/v2/`) and the requested tag there
+//! (`fallback_tag`), or nothing unless it has both. Its `mutable_ref` is the requested tag or
+//! branch.
 //!
 //! These are the rules on which `failover` builds. They do no IO and read no clock.
 
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use darter_config::WhenRegistryDown;
-use darter_swarm::verdict::{Attempts, ClientLimit, UpstreamHealth, Verdict};
+use darter_swarm::verdict::{Attempts, ObservedRateLimit, UpstreamHealth, Verdict};
 use darter_upstream::UpstreamError;
 
 use super::RouteInfo;
@@ -30,7 +31,7 @@ pub(crate) trait UpstreamView {
     fn status(&self, upstream: &ProbeTarget) -> UpstreamStatus;
 
     /// Returns the rate limit that the same client has recently met on this route.
-    fn earlier_limit(&self, route: &RouteInfo) -> Option<ClientLimit>;
+    fn earlier_limit(&self, route: &RouteInfo) -> Option<ObservedRateLimit>;
 }
 
 /// One of a request's routes.
@@ -52,7 +53,7 @@ pub(crate) struct RouteConfig {
     /// identity is the cloud role behind the node's credential providers.
     pub(crate) has_node_identity: bool,
     /// Whether the request is for a registry's `/v2/`.
-    pub(crate) is_root: bool,
+    pub(crate) is_for_api_root: bool,
     /// Whether the client uses the agent as a mirror, and so has other hosts to try after an error.
     pub(crate) is_mirrored: bool,
     /// Whether the route leads to a pull-through cache that gets none of the client's credentials.
@@ -77,7 +78,7 @@ pub(crate) struct AttemptFailure {
 pub(crate) struct Suspicion {
     pub(crate) upstream: ProbeTarget,
     /// Whether the operator is told if it turns out to be down.
-    pub(crate) is_shown: bool,
+    pub(crate) is_shown_to_operator: bool,
     /// Whether other members must confirm the outage before `when_registry_down: allow` or the node
     /// identity applies. Both serve clients that have no grant of their own.
     pub(crate) asks_members: bool,
@@ -105,7 +106,7 @@ impl Route {
         let info = &config.info;
         // The cluster can only guess which challenge `/v2/` would send, so its stale response for
         // that path may be outdated too.
-        let may_be_outdated = info.mutable_ref.is_some() || config.is_root;
+        let may_be_outdated = info.mutable_ref.is_some() || config.is_for_api_root;
         let earlier_limit = upstreams.earlier_limit(info);
         Self {
             id,
@@ -142,7 +143,7 @@ impl Route {
 
     /// Records a retry if one is due, and returns whether the caller must send it.
     pub(super) fn retry_if_due(&mut self, now: Instant) -> bool {
-        let is_due = self.attempts.is_due(now) && !self.verdict.is_final();
+        let is_due = self.attempts.is_due(now) && !self.verdict.allows_stale_response();
         if is_due {
             self.attempts.on_attempt(now);
             self.has_raised_suspicion = false;
@@ -156,16 +157,16 @@ impl Route {
         if !self.may_have_recovered(upstreams, now) {
             return false;
         }
-        let needs_attempt = self.has_little_evidence() && self.has_failure();
+        let needs_attempt = self.has_little_evidence() && self.has_failed_attempt();
         if needs_attempt {
-            // The attempts start afresh, but with a `ClientLimit` that records the final verdict.
-            // With that record, a single further failure restores the verdict.
-            let limit = self.attempts.limit(now);
+            // The attempts start afresh, but with a `ObservedRateLimit` that records the final
+            // verdict. With that record, a single further failure restores the verdict.
+            let limit = self.attempts.observed_rate_limit(now);
             let timeout = self.config.info.silence_timeout;
             let may_be_outdated = true;
             self.attempts = Attempts::new(timeout, may_be_outdated, Some(limit), now);
         }
-        self.attempts.extend_grace();
+        self.attempts.extend_wait_if_hanging();
         needs_attempt
     }
 
@@ -179,10 +180,12 @@ impl Route {
         if !info.needed_upstreams().any(is_suspect) {
             return Vec::new();
         }
-        let suspects = info.probed().filter(|upstream| is_suspect(upstream));
+        let suspects = info
+            .upstreams_to_probe()
+            .filter(|upstream| is_suspect(upstream));
         let suspicion = |upstream: &ProbeTarget| Suspicion {
             upstream: upstream.clone(),
-            is_shown: false,
+            is_shown_to_operator: false,
             asks_members: false,
         };
         suspects.map(suspicion).collect()
@@ -209,12 +212,12 @@ impl Route {
             self.has_raised_suspicion = true;
             // An upstream that sends 429 is up, and needs no probe.
             if !self.attempts.is_rate_limited() {
-                for upstream in info.probed() {
+                for upstream in info.upstreams_to_probe() {
                     let is_needed = info.needed_upstreams().any(|needed| needed == upstream);
                     suspicions.push(Suspicion {
                         upstream: upstream.clone(),
                         // The name of an untrusted upstream may be a typing mistake.
-                        is_shown: is_needed && (info.is_trusted || may_serve_stale),
+                        is_shown_to_operator: is_needed && (info.is_trusted || may_serve_stale),
                         asks_members: widens_access,
                     });
                 }
@@ -223,8 +226,8 @@ impl Route {
 
         // The client's own fallback matters in two cases: it may have a newer tag than the stale
         // response, or the client may be better off there than waiting for a cache that hangs.
-        let hangs = self.verdict == Verdict::Down && !self.has_failure();
-        let for_newer_tag = info.tag_fallbacks().filter(|_| may_serve_stale);
+        let hangs = self.verdict == Verdict::Down && !self.has_failed_attempt();
+        let for_newer_tag = info.fallback_root_and_tag().filter(|_| may_serve_stale);
         let for_hanging_cache = info.fallback.iter().filter(|_| hangs);
         let started_at = self.attempts.started_at();
         for fallback in for_newer_tag.chain(for_hanging_cache) {
@@ -235,7 +238,7 @@ impl Route {
                 suspicions.push(Suspicion {
                     upstream: fallback.clone(),
                     // Many networks never let their nodes reach the registry behind a cache.
-                    is_shown: false,
+                    is_shown_to_operator: false,
                     asks_members: widens_access && info.fallback.as_ref() == Some(fallback),
                 });
             }
@@ -248,15 +251,19 @@ impl Route {
     }
 
     /// Returns whether any attempt has failed, as opposed to still being under way.
-    pub(super) fn has_failure(&self) -> bool {
+    pub(super) fn has_failed_attempt(&self) -> bool {
         self.last_failure.is_some()
     }
 
     /// Returns whether the route has a final verdict, and the client could not resolve its tag at
     /// its own fallback either.
-    pub(super) fn has_failed(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
+    pub(super) fn has_failed_conclusively(
+        &self,
+        upstreams: &impl UpstreamView,
+        now: Instant,
+    ) -> bool {
         let info = &self.config.info;
-        if !self.verdict.is_final() {
+        if !self.verdict.allows_stale_response() {
             return false;
         }
         if info.fallback_tag.is_none() {
@@ -270,13 +277,13 @@ impl Route {
         // for the registry's `/v2/` tells which, and the outage policy that applies depends on
         // that.
         let has_result = |root| is_down(root) || self.has_responded(root, upstreams);
-        info.tag_fallbacks().any(is_down) && info.fallback.iter().all(has_result)
+        info.fallback_root_and_tag().any(is_down) && info.fallback.iter().all(has_result)
     }
 
     /// Returns whether the client can resolve its tag by itself, at the registry behind a cache.
     pub(super) fn has_working_fallback(&self, upstreams: &impl UpstreamView) -> bool {
         let info = &self.config.info;
-        let mut fallbacks = info.tag_fallbacks();
+        let mut fallbacks = info.fallback_root_and_tag();
         info.fallback_tag.is_some()
             && fallbacks.all(|fallback| self.has_responded(fallback, upstreams))
     }
@@ -285,7 +292,7 @@ impl Route {
     pub(super) fn awaits_members(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         let info = &self.config.info;
         // The members probe only the root of the fallback, and not the tag there.
-        let fallback_root = info.tag_fallbacks().take(1);
+        let fallback_root = info.fallback_root_and_tag().take(1);
         self.verdict == Verdict::Down
             && info
                 .needed_upstreams()
@@ -297,7 +304,7 @@ impl Route {
     }
 
     /// Returns whether the failures could be a limit on this client or node, and not an outage.
-    pub(super) fn may_be_limited(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
+    pub(super) fn may_be_rate_limited(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
         match self.verdict {
             Verdict::Healthy | Verdict::Suspect => self.attempts.is_rate_limited(),
             Verdict::Limiting => true,
@@ -323,7 +330,7 @@ impl Route {
     /// Returns whether the upstream, or the registry behind a cache, may be about to respond with
     /// a newer tag or branch.
     pub(super) fn may_have_recovered(&self, upstreams: &impl UpstreamView, now: Instant) -> bool {
-        let mut fallbacks = self.config.info.tag_fallbacks();
+        let mut fallbacks = self.config.info.fallback_root_and_tag();
         self.has_little_evidence()
             || fallbacks.any(|fallback| upstreams.status(fallback).health.is_silent(now))
     }
@@ -350,8 +357,8 @@ impl Route {
             .status(&self.config.info.upstream)
             .health
             .is_silent(now);
-        self.has_failure()
-            || self.verdict.is_final()
+        self.has_failed_attempt()
+            || self.verdict.allows_stale_response()
             || (self.verdict == Verdict::Suspect && ignores_probes)
     }
 
@@ -380,21 +387,21 @@ impl Route {
             // The client does not know of this cache, and would not wait for one that is down.
             self.verdict == Verdict::Down
         } else {
-            self.has_failure()
+            self.has_failed_attempt()
         }
     }
 
     /// Returns the route with its limit, if the upstream limits this client.
-    pub(super) fn limit(&self, now: Instant) -> Option<(&RouteInfo, ClientLimit)> {
+    pub(super) fn limit(&self, now: Instant) -> Option<(&RouteInfo, ObservedRateLimit)> {
         let is_limited = self.verdict == Verdict::Limiting;
-        is_limited.then(|| (&self.config.info, self.attempts.limit(now)))
+        is_limited.then(|| (&self.config.info, self.attempts.observed_rate_limit(now)))
     }
 
     /// Returns the first time after `now` at which a retry is due or the verdict may change.
     pub(super) fn deadline(&self, upstreams: &impl UpstreamView, now: Instant) -> Option<Instant> {
         let info = &self.config.info;
         let health = health_of(
-            info.needed_upstreams().chain(info.tag_fallbacks()),
+            info.needed_upstreams().chain(info.fallback_root_and_tag()),
             upstreams,
         );
         self.attempts.deadline(&health, now)
@@ -404,7 +411,7 @@ impl Route {
     /// on a single failure.
     fn has_little_evidence(&self) -> bool {
         self.config.info.mutable_ref.is_some()
-            && (!self.has_failure() || self.attempts.has_single_failure())
+            && (!self.has_failed_attempt() || self.attempts.has_single_failure())
     }
 
     /// Returns whether an upstream has responded to anybody since this route was started.

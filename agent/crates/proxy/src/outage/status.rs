@@ -16,7 +16,7 @@ pub(crate) struct UpstreamStatus {
     /// The failure of the last probe, unless the upstream has responded since.
     pub(super) error: Option<ProbeError>,
     /// Whether the operator is told of its outages.
-    pub(super) is_shown: bool,
+    pub(super) is_shown_to_operator: bool,
     /// Whether other members probe it too, because its outage would let clients without a grant
     /// read its content. That is so under `when_registry_down: allow`, and with a node identity
     /// (the cloud role behind the node's credential providers).
@@ -48,7 +48,7 @@ impl UpstreamStatus {
                 self.inherited_outage = None;
             }
             Err(error) => {
-                self.health.on_failure(sent_at, now);
+                self.health.on_probe_failure(sent_at, now);
                 // A network failure is a failed dial, a 502 or a 504, but not silence.
                 self.may_have_met_limiter |= !error.is_network_failure();
                 self.error = Some(error);

@@ -63,7 +63,7 @@ impl Adapters {
                 Box::new(RegistryRequest::new(services, state, client_request, path))
             }
             // A request for a token at the agent's own realm.
-            Item::Realm(target) => Box::new(TokenRequest {
+            Item::TokenAtAgentRealm(target) => Box::new(TokenRequest {
                 services,
                 state,
                 client_request,
@@ -84,8 +84,9 @@ impl Adapters {
                 state: &self.s3,
                 client_request,
             }),
-            // `Item::Token` is a request to the registry's own realm, which is only forwarded.
-            Item::Token | Item::Other => Box::new(OtherAdapter { services }),
+            // `Item::TokenAtRegistryRealm` is a request to the registry's own realm, which is only
+            // forwarded.
+            Item::TokenAtRegistryRealm | Item::Other => Box::new(OtherAdapter { services }),
         }
     }
 }

@@ -54,18 +54,18 @@ pub(crate) struct OutcomeResolver {
     pub(crate) adapters: Arc<Adapters>,
     /// Tells whether any member is in a hot restart. That member may be the only one with the facts
     /// or the bytes for a stale response, so the request may wait for it.
-    pub(crate) members: OnceLock<Arc<MemberReports>>,
+    pub(crate) member_reports: OnceLock<Arc<MemberReports>>,
     late_attempts: BackgroundTasks,
-    logged: Expiring<String>,
+    recently_logged_stale: Expiring<String>,
 }
 
 impl OutcomeResolver {
     pub(super) fn new(adapters: Adapters) -> Self {
         Self {
             adapters: Arc::new(adapters),
-            members: OnceLock::new(),
+            member_reports: OnceLock::new(),
             late_attempts: BackgroundTasks::new(LATE_ATTEMPTS_MAX),
-            logged: Expiring::new(LOGGED_MAX, LOG_INTERVAL),
+            recently_logged_stale: Expiring::new(LOGGED_MAX, LOG_INTERVAL),
         }
     }
 
@@ -147,7 +147,7 @@ impl OutcomeResolver {
                 }
                 // The pull-through cache has failed. `via` is taken, so the next round asks the
                 // upstream.
-                Err(failure) if failure.is_upstream_fault() => {}
+                Err(failure) if failure.stems_from_upstream() => {}
                 outcome => return (request, outcome),
             }
         }
@@ -160,8 +160,8 @@ impl OutcomeResolver {
     ) -> Driver<'a> {
         let stale = StaleResponder {
             adapters: &self.adapters,
-            members: &self.members,
-            logged: &self.logged,
+            member_reports: &self.member_reports,
+            recently_logged_stale: &self.recently_logged_stale,
         };
         Driver {
             adapters: &self.adapters,
@@ -197,7 +197,8 @@ impl OutcomeResolver {
                 // balancer, whose upstream is gone.
                 match self.adapters.for_request(request).route_info() {
                     Some(route) => {
-                        gateway::unmask_failure(&services.monitor, &route, failure).await
+                        gateway::reclassify_refusal_as_outage(&services.monitor, &route, failure)
+                            .await
                     }
                     None => failure,
                 }

@@ -16,14 +16,14 @@ use crate::authorize::RepositoryItem;
 /// client's grant for `manifest` already covers the blobs that it lists. A registry may serve
 /// manifests to credentials that may only push, so until the check succeeds, that grant covers no
 /// blob.
-pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
+pub(super) fn check_blob_access(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
     if !repository.allows_stale()
         || request.client_request.bypass.is_some()
         || authorizer
             .blob_grants
-            .covers_blobs(&repository, &request.principal())
+            .manifest_grants_cover_blobs(&repository, &request.principal())
     {
         return;
     }
@@ -43,13 +43,13 @@ pub(super) fn check_blob(request: &RegistryRequest<'_>, manifest: ResolvedTag) {
         let blob = RepositoryItem::blob(digest);
         Some(authorizer.check(&upstream_request, &repository, blob).await)
     };
-    request.state.checks.spawn(check.map(drop));
+    request.state.access_checks.spawn(check.map(drop));
 }
 
 /// Starts background checks of the client's access to the manifests that `index` lists, if a
 /// trusted registry has just responded to the client's HEAD with that index. An index may list any
 /// digest, so each entry needs the registry's confirmation.
-pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: ResolvedTag) {
+pub(super) async fn check_platform_access(request: &RegistryRequest<'_>, index: ResolvedTag) {
     let client_request = request.client_request;
     let repository = &request.repository;
     let authorizer = &request.services.authorizer;
@@ -72,7 +72,11 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
     };
     let state = request.state;
     let identity = request.principal().identity;
-    for digest in images.confirmer().platforms(index.into()).await {
+    for digest in images
+        .confirmer()
+        .complete_platform_manifests(index.into())
+        .await
+    {
         let item = RepositoryItem::manifest(digest);
         let key = (repository.clone(), identity, item);
         // A password or the node identity gets a lasting grant for each image that it pulls. It
@@ -81,7 +85,7 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
         let is_confirmed = if identity.gets_lasting_grants() {
             state.confirmed_platforms.contains(&key)
         } else {
-            authorizer.knows(repository, item)
+            authorizer.is_known_to_exist(repository, item)
         };
         if is_confirmed {
             continue;
@@ -95,11 +99,11 @@ pub(super) async fn check_platforms(request: &RegistryRequest<'_>, index: Resolv
             .extend(any_type.map(|types| (ACCEPT, types)));
         let authorizer = authorizer.clone();
         let confirmed = state.confirmed_platforms.clone();
-        state.checks.spawn(async move {
+        state.access_checks.spawn(async move {
             let (repository, ..) = &key;
             authorizer.check(&upstream_request, repository, item).await;
             if authorizer
-                .granted_at(&upstream_request, repository, item)
+                .granted_at_even_if_ended(&upstream_request, repository, item)
                 .is_some()
             {
                 confirmed.insert(key, ());

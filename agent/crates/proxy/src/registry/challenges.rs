@@ -11,7 +11,7 @@ use std::time::Duration;
 use darter_common::registry::{RegistryPath, Resource};
 use darter_common::server::Server;
 use darter_common::table::LruTable;
-use darter_upstream::{CredentialHash, keep_credentials, token};
+use darter_upstream::{CredentialHash, retain_only_credentials, token};
 use http::header::{AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use http::{HeaderMap, Uri};
 use regex::Regex;
@@ -70,7 +70,7 @@ fn keys(client_request: &ClientRequest, path: &RegistryPath) -> Option<[Challeng
     let key = |name: &str| {
         let credential = client_request.upstream_request.credential_hash();
         (
-            client_request.contacted.clone(),
+            client_request.contacted_server.clone(),
             path.prefix.clone(),
             name.to_owned(),
             credential,
@@ -117,12 +117,16 @@ impl Challenges {
         challenge: &HeaderMap,
     ) -> Option<()> {
         let mut url = token::url_without_scope(challenge)?;
-        let is_known = self.token_urls.get(&client_request.contacted).as_ref() == Some(&url);
+        let is_known = self
+            .token_urls
+            .get(&client_request.contacted_server)
+            .as_ref()
+            == Some(&url);
         if !is_known && may_influence_realm(client_request.headers()) {
             url = token::url_without_scope(&monitor.probe_headers(&root?).await?)?;
         }
         self.token_urls
-            .insert(client_request.contacted.clone(), url);
+            .insert(client_request.contacted_server.clone(), url);
         Some(())
     }
 
@@ -147,13 +151,18 @@ impl Challenges {
 
     /// Records whether clients get a registry's tokens from a realm through the agent, for the next
     /// `lifetime`.
-    pub(super) fn record_realm(&self, key: RealmKey, is_used: bool, lifetime: Duration) {
+    pub(super) fn record_tokens_through_agent(
+        &self,
+        key: RealmKey,
+        is_used: bool,
+        lifetime: Duration,
+    ) {
         self.realms
             .insert(key, (is_used, Instant::now() + lifetime));
     }
 
-    /// Returns what [`Self::record_realm`] has recorded, if that still holds.
-    pub(super) fn uses_realm(&self, key: &RealmKey) -> Option<bool> {
+    /// Returns what [`Self::record_tokens_through_agent`] has recorded, if that still holds.
+    pub(super) fn gets_tokens_through_agent(&self, key: &RealmKey) -> Option<bool> {
         let (is_used, until) = self.realms.get(key)?;
         (Instant::now() < until).then_some(is_used)
     }
@@ -165,7 +174,7 @@ impl Challenges {
 fn may_influence_realm(request: &HeaderMap) -> bool {
     // Any header that the agent does not know counts as a credential, and so stays in `others`.
     let mut others = request.clone();
-    keep_credentials(&mut others);
+    retain_only_credentials(&mut others);
     others.remove(AUTHORIZATION);
     !others.is_empty() || request.contains_key(FORWARDED_SCHEME)
 }

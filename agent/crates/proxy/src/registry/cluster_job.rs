@@ -32,13 +32,13 @@ impl ClusterJob {
     pub(super) fn new(homes: Arc<dyn TagHomes>, repository: &Repository, name: &str) -> Self {
         Self {
             homes,
-            query: TagQuery::for_all_clients(repository, name),
+            query: TagQuery::for_any_accept_header(repository, name),
         }
     }
 
     /// Returns whether this node must do the work, because no member has begun it within
     /// `interval`.
-    pub(super) async fn begin(&self, interval: Duration) -> bool {
+    pub(super) async fn try_claim(&self, interval: Duration) -> bool {
         let TagQuery { tag, accepts, .. } = self.query;
         if self.homes.ask(tag, accepts, interval).await.is_some() {
             return false;

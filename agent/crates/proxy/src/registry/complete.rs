@@ -33,8 +33,8 @@ pub(super) fn fetch_missing(
     else {
         return;
     };
-    let policy = images.repositories().policy(name.repository());
-    if manifest.blobs.is_empty() || (policy.keep == 0 && !policy.unpack) {
+    let policy = images.repositories().policy(name.qualified_repository());
+    if manifest.blobs.is_empty() || (policy.kept_copies == 0 && !policy.unpack) {
         return;
     }
     let blob_request = |blob: &Descriptor| {
@@ -54,22 +54,25 @@ pub(super) fn fetch_missing(
     let authorizer = request.services.authorizer.clone();
     let repository = request.repository.clone();
     let job = ClusterJob::new(homes, &request.repository, &format!("(complete) {digest}"));
-    request.state.completions.spawn(async move {
-        if !job.begin(JOB_INTERVAL).await {
+    request.state.missing_blob_downloads.spawn(async move {
+        if !job.try_claim(JOB_INTERVAL).await {
             return;
         }
         // Having the bytes is not enough for an image to count as complete. The registry must also
         // have confirmed that the repository has each blob, so any unconfirmed blob is checked
         // first.
         for (item, blob) in &wanted {
-            if !authorizer.knows(&repository, *item) {
+            if !authorizer.is_known_to_exist(&repository, *item) {
                 authorizer
                     .check(&blob.upstream_request, &repository, *item)
                     .await;
             }
         }
         // The image is complete if any node has all its blobs.
-        if images.is_complete(&name.with_digest(digest)).await {
+        if images
+            .is_complete_on_any_node(&name.with_digest(digest))
+            .await
+        {
             return;
         }
         for (_, blob) in wanted {

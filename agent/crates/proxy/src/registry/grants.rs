@@ -37,7 +37,7 @@ impl GrantSharing {
     /// `needs_get`, only a grant from a GET counts. Those grants have an entry of their own,
     /// because the grant in the ordinary entry may come from a HEAD, and a registry may allow a
     /// HEAD but refuse the GET.
-    pub(super) fn entry(
+    pub(super) fn grant_query(
         &self,
         query: &TagQuery,
         client: &UpstreamRequest,
@@ -51,7 +51,7 @@ impl GrantSharing {
         // `Accept` headers. So here `tag` is an ID for all grants of the tag or digest, and
         // `accepts` also includes the credentials.
         TagQuery {
-            tag: query.tag.grants(),
+            tag: query.tag.id_for_grants(),
             accepts: query
                 .accepts
                 .with_credential(self.key.expose(), &query.tag, &credential),

@@ -19,7 +19,7 @@ use http::{HeaderMap, StatusCode};
 use tokio::time::{sleep, timeout};
 
 use super::cluster_job::ClusterJob;
-use super::request::{REFUSED_CHECK_INTERVAL, RegistryRequest};
+use super::request::{REFUSED_IDENTITY_CHECK_INTERVAL, RegistryRequest};
 use super::withdraw::{is_blob_unknown, with_only_credentials};
 use crate::authorize::{AccessResult, Authorizer, OutageIdentity, Repository, RepositoryItem};
 use crate::node_identity::{self, NodeIdentity, RefusalCause};
@@ -50,7 +50,7 @@ pub(super) fn check_after_pull(request: &RegistryRequest<'_>, manifest: Digest) 
     let name = format!("(node identity) {manifest}");
     let started = &request.state.started_identity_checks;
     if let Some(check) = IdentityCheck::new(request, &name, Some(manifest))
-        && started.insert_new((request.repository.clone(), manifest))
+        && started.insert_if_absent((request.repository.clone(), manifest))
     {
         let work = check.run(PULL_CHECK_INTERVAL);
         request.state.identity_checks.spawn(work);
@@ -65,7 +65,7 @@ pub(super) fn check_after_refusal(request: &RegistryRequest<'_>) {
         let work = async move {
             let grants = &check.authorizer.outage_grants;
             if grants
-                .is_accepted(&check.repository, OutageIdentity::Node)
+                .was_last_granted(&check.repository, OutageIdentity::Node)
                 .await
             {
                 check.run(RECHECK_INTERVAL).await;
@@ -94,7 +94,7 @@ pub(super) async fn renew_refused_password(
         RefusalCause::OldPassword(renewed) => {
             client_request
                 .notes
-                .with_new_password
+                .request_with_new_password
                 .get_or_init(|| *renewed);
             true
         }
@@ -168,7 +168,7 @@ impl IdentityCheck {
     async fn run(self, interval: Duration) {
         let started_at = WallTime::now();
         let has_result = || self.has_result(started_at, interval);
-        if self.job.begin(interval).await && self.ask_and_record().await {
+        if self.job.try_claim(interval).await && self.ask_and_record().await {
             return;
         }
         for delay in RETRY_DELAYS_S.map(Duration::from_secs) {
@@ -178,7 +178,8 @@ impl IdentityCheck {
             sleep(delay).await;
             let facts = &self.authorizer.outage_grants.facts;
             facts.fetch(&self.repository.scope(), self.subjects()).await;
-            if has_result() || (self.job.begin(delay / 2).await && self.ask_and_record().await) {
+            if has_result() || (self.job.try_claim(delay / 2).await && self.ask_and_record().await)
+            {
                 return;
             }
         }
@@ -205,11 +206,14 @@ impl IdentityCheck {
             let fact = self.authorizer.outage_grants.get(&self.repository, subject);
             match fact.value() {
                 // This grant for the repository may be the result for another manifest.
-                Some(_) if self.manifest.is_some() && subject.pulled_image().is_none() => false,
+                Some(_) if self.manifest.is_some() && subject.granted_image().is_none() => false,
                 Some(_) => fact.confirmed_at > started_at.minus(interval),
                 // A refusal counts only briefly, because the operator may be granting the
                 // permission.
-                None => fact.withdrawn_at > started_at.minus(interval.min(REFUSED_CHECK_INTERVAL)),
+                None => {
+                    fact.withdrawn_at
+                        > started_at.minus(interval.min(REFUSED_IDENTITY_CHECK_INTERVAL))
+                }
             }
         })
     }
@@ -269,9 +273,12 @@ impl IdentityCheck {
     /// Requests the manifest, and then one byte of a blob. A role that may only push gets manifests
     /// too, so only the blob shows that it may pull.
     async fn ask(&self, signed_in: &UpstreamRequest, blob: Digest) -> CheckResult {
-        let manifest = self
-            .manifest
-            .map(|digest| (Resource::Manifest(digest), RepositoryItem::manifest(digest)));
+        let manifest = self.manifest.map(|digest| {
+            (
+                Resource::ManifestByDigest(digest),
+                RepositoryItem::manifest(digest),
+            )
+        });
         let blob = (Resource::Blob(blob), RepositoryItem::blob(blob));
         for (resource, item) in manifest.into_iter().chain([blob]) {
             let Some(url) = sibling_url(&signed_in.url, resource) else {

@@ -21,7 +21,7 @@ use super::manifest::{self, ServedManifest};
 use super::request::RegistryRequest;
 use super::tags::TagQuery;
 use crate::authorize::{AccessResult, RepositoryItem};
-use crate::forward::failure_of_head;
+use crate::forward::adapt_head_failure;
 use crate::outcome::Failure;
 
 /// A manifest, or `None` if the registry must be asked for it.
@@ -45,8 +45,8 @@ pub(super) fn tag_query(request: &RegistryRequest<'_>) -> Option<TagQuery> {
             .tags
             .query_for(client_request, &request.repository, tag),
         None => {
-            let name = request.item()?.digest.to_string();
-            Some(TagQuery::for_all_clients(&request.repository, &name))
+            let name = request.item_by_digest()?.digest.to_string();
+            Some(TagQuery::for_any_accept_header(&request.repository, &name))
         }
     }
 }
@@ -77,8 +77,7 @@ async fn find_in_order(
     let Some(query) = tag_query(request) else {
         return manifest::from_registry(request, &client_request.method, None).await;
     };
-    // A request for a tag has no `item`.
-    let digest = request.item().map(|item| item.digest);
+    let digest = request.item_by_digest().map(|item| item.digest);
     let granted_at = |digest| {
         if needs_get {
             return Some(
@@ -93,7 +92,7 @@ async fn find_in_order(
     // needs no other node's grant.
     let is_decided = match digest.filter(|_| client_request.is_get()) {
         Some(digest) if needs_get => granted_at(digest).is_some(),
-        Some(digest) => authorizer.has_cached_access(repository, client, digest),
+        Some(digest) => authorizer.has_cached_grant_or_refusal(repository, client, digest),
         None => false,
     };
     // The host name of an untrusted registry may lead to another server on each node, so its grants
@@ -101,13 +100,13 @@ async fn find_in_order(
     let is_shareable = client_request.is_trusted
         && client_request.is_whole_and_unconditional()
         && !client_request.needs_revalidation();
-    let sharing = request.state.grants.as_ref();
+    let sharing = request.state.grant_sharing.as_ref();
     let Some(sharing) = sharing.filter(|_| is_shareable && !is_decided) else {
         return find_with_own_grant(request, &query, needs_get).await;
     };
     // `entry` names the shared grant for this lookup and these credentials. Like a blob, it has a
     // home, which stores it.
-    let entry = sharing.entry(&query, client, needs_get);
+    let entry = sharing.grant_query(&query, client, needs_get);
     let tags = &request.state.tags;
     let Some((resolved_tag, granted_at)) = tags.query_home(&entry).await else {
         // No member has a grant. This node asks the registry, and reports the result to the entry's
@@ -131,7 +130,7 @@ async fn find_in_order(
     };
     // Another member may say what a tag resolves to, but must not replace a requested digest.
     if digest.is_none_or(|digest| digest == resolved_tag.digest) {
-        authorizer.record_shared_grant(repository, client, resolved_tag, granted_at, needs_get);
+        authorizer.record_grant_from_peer(repository, client, resolved_tag, granted_at, needs_get);
         if let Some(served) = serve_resolved(request, resolved_tag, needs_get).await? {
             // The member may have resolved the tag up to `tag_ttl` (`query.age_max`) before its
             // grant, so the tag is recorded with that earlier time.
@@ -153,7 +152,7 @@ async fn find_with_own_grant(
     needs_get: bool,
 ) -> Result<ServedManifest, Failure> {
     let client_request = request.client_request;
-    let cached = match request.item() {
+    let cached = match request.item_by_digest() {
         Some(item) if client_request.is_get() && client_request.is_whole_and_unconditional() => {
             find_by_digest(request, item.digest, needs_get).await?
         }
@@ -212,10 +211,10 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
             }
             // Only a failure to connect is shared. Any other may be due to one client's
             // credentials.
-            Err(Failure::Upstream(error)) if matches!(*error, UpstreamError::Dial(_)) => {
+            Err(Failure::NoUsableResponse(error)) if matches!(*error, UpstreamError::Dial(_)) => {
                 JoinOutcome::Shared(Err(error))
             }
-            Err(failure @ Failure::Upstream(_)) => JoinOutcome::Private(Some(failure)),
+            Err(failure @ Failure::NoUsableResponse(_)) => JoinOutcome::Private(Some(failure)),
             Err(failure) if needs_get => JoinOutcome::Private(Some(failure)),
             // The body of a 429 tells the user which quota is used up. The response to a HEAD has
             // no body, so the client's own GET is sent.
@@ -225,7 +224,7 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
             // The failure of the HEAD also answers the client's request. A challenge (401) needs no
             // body, and a failing registry is not asked twice.
             Err(failure) if would_fail_client_too(&failure) => {
-                JoinOutcome::Private(Some(failure_of_head(failure, client_method)))
+                JoinOutcome::Private(Some(adapt_head_failure(failure, client_method)))
             }
             _ => JoinOutcome::Private(None),
         };
@@ -234,11 +233,12 @@ async fn find_by_tag(request: &RegistryRequest<'_>, query: &TagQuery, needs_get:
         outcome
     };
     let key = (query.tag, query.accepts);
-    let ((resolved_tag, requested_at), started_at) = match tags.in_flight.join(key, resolve).await {
-        JoinOutcome::Shared(resolved) => resolved?,
-        JoinOutcome::Private(Some(failure)) => return Err(failure),
-        JoinOutcome::Private(None) => return Ok(fetched),
-    };
+    let ((resolved_tag, requested_at), started_at) =
+        match tags.in_flight.run_or_join(key, resolve).await {
+            JoinOutcome::Shared(resolved) => resolved?,
+            JoinOutcome::Private(Some(failure)) => return Err(failure),
+            JoinOutcome::Private(None) => return Ok(fetched),
+        };
     if fetched.is_none() {
         fetched = serve_resolved(request, resolved_tag, needs_get).await?;
     }
@@ -274,7 +274,7 @@ async fn serve_resolved(
         Some(resolved_tag) if request.client_request.is_get() => {
             Ok(manifest::from_swarm(request, &upstream_request, resolved_tag, headers).await?)
         }
-        granted => Ok(granted.map(|resolved_tag| manifest::head(resolved_tag, headers))),
+        granted => Ok(granted.map(|resolved_tag| manifest::reply_to_head(resolved_tag, headers))),
     }
 }
 
@@ -298,7 +298,10 @@ async fn get_by_digest(
         }
     };
     let gets = &request.state.manifest_gets;
-    match gets.join(upstream_request.key(), fetch).await {
+    match gets
+        .run_or_join(upstream_request.url_and_credentials_hash(), fetch)
+        .await
+    {
         JoinOutcome::Shared(()) => fetched.map(|served| Ok(Some(served))),
         JoinOutcome::Private(Some(failure)) => Some(Err(failure)),
         JoinOutcome::Private(None) => Some(Ok(None)),
@@ -332,7 +335,7 @@ async fn authorize(
             AccessResult::Unavailable(error)
                 if !matches!(
                     *error,
-                    UpstreamError::Failed(_) | UpstreamError::Busy { .. }
+                    UpstreamError::ServerErrorStatus(_) | UpstreamError::Busy { .. }
                 ) =>
             {
                 return Err(error.into());

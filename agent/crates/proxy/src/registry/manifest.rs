@@ -110,7 +110,7 @@ pub(super) async fn fetch(
     let forwarder = &request.services.forwarder;
     // With `needs_bytes`, the agent follows redirects itself.
     let upstream_response = forwarder
-        .read(method, &upstream_request, needs_bytes)
+        .send_without_body(method, &upstream_request, needs_bytes)
         .await?;
     let quotas = &request.state.quotas;
     quotas.record(repository, method, &upstream_response.response);
@@ -125,8 +125,9 @@ pub(super) async fn fetch(
         .as_ref()
         .and_then(|(bytes, _)| identify_manifest(method, &headers, bytes));
     let served = ServedManifest {
-        // `Other` means that this reply counts neither as served by the swarm nor as a miss.
-        reply: Reply::new(response, ServedFrom::Other),
+        // `NotSwarmContent` means that this reply counts neither as served by the swarm nor as a
+        // miss.
+        reply: Reply::new(response, ServedFrom::NotSwarmContent),
         resolved_tag,
         looked_up_at: None,
     };
@@ -199,7 +200,7 @@ fn prepare_layers(
     }
     let task = |layer: Descriptor| Some((request.task(layer.digest)?, layer.size));
     blobs.clone().expect_layers(
-        request.client_identity(),
+        request.prefetch_identity(),
         manifest.layers().filter_map(task).collect(),
     );
     if let Some(digest) = digest
@@ -225,7 +226,7 @@ pub(super) fn servable_manifest(
 }
 
 /// Answers a HEAD for a manifest that the client has been granted.
-pub(super) fn head(resolved_tag: ResolvedTag, mut headers: HeaderMap) -> ServedManifest {
+pub(super) fn reply_to_head(resolved_tag: ResolvedTag, mut headers: HeaderMap) -> ServedManifest {
     headers.remove(ACCEPT_RANGES);
     if let Ok(digest) = HeaderValue::try_from(resolved_tag.digest.to_string()) {
         headers.insert(DIGEST, digest);
@@ -302,9 +303,9 @@ pub(super) async fn from_swarm(
         &bytes,
     );
     prepare_layers(request, &manifest, Some(digest), &bytes);
-    let mut served = head(resolved_tag, headers);
+    let mut served = reply_to_head(resolved_tag, headers);
     if request.client_request.method == Method::GET {
-        *served.reply.response.body_mut() = body::full(reservation.hold(bytes));
+        *served.reply.response.body_mut() = body::full(reservation.attach_to(bytes));
     }
     Ok(Some(served))
 }

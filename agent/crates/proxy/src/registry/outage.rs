@@ -95,9 +95,11 @@ pub(super) async fn is_back_end_down(request: &RegistryRequest<'_>) -> bool {
     let follows_redirects = true;
     for pause in BACK_END_PAUSES_MS.map(Duration::from_millis) {
         sleep(pause).await;
-        let head = services
-            .forwarder
-            .read(&Method::HEAD, &upstream_request, follows_redirects);
+        let head = services.forwarder.send_without_body(
+            &Method::HEAD,
+            &upstream_request,
+            follows_redirects,
+        );
         let result = timeout(SILENCE_TIMEOUT, head).await;
         let Ok(Ok(response)) = result else {
             return false;
@@ -169,7 +171,7 @@ async fn note_if_blocked(request: &RegistryRequest<'_>) {
         _ => None,
     };
     let last_tagged = || tag_subjects(request.tag()?).iter().find_map(last_manifest);
-    let requested = request.item().map(|item| item.digest);
+    let requested = request.item_by_digest().map(|item| item.digest);
     let Some(digest) = requested.or_else(last_tagged) else {
         return;
     };
@@ -200,7 +202,7 @@ async fn permitted_fact(
     match decision.await {
         StaleAccess::Granted(fact) => Some(fact),
         StaleAccess::Denied => deny_stale(request),
-        StaleAccess::Unknown => None,
+        StaleAccess::UnconfirmedOrWithdrawn => None,
     }
 }
 
@@ -240,14 +242,14 @@ async fn stale_blob<'a>(
         length: Some(length),
         headers,
     };
-    let content = request.blob(digest, Ok(grant));
+    let content = request.describe_blob(digest, Ok(grant));
     Some(StaleResponse::new(Some(fact.confirmed_at), async move {
         if let Some(tasks) = proved_tasks(request, digest, length).await {
             return serve_any(request, digest, length, tasks).await.transpose();
         }
         match open::open(request.services, &content).await {
             // No node has delivered the blob, so `open` has asked the upstream in vain.
-            Err(Failure::Answered { .. } | Failure::Upstream(_)) => None,
+            Err(Failure::Answered { .. } | Failure::NoUsableResponse(_)) => None,
             outcome => Some(outcome),
         }
     }))
@@ -263,7 +265,7 @@ async fn proved_tasks(
     digest: Digest,
     length: u64,
 ) -> Option<Vec<TaskId>> {
-    let copies = request.state.images.as_ref()?.copies();
+    let copies = request.state.images.as_ref()?.blob_copies();
     if request.client_request.is_trusted || copies.is_complete(request.task(digest)?, length) {
         return None;
     }
@@ -288,7 +290,7 @@ async fn serve_any(
     };
     let range = shared::requested_range(request, length)?;
     let read = range.clone().unwrap_or(0..length);
-    let opened = images.copies().open_any(tasks, length, read).await;
+    let opened = images.blob_copies().open_any(tasks, length, read).await;
     Ok(opened.map(|(task, bytes)| {
         let headers = default_blob_headers(&digest);
         shared::reply(request, task, bytes, headers, range, length)
@@ -300,7 +302,7 @@ async fn stale_referrers<'a>(
     terms: StaleTerms,
     digest: Digest,
 ) -> Option<StaleResponse<'a>> {
-    let subject = referrers::subject(request, digest)?;
+    let subject = referrers::fact_subject(request, digest)?;
     let fact = permitted_fact(request, terms, Some(subject), digest).await?;
     Some(StaleResponse::new(Some(fact.confirmed_at), async move {
         let saved = fact.response()?;
@@ -316,7 +318,7 @@ async fn stale_manifest<'a>(
 ) -> Option<StaleResponse<'a>> {
     // `tag_query` returns `None` for a request that only the registry may answer.
     tag_query(request)?;
-    let (digest, tag_confirmed_at) = match request.item() {
+    let (digest, tag_confirmed_at) = match request.item_by_digest() {
         _ if terms.policy == WhenRegistryDown::Deny => return deny_stale(request),
         Some(item) => (item.digest, None),
         None => {
@@ -343,8 +345,8 @@ async fn stale_manifest<'a>(
                     Ok(served) => served?,
                     Err(refusal) => return Some(Err(refusal.into())),
                 };
-            request.record_name(digest);
-            request.record_repository();
+            request.record_image_name(digest);
+            request.record_repository_name();
             // The tag may have moved, so the agent refuses to delete this digest for a while.
             request.record_served_stale(digest);
             Some(Ok(served.reply))
@@ -373,10 +375,9 @@ async fn tag_behind_cache(request: &RegistryRequest<'_>, tag: &str) -> Option<Fa
     if !client_request.is_at_pull_through_cache() {
         return None;
     }
-    // `named` is the registry that the client has named. `requested` is the client's original URL.
     let scope = Scope {
-        server: client_request.named.to_string(),
-        repository: RegistryPath::parse(client_request.requested.path())?.repository(),
+        server: client_request.named_server.to_string(),
+        repository: RegistryPath::parse(client_request.requested_url.path())?.prefixed_repository(),
     };
     let [fact] = request
         .fetch_facts(&scope, [Subject::Tag(tag.to_owned())])

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use darter_upstream::{
-    Auth, Delegation, ErrorClass, UpstreamRequest, error_class_of, keep_credentials,
-    retain_headers, token,
+    Auth, Delegation, ErrorClass, UpstreamRequest, error_class_of, retain_headers,
+    retain_only_credentials, token,
 };
 use futures_util::future::join_all;
 use http::header::AUTHORIZATION;
@@ -72,14 +72,14 @@ pub(super) async fn revoke_if_wrong(
     reason: TestReason,
     test: Option<PasswordTest>,
 ) {
-    let registry = repository.root();
-    if identity.password().is_none() || !registry.allows_stale() {
+    let registry = repository.registry_root();
+    if identity.password_hash().is_none() || !registry.allows_stale() {
         return;
     }
     let authorizer = &services.authorizer;
     // The password may have been accepted under another scheme or host of the same registry.
     let aliases = registry.aliases(&services.upstream);
-    let accepts = |alias| authorizer.outage_grants.is_accepted(alias, identity);
+    let accepts = |alias| authorizer.outage_grants.was_last_granted(alias, identity);
     let was_valid = test.is_some() && join_all(aliases.iter().map(accepts)).await.contains(&true);
     let result = match test {
         Some(test) if was_valid => passes_in_time(services, &registry, test).await,
@@ -103,7 +103,7 @@ pub(super) async fn test_after_challenge(
     challenge: &HeaderMap,
 ) {
     // This error says that the password is right.
-    if token::has_error(challenge, "insufficient_scope") {
+    if token::challenge_has_error(challenge, "insufficient_scope") {
         return;
     }
     // If the agent signs in for the client, the password is in the request's delegation.
@@ -140,12 +140,17 @@ pub(super) async fn test_after_challenge(
 pub(super) fn delegation_behind_token(
     request: &RegistryRequest<'_>,
 ) -> Option<(Uri, UpstreamRequest)> {
-    let registry = &request.client_request.contacted;
+    let registry = &request.client_request.contacted_server;
     let key = (registry.clone(), request.principal().identity);
     let (url, sealed) = request.state.sealed_passwords.get(&key)?;
     let mut delegated = request.client_request.upstream_request.clone();
     // The password is stored in the sealed form of a substitute token.
-    delegated.delegate(request.services.realm.open_substitute(registry, &sealed)?);
+    delegated.delegate(
+        request
+            .services
+            .realm_keys
+            .open_substitute(registry, &sealed)?,
+    );
     Some((url, delegated))
 }
 
@@ -169,9 +174,9 @@ pub(super) async fn with_only_accepted_password(request: &RegistryRequest<'_>) -
 /// Returns the client's request with its password, if the registry has accepted that password
 /// before, or accepts it in a test now.
 async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<UpstreamRequest> {
-    let contacted = &request.client_request.contacted;
+    let contacted = &request.client_request.contacted_server;
     let principal = request.principal();
-    let registry = request.repository.root();
+    let registry = request.repository.registry_root();
     let client = match principal.proof {
         IdentityProof::Password | IdentityProof::Delegated { .. } => {
             request.client_request.upstream_request.clone()
@@ -184,7 +189,7 @@ async fn with_accepted_password(request: &RegistryRequest<'_>) -> Option<Upstrea
     };
     if request
         .outage_grants()
-        .is_accepted(&registry, principal.identity)
+        .was_last_granted(&registry, principal.identity)
         .await
     {
         return Some(client);
@@ -244,7 +249,7 @@ async fn passes(
             _ => sleep(RETRY_INTERVAL).await,
         }
     };
-    keep_credentials(&mut test.headers);
+    retain_only_credentials(&mut test.headers);
     if test.may_ignore_password && status(HeaderMap::new()).await != StatusCode::UNAUTHORIZED {
         return None;
     }

@@ -28,7 +28,7 @@ use darter_common::expiring::Expiring;
 use darter_common::registry::{Resource, sibling_url};
 use darter_exchange::pull::{BlobRequest, PullError};
 use darter_facts::fact::{Fact, Scope, Subject};
-use darter_facts::possession::{own_task, proof_value, readable_tasks};
+use darter_facts::possession::{proof_value, readable_tasks, repository_task};
 use darter_images::manifest::{ImageManifest, media_type};
 use darter_images::{ImageContent, Images, OtherCopy, index_entries};
 use darter_swarm::tags::ResolvedTag;
@@ -106,7 +106,7 @@ pub(super) fn prove_skipped_layers(request: &RegistryRequest<'_>, manifest: Reso
         repository: request.repository.clone(),
         client: with_only_credentials(client_request.upstream_request.clone()),
     };
-    request.state.proofs.spawn(async move {
+    request.state.possession_checks.spawn(async move {
         sleep(START_DELAY).await;
         prover.examine_image(manifest.into()).await;
     });
@@ -187,7 +187,7 @@ impl Prover {
             if self.needs_proof(blob).await
                 && self
                     .attempted
-                    .insert_new((self.repository.clone(), blob.digest))
+                    .insert_if_absent((self.repository.clone(), blob.digest))
             {
                 pending.push(blob);
             }
@@ -209,13 +209,13 @@ impl Prover {
 
     /// Downloads a blob of a trusted registry, if this node has it only from an untrusted one.
     async fn download_if_skipped(&self, blob: ImageContent) {
-        let copies = self.images.copies();
-        if copies.has_begun(blob.task()) || !self.is_only_in_other_task(blob).await {
+        let copies = self.images.blob_copies();
+        if copies.has_any_piece(blob.task()) || !self.is_only_in_other_task(blob).await {
             return;
         }
         let name = format!("(skipped) {}", blob.digest);
         let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
-        if !job.begin(TRUSTED_DOWNLOAD_INTERVAL).await {
+        if !job.try_claim(TRUSTED_DOWNLOAD_INTERVAL).await {
             return;
         }
         for pause in [0].into_iter().chain(RETRY_PAUSES_S) {
@@ -230,7 +230,11 @@ impl Prover {
 
     /// Returns whether this node has `content`, but not in the repository's own task.
     async fn is_only_in_other_task(&self, content: ImageContent) -> bool {
-        let others = self.images.copies().others(&self.scope, content).await;
+        let others = self
+            .images
+            .blob_copies()
+            .outside_repository(&self.scope, content)
+            .await;
         let mut local = others.iter().filter(|copy| copy.is_local).peekable();
         local.peek().is_some() && local.all(|copy| Some(copy.task) != self.task(content))
     }
@@ -241,7 +245,7 @@ impl Prover {
         if self.is_trusted {
             return Some(content.task());
         }
-        own_task(&self.scope, content.digest)
+        repository_task(&self.scope, content.digest)
     }
 
     /// Tries to get the proofs for these blobs, and returns those that are worth another attempt.
@@ -254,9 +258,9 @@ impl Prover {
         for blob in blobs {
             // If the blob's own task has begun, the client is probably downloading it. The client
             // may break off, so the blob is left to a later attempt.
-            let has_begun = |task| self.images.copies().has_begun(task);
-            let is_postponed =
-                is_first_attempt && own_task(&self.scope, blob.digest).is_some_and(has_begun);
+            let has_begun = |task| self.images.blob_copies().has_any_piece(task);
+            let is_postponed = is_first_attempt
+                && repository_task(&self.scope, blob.digest).is_some_and(has_begun);
             if self.needs_proof(blob).await
                 && (is_postponed || self.attempt_one(blob).await == Attempt::Retry)
             {
@@ -269,12 +273,12 @@ impl Prover {
     /// Returns whether a blob may have a copy from elsewhere that the repository's clients could
     /// not read in an outage.
     async fn needs_proof(&self, blob: ImageContent) -> bool {
-        let copies = self.images.copies();
-        let own = own_task(&self.scope, blob.digest);
+        let copies = self.images.blob_copies();
+        let own = repository_task(&self.scope, blob.digest);
         if own.is_none_or(|task| copies.is_complete(task, blob.length)) {
             return false;
         }
-        let others = copies.others(&self.scope, blob).await;
+        let others = copies.outside_repository(&self.scope, blob).await;
         let proof = self.proof(blob);
         if proof.value().is_none() {
             return !others.is_empty();
@@ -288,7 +292,11 @@ impl Prover {
 
     /// Makes one attempt, unless another node does.
     async fn attempt_one(&self, blob: ImageContent) -> Attempt {
-        let copies = self.images.copies().others(&self.scope, blob).await;
+        let copies = self
+            .images
+            .blob_copies()
+            .outside_repository(&self.scope, blob)
+            .await;
         let local = copies.iter().find(|copy| copy.is_local);
         if self.proof(blob).value().is_some() {
             let same_registry_copy = local.filter(|copy| copy.is_from_same_registry);
@@ -300,7 +308,7 @@ impl Prover {
         let place = if local.is_some() { "local" } else { "remote" };
         let name = format!("(possession) {place} {}", blob.digest);
         let job = ClusterJob::new(self.homes.clone(), &self.repository, &name);
-        if !job.begin(ATTEMPT_INTERVAL).await {
+        if !job.try_claim(ATTEMPT_INTERVAL).await {
             return Attempt::Retry;
         }
         self.prove(blob, &copies).await
@@ -311,7 +319,7 @@ impl Prover {
     /// the repository. The agent never reads the other copy, because its requests for the layers
     /// would reveal the digests in that copy to the registry.
     async fn read_manifest(&self, manifest: ImageContent) -> Option<Vec<u8>> {
-        let copies = self.images.copies();
+        let copies = self.images.blob_copies();
         let task = self.task(manifest)?;
         if let Some(bytes) = copies.read_manifest(task, manifest.length).await {
             return Some(bytes);
@@ -359,7 +367,7 @@ impl Prover {
     /// Returns the first copy that this node or a peer has. A copy from the same registry is first
     /// fetched to this node, and counts only if its digest matches.
     async fn first_available(&self, blob: ImageContent, copies: &[OtherCopy]) -> Option<OtherCopy> {
-        let reader = self.images.copies();
+        let reader = self.images.blob_copies();
         let mut searches = 0;
         for copy in copies {
             searches += usize::from(!copy.is_local);
@@ -387,7 +395,10 @@ impl Prover {
     async fn authorized_request(&self, content: ImageContent) -> Option<UpstreamRequest> {
         let digest = content.digest;
         let (resource, item) = match content.manifest {
-            Some(_) => (Resource::Manifest(digest), RepositoryItem::manifest(digest)),
+            Some(_) => (
+                Resource::ManifestByDigest(digest),
+                RepositoryItem::manifest(digest),
+            ),
             None => (Resource::Blob(digest), RepositoryItem::blob(digest)),
         };
         let request = UpstreamRequest {
@@ -444,7 +455,11 @@ impl Prover {
         }
         let body = Limited::new(response.into_body(), SAMPLE_BYTES as usize);
         let served = body.collect().await.ok()?.to_bytes();
-        let expected = self.images.copies().read(copy, blob.length, range).await?;
+        let expected = self
+            .images
+            .blob_copies()
+            .read(copy, blob.length, range)
+            .await?;
         if served != expected {
             tracing::warn!(
                 registry = %self.repository.registry,

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use darter_common::expiring::Expiring;
 use darter_common::headers::list_elements;
-use darter_common::host::DOCKER_HUB;
+use darter_common::host::DOCKER_HUB_HOSTS;
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 
 use crate::authorize::Repository;
@@ -58,7 +58,7 @@ impl Quotas {
 
     /// Returns whether the GET of a manifest in this repository counts against a quota.
     pub(super) fn is_metered(&self, repository: &Repository) -> bool {
-        DOCKER_HUB.contains(&repository.registry.host()) || self.metered.contains(repository)
+        DOCKER_HUB_HOSTS.contains(&repository.registry.host()) || self.metered.contains(repository)
     }
 
     /// Returns whether the next GET of a manifest in this repository will probably get a 429.
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn docker_hub_is_metered_before_it_has_responded() {
-        for host in DOCKER_HUB {
+        for host in DOCKER_HUB_HOSTS {
             assert!(Quotas::new().is_metered(&repository(host, "library/alpine")));
         }
     }

@@ -15,7 +15,7 @@ use crate::{documents, rewrite};
 
 /// Returns the subject of the fact under which the requested list is saved, or `None` if it must
 /// not be saved.
-pub(super) fn subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<Subject> {
+pub(super) fn fact_subject(request: &RegistryRequest<'_>, digest: Digest) -> Option<Subject> {
     let client_request = request.client_request;
     let query = client_request.url().query().unwrap_or_default();
     // The query becomes part of the fact's subject, which other members see. Any parameter but
@@ -35,13 +35,14 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
     let services = request.services;
     let mut upstream_request = request.client_request.upstream_request.clone();
     // The list can be saved only if it arrives whole, and in an encoding that the agent can decode.
-    rewrite::request_rewritable(&mut upstream_request.headers);
+    rewrite::ask_for_rewritable_response(&mut upstream_request.headers);
     let method = &request.client_request.method;
     let requested_at = Instant::now();
     let follows_redirects = false;
-    let pending = services
-        .forwarder
-        .read(method, &upstream_request, follows_redirects);
+    let pending =
+        services
+            .forwarder
+            .send_without_body(method, &upstream_request, follows_redirects);
     let mut response = services.forwarder.require_success(pending.await?)?;
     if response.status() == StatusCode::OK
         && known_manifest_type(response.headers()) == Some(ManifestType::OciIndex)
@@ -72,6 +73,7 @@ pub(super) async fn fetch(request: &RegistryRequest<'_>, subject: Subject) -> Ou
             },
         );
     }
-    // `Other` marks a body that the swarm could never serve, so it does not count as a miss.
-    Ok(Reply::new(response, ServedFrom::Other))
+    // `NotSwarmContent` marks a body that the swarm could never serve, so it does not count as a
+    // miss.
+    Ok(Reply::new(response, ServedFrom::NotSwarmContent))
 }

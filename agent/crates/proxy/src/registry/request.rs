@@ -12,7 +12,7 @@ use darter_common::server::Server;
 use darter_common::single_flight::SingleFlight;
 use darter_exchange::pull::ClientIdentity;
 use darter_facts::fact::{Fact, FactValue, Scope, Subject};
-use darter_facts::possession::own_task;
+use darter_facts::possession::repository_task;
 use darter_images::{ImageName, Images};
 use darter_swarm::tags::TagUpdate;
 use darter_tracker::{Digest, TaskId};
@@ -35,7 +35,7 @@ use crate::client_request::ClientRequest;
 /// providers) to a manifest is checked while the registry refuses that access, since the operator
 /// may be granting the permission. A node also starts no further check of a manifest within this
 /// time.
-pub(super) const REFUSED_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const REFUSED_IDENTITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How many stale responses for tags are remembered, and for how long. A tool that deletes an image
 /// does so right after it has resolved the tag, so a short time is enough.
@@ -73,19 +73,19 @@ const SEALED_TTL: Duration = Duration::from_secs(900);
 pub(crate) struct RegistryState {
     pub(crate) tags: TagResolver,
     /// The tokio tasks of `background_checks`.
-    pub(super) checks: BackgroundTasks,
+    pub(super) access_checks: BackgroundTasks,
     /// The manifests below an index for which `background_checks` has recently got a client's
     /// grant. An `OutageIdentity` is the identity under which a client's grants are recorded for
     /// outages. Unlike a token, it usually stays the same from one pull to the next.
     pub(super) confirmed_platforms: Arc<Expiring<(Repository, OutageIdentity, RepositoryItem)>>,
     /// `None` unless the setting `manifest_ttl` lets nodes share their grants for manifests.
-    pub(crate) grants: Option<GrantSharing>,
+    pub(crate) grant_sharing: Option<GrantSharing>,
     pub(crate) challenges: Challenges,
     /// `None` until `Proxy::with_images` sets it, which an agent does at its start.
     pub(crate) images: Option<Arc<Images>>,
     /// The downloads of blobs that clients have left out of images which the nodes keep or unpack
     /// (`complete`).
-    pub(crate) completions: BackgroundTasks,
+    pub(crate) missing_blob_downloads: BackgroundTasks,
     /// The tokio tasks of `identity_grants` that follow a pull.
     pub(super) identity_checks: BackgroundTasks,
     /// The manifests for which such a task has just started.
@@ -95,7 +95,7 @@ pub(crate) struct RegistryState {
     pub(super) identity_rechecks: BackgroundTasks,
     /// The tokio tasks of `possession`. Each asks a repository of an untrusted registry to prove
     /// that it has the layers that a client has skipped.
-    pub(super) proofs: BackgroundTasks,
+    pub(super) possession_checks: BackgroundTasks,
     /// The blobs whose proof `possession` is working on, or has recently settled: it has got the
     /// proof, or the repository has served wrong bytes.
     pub(super) attempted_proofs: Arc<Expiring<(Repository, Digest)>>,
@@ -112,19 +112,19 @@ pub(crate) struct RegistryState {
 }
 
 impl RegistryState {
-    pub(crate) fn new(grants: Option<GrantSharing>) -> Self {
+    pub(crate) fn new(grant_sharing: Option<GrantSharing>) -> Self {
         Self {
             tags: TagResolver::new(),
-            checks: BackgroundTasks::new(CHECKS_MAX),
+            access_checks: BackgroundTasks::new(CHECKS_MAX),
             confirmed_platforms: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
-            grants,
+            grant_sharing,
             challenges: Challenges::default(),
             images: None,
-            completions: BackgroundTasks::new(COMPLETIONS_MAX),
+            missing_blob_downloads: BackgroundTasks::new(COMPLETIONS_MAX),
             identity_checks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
-            started_identity_checks: Expiring::new(CONFIRMED_MAX, REFUSED_CHECK_INTERVAL),
+            started_identity_checks: Expiring::new(CONFIRMED_MAX, REFUSED_IDENTITY_CHECK_INTERVAL),
             identity_rechecks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
-            proofs: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
+            possession_checks: BackgroundTasks::new(MANIFEST_CHECKS_MAX),
             attempted_proofs: Arc::new(Expiring::new(CONFIRMED_MAX, CONFIRMED_TTL)),
             quotas: Quotas::new(),
             manifest_gets: SingleFlight::default(),
@@ -135,7 +135,7 @@ impl RegistryState {
 
     /// Invalidates the resolution of a tag or digest and its shared grants, for all credentials.
     pub(crate) async fn invalidate(&self, repository: &Repository, name: &str) {
-        let tag = TagQuery::for_all_clients(repository, name).tag;
+        let tag = TagQuery::for_any_accept_header(repository, name).tag;
         // The tag's home caches the digest that the tag resolves to. That entry is invalidated
         // first, because this node's running lookups of the tag read it. Next, those lookups are
         // closed to further clients. The grants that nodes share under `manifest_ttl` are last,
@@ -145,8 +145,11 @@ impl RegistryState {
         self.tags
             .in_flight
             .close_to_new_waiters(|(pending, _)| *pending == tag);
-        if self.grants.is_some() {
-            self.tags.homes.tell(tag.grants(), TagUpdate::Forget).await;
+        if self.grant_sharing.is_some() {
+            self.tags
+                .homes
+                .tell(tag.id_for_grants(), TagUpdate::Forget)
+                .await;
         }
     }
 
@@ -163,7 +166,7 @@ impl RegistryState {
         withdraw();
         self.invalidate(repository, tag).await;
         // A client with a shared grant may have recorded the old digest meanwhile.
-        if self.grants.is_some() {
+        if self.grant_sharing.is_some() {
             withdraw();
         }
     }
@@ -172,7 +175,7 @@ impl RegistryState {
 /// Returns the subjects of a tag: the first is for clients that accept an index, and the second for
 /// the others.
 pub(super) fn tag_subjects(tag: &str) -> [Subject; 2] {
-    [Subject::Tag, Subject::NarrowTag].map(|subject| subject(tag.to_owned()))
+    [Subject::Tag, Subject::TagForNoIndexClients].map(|subject| subject(tag.to_owned()))
 }
 
 /// A request to a registry.
@@ -193,7 +196,7 @@ impl<'a> RegistryRequest<'a> {
     ) -> Self {
         let repository = Repository::from_path(
             &client_request.upstream_request,
-            client_request.contacted.clone(),
+            client_request.contacted_server.clone(),
             path,
             client_request.outage_policy,
         );
@@ -242,10 +245,10 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Returns the requested content, if a digest names it.
-    pub(super) fn item(&self) -> Option<RepositoryItem> {
+    pub(super) fn item_by_digest(&self) -> Option<RepositoryItem> {
         match self.path.resource {
             Resource::Blob(digest) => Some(RepositoryItem::blob(digest)),
-            Resource::Manifest(digest) => Some(RepositoryItem::manifest(digest)),
+            Resource::ManifestByDigest(digest) => Some(RepositoryItem::manifest(digest)),
             _ => None,
         }
     }
@@ -260,8 +263,8 @@ impl<'a> RegistryRequest<'a> {
         if !is_trusted {
             return None;
         }
-        let path = RegistryPath::parse(self.client_request.requested.path())?;
-        ImageName::from_registry_path(&self.client_request.named.authority(), &path)
+        let path = RegistryPath::parse(self.client_request.requested_url.path())?;
+        ImageName::from_registry_path(&self.client_request.named_server.authority(), &path)
     }
 
     /// Returns the task for a digest. Returns `None` for a SHA-512 digest at an untrusted registry,
@@ -274,13 +277,13 @@ impl<'a> RegistryRequest<'a> {
         if self.client_request.is_trusted {
             return Some(TaskId::blob(digest));
         }
-        own_task(&self.repository.scope(), digest)
+        repository_task(&self.repository.scope(), digest)
     }
 
     /// Returns the client's request for other content of the same repository.
     pub(super) fn request_for(&self, item: RepositoryItem) -> Option<UpstreamRequest> {
         let resource = if item.is_manifest {
-            Resource::Manifest(item.digest)
+            Resource::ManifestByDigest(item.digest)
         } else {
             Resource::Blob(item.digest)
         };
@@ -291,7 +294,7 @@ impl<'a> RegistryRequest<'a> {
     }
 
     /// Returns the name under which the swarm follows this client's requests, in order to prefetch.
-    pub(super) fn client_identity(&self) -> ClientIdentity {
+    pub(super) fn prefetch_identity(&self) -> ClientIdentity {
         ClientIdentity {
             registry: self.repository.registry.clone(),
             repository: self.repository.name.clone(),
@@ -315,15 +318,22 @@ impl<'a> RegistryRequest<'a> {
 
     /// Describes the requested blob. `grant` is an error if the blob must bypass the swarm, and
     /// then gives the reason.
-    pub(super) fn blob(&self, digest: Digest, grant: Result<Grant, MissReason>) -> Content {
+    pub(super) fn describe_blob(
+        &self,
+        digest: Digest,
+        grant: Result<Grant, MissReason>,
+    ) -> Content {
         let client_request = self.client_request;
         let authorizer = &self.services.authorizer;
         let item = RepositoryItem::blob(digest);
-        let granted_at =
-            authorizer.granted_at(&client_request.upstream_request, &self.repository, item);
+        let granted_at = authorizer.granted_at_even_if_ended(
+            &client_request.upstream_request,
+            &self.repository,
+            item,
+        );
         Content {
             kind: ContentKind::Blob {
-                client: self.has_no_query().then(|| self.client_identity()),
+                client: self.has_no_query().then(|| self.prefetch_identity()),
                 // Whether the registry has confirmed that this client gets the blob. If it has not,
                 // wrong bytes may be a sign-in page, and not a damaged blob.
                 is_confirmed: self.has_no_query() && granted_at.is_some(),
@@ -406,22 +416,26 @@ impl<'a> RegistryRequest<'a> {
 
     /// Records the repository's name as image names spell it, if its registry is trusted. With that
     /// fact, the repository's manifests are listed among this node's images.
-    pub(super) fn record_repository(&self) {
+    pub(super) fn record_repository_name(&self) {
         if let Some(image) = self.trusted_image_name() {
-            let name = FactValue::Text(image.repository().to_owned());
-            self.outage_grants()
-                .record(&self.repository, Subject::Name, name, WallTime::now());
+            let name = FactValue::Text(image.qualified_repository().to_owned());
+            self.outage_grants().record(
+                &self.repository,
+                Subject::TrustedRepositoryName,
+                name,
+                WallTime::now(),
+            );
         }
     }
 
     /// Records the client's name for the manifest that it gets: its tag, or its digest if no other
     /// name is known.
-    pub(super) fn record_name(&self, digest: Digest) {
+    pub(super) fn record_image_name(&self, digest: Digest) {
         let names = self.services.blobs.names();
         let name = self.client_request.requested_item(names).name;
         if self.tag().is_some() {
             names.record_image(digest, &name);
-        } else if self.path.resource == Resource::Manifest(digest)
+        } else if self.path.resource == Resource::ManifestByDigest(digest)
             && names.image_of(&digest).is_none()
         {
             names.record_image(digest, &format!("{name}@{digest}"));

@@ -32,7 +32,7 @@ use crate::{body, range};
 /// an outdated digest from a pull-through cache, such a client could delete or retag the wrong
 /// image.
 pub(crate) fn may_write(request: &UpstreamRequest, quirks: Quirks) -> bool {
-    quirks.has(Quirk::Retags)
+    quirks.has(Quirk::MayDeleteOrRetag)
         || (!quirks.has(Quirk::OnlyReads) && !Principal::of(request).identity.is_anonymous())
 }
 
@@ -54,49 +54,55 @@ pub(crate) fn is_pull(
 
 /// Returns whether a failure means that the registry will not serve the manifest or blob, so that
 /// the nodes are searched for it. Many registries respond with 401 or 403 for a missing repository.
-pub(super) fn is_missing(request: &RegistryRequest<'_>, failure: &Failure) -> bool {
+pub(super) fn is_missing_at_registry(request: &RegistryRequest<'_>, failure: &Failure) -> bool {
     let Some(response) = failure.challenge() else {
         // In an outage, only a digest counts as missing. `outage::failover` decides when a tag may
         // be resolved without the registry.
         return (failure.is_outage() && request.tag().is_none())
             || failure
-                .refusal()
+                .upstream_refusal_status()
                 .is_some_and(|status| status == 403 || status == 404);
     };
     // A client that has not signed in yet, or whose token has expired, has to try again first.
     request.client_request.upstream_request.has_authorization()
-        && !token::has_error(response.headers(), "invalid_token")
+        && !token::challenge_has_error(response.headers(), "invalid_token")
 }
 
-/// Serves a manifest or blob of an image that [`search`] has just found on the nodes, without
-/// asking the registry first. An unreachable registry may take seconds to fail for each layer.
+/// Serves a manifest or blob of an image that [`search_and_serve`] has just found on the nodes,
+/// without asking the registry first. An unreachable registry may take seconds to fail for each
+/// layer.
 pub(super) async fn serve_recently_found(
     request: &RegistryRequest<'_>,
 ) -> Result<Option<Reply>, Refusal> {
     let Some((images, name)) = shared_name(request) else {
         return Ok(None);
     };
-    serve(request, images, images.find_recent(&name)).await
+    serve(request, images, images.recently_found(&name)).await
 }
 
 /// Searches the nodes for the requested manifest or blob, and serves it. One that was found
 /// recently is skipped, because [`serve_recently_found`] has already tried it.
-pub(super) async fn search(request: &RegistryRequest<'_>) -> Result<Option<Reply>, Refusal> {
+pub(super) async fn search_and_serve(
+    request: &RegistryRequest<'_>,
+) -> Result<Option<Reply>, Refusal> {
     match shared_name(request) {
-        Some((images, name)) if images.find_recent(&name).is_none() => {
-            let content = images.find(&name).await.map(|(content, _)| content);
+        Some((images, name)) if images.recently_found(&name).is_none() => {
+            let content = images
+                .search_cluster(&name)
+                .await
+                .map(|(content, _)| content);
             serve(request, images, content).await
         }
         _ => Ok(None),
     }
 }
 
-/// Like [`search`], but returns the content as a stale response for an outage.
+/// Like [`search_and_serve`], but returns the content as a stale response for an outage.
 pub(super) async fn stale_response<'a>(
     request: &'a RegistryRequest<'_>,
 ) -> Option<StaleResponse<'a>> {
     let (images, name) = shared_name(request)?;
-    let (content, named_at) = images.find(&name).await?;
+    let (content, named_at) = images.search_cluster(&name).await?;
     // No registry has confirmed this content, so its age counts from when the image got its name.
     Some(StaleResponse::new(Some(named_at.into()), async move {
         let reply = serve(request, images, Some(content)).await;
@@ -110,7 +116,10 @@ fn shared_name<'a>(request: &RegistryRequest<'a>) -> Option<(&'a Images, ImageNa
     let name = request.trusted_image_name()?;
     let client_request = request.client_request;
     let is_manifest = request.path.is_manifest();
-    let is_shared = images.repositories().policy(name.repository()).shared
+    let is_shared = images
+        .repositories()
+        .policy(name.qualified_repository())
+        .shared
         && client_request.is_read()
         && is_pull(
             &client_request.method,
@@ -137,7 +146,7 @@ async fn serve(
         (true, None) => return Ok(None),
         (false, _) => default_blob_headers(&content.digest),
     };
-    request.record_name(content.digest);
+    request.record_image_name(content.digest);
     if !request.client_request.is_get() {
         return Ok(Some(Reply::head(headers, content.length)));
     }

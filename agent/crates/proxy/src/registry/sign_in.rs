@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use darter_common::clock::WallTime;
-use darter_common::headers::STALE_RESPONSE;
+use darter_common::headers::STALE_RESPONSE_HEADER;
 use darter_common::registry::Resource;
 use darter_common::server::Server;
 use darter_config::WhenRegistryDown;
@@ -55,10 +55,10 @@ const SILENT_TTL: Duration = Duration::from_secs(300);
 /// time. Otherwise it may be reachable only for clients.
 const KNOWN_REALM_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The ways in which a client may have signed in. `Open` means that the registry has served it
+/// The ways in which a client may have signed in. `NoSignIn` means that the registry has served it
 /// without `Authorization`.
 const SCHEMES: [SignInScheme; 3] = [
-    SignInScheme::Open,
+    SignInScheme::NoSignIn,
     SignInScheme::Basic,
     SignInScheme::Bearer,
 ];
@@ -117,7 +117,7 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
     // In an outage, the agent would not recognise a token that the client has fetched directly. So
     // a challenge that the agent itself sends in an outage names the agent's realm without a probe,
     // if any agent has reached the registry's realm.
-    let is_replaced = challenge.contains_key(STALE_RESPONSE)
+    let is_replaced = challenge.contains_key(STALE_RESPONSE_HEADER)
         && was_reached(request, &Server::from_url(&realm).ok()?).await
         || fetches_through_agent(request, token::url_without_scope(challenge)?).await?;
     is_replaced.then_some(replacement)
@@ -128,20 +128,22 @@ async fn replacement_realm(request: &RegistryRequest<'_>, challenge: &HeaderMap)
 /// at that URL.
 fn agent_realm(request: &RegistryRequest<'_>, realm: Option<Uri>) -> Option<String> {
     let client_request = request.client_request;
-    let keys = &request.services.realm;
+    let keys = &request.services.realm_keys;
     let path = keys.path(&RealmTarget {
-        registry: client_request.contacted.clone(),
+        registry: client_request.contacted_server.clone(),
         prefix: request.path.prefix.clone(),
         // `links` maps the registry's URLs to the agent's, and is `None` if the client uses the
         // registry's own. The suffix tells apart two registries behind one pull-through cache.
         base_path: client_request
             .links
             .as_ref()
-            .map(|links| links.base_path.clone() + &client_request.upstream_request.name_suffix())
+            .map(|links| {
+                links.base_path.clone() + &client_request.upstream_request.repository_name_suffix()
+            })
             .unwrap_or_default(),
-        name: request.path.name.clone(),
+        repository_name: request.path.name.clone(),
         realm,
-        client: keys.client_signature(&client_request.upstream_request),
+        client_signature: keys.client_signature(&client_request.upstream_request),
     });
     Some(format!("{}{path}", client_request.realm_origin.as_ref()?))
 }
@@ -153,12 +155,12 @@ async fn fetches_through_agent(request: &RegistryRequest<'_>, url: Uri) -> Optio
     let client_request = request.client_request;
     let challenges = &request.state.challenges;
     let realm = Server::from_url(&url).ok()?;
-    let key = (client_request.contacted.clone(), realm.clone());
-    if let Some(through_agent) = challenges.uses_realm(&key) {
+    let key = (client_request.contacted_server.clone(), realm.clone());
+    if let Some(through_agent) = challenges.gets_tokens_through_agent(&key) {
         return Some(through_agent);
     }
     let probe = probe_realm(request, realm, url);
-    challenges.realm_probes.share(key, probe).await
+    challenges.realm_probes.run_or_join_shared(key, probe).await
 }
 
 /// Probes a token service, and records whether clients fetch its tokens through the agent.
@@ -167,41 +169,44 @@ async fn probe_realm(request: &RegistryRequest<'_>, realm: Server, url: Uri) -> 
     let challenges = &request.state.challenges;
     let monitor = &request.services.monitor;
     let started_at = Instant::now();
-    let key = (client_request.contacted.clone(), realm.clone());
-    let probe_target = ProbeTarget::token_service(&client_request.contacted, url);
-    let (is_down, lifetime) = match timeout(REACH_TIMEOUT, monitor.prober.probe_raw(&probe_target))
-        .await
-    {
-        Ok(Ok(response)) if is_unusable_for_agent(&response) => (false, SILENT_TTL),
-        Ok(Ok(response)) if may_be_from_proxy(&realm, &response) => (true, FAILED_TTL),
-        Ok(Ok(response)) => {
-            challenges.record_realm(key, true, REACHABLE_TTL);
-            let root = request.repository.scope().root();
-            let subject = Subject::Realm(realm.to_string());
-            let facts = &request.outage_grants().facts;
-            facts.record(&root, subject, FactValue::Yes, WallTime::now());
-            // If the registry's challenges name this token service, the response can be the
-            // baseline for later probes of that service.
-            if challenges.token_service(&client_request.contacted).as_ref() == Some(&probe_target) {
-                monitor.record_probe(&probe_target, &response);
+    let key = (client_request.contacted_server.clone(), realm.clone());
+    let probe_target = ProbeTarget::token_service(&client_request.contacted_server, url);
+    let (is_down, lifetime) =
+        match timeout(REACH_TIMEOUT, monitor.prober.probe_raw(&probe_target)).await {
+            Ok(Ok(response)) if is_unusable_for_agent(&response) => (false, SILENT_TTL),
+            Ok(Ok(response)) if may_be_from_proxy(&realm, &response) => (true, FAILED_TTL),
+            Ok(Ok(response)) => {
+                challenges.record_tokens_through_agent(key, true, REACHABLE_TTL);
+                let root = request.repository.scope().server_scope();
+                let subject = Subject::RealmOrBaselineOrManifestGet(realm.to_string());
+                let facts = &request.outage_grants().facts;
+                facts.record(&root, subject, FactValue::Yes, WallTime::now());
+                // If the registry's challenges name this token service, the response can be the
+                // baseline for later probes of that service.
+                if challenges
+                    .token_service(&client_request.contacted_server)
+                    .as_ref()
+                    == Some(&probe_target)
+                {
+                    monitor.record_baseline_if_due(&probe_target, &response);
+                }
+                // To recognise an outage, the agent needs a baseline of the registry's root too (see
+                // `outage::probe`). The probe for it is sent now. Later, that probe would occupy the
+                // connection that the client's pull needs.
+                if let Some(route_info) = request.route_info() {
+                    let limit = started_at.elapsed() + ROOT_PROBE_MARGIN;
+                    let _ = timeout(limit, monitor.refresh_baseline(&route_info.upstream)).await;
+                }
+                return Some(true);
             }
-            // To recognise an outage, the agent needs a baseline of the registry's root too (see
-            // `outage::probe`). The probe for it is sent now. Later, that probe would occupy the
-            // connection that the client's pull needs.
-            if let Some(route_info) = request.route_info() {
-                let limit = started_at.elapsed() + ROOT_PROBE_MARGIN;
-                let _ = timeout(limit, monitor.refresh_baseline(&route_info.upstream)).await;
-            }
-            return Some(true);
-        }
-        Ok(Err(error)) => (error.is_outage(), FAILED_TTL),
-        Err(_) => (true, SILENT_TTL),
-    };
+            Ok(Err(error)) => (error.is_outage(), FAILED_TTL),
+            Err(_) => (true, SILENT_TTL),
+        };
     let through_agent = is_down && was_reached(request, &realm).await;
     if !through_agent {
         tracing::debug!(%realm, "a token service is out of reach, so clients go there directly");
     }
-    challenges.record_realm(key, through_agent, lifetime);
+    challenges.record_tokens_through_agent(key, through_agent, lifetime);
     Some(through_agent)
 }
 
@@ -216,8 +221,11 @@ fn may_be_from_proxy<B>(realm: &Server, response: &Response<B>) -> bool {
 /// Returns whether any agent has reached a token service within [`KNOWN_REALM_TTL`].
 async fn was_reached(request: &RegistryRequest<'_>, realm: &Server) -> bool {
     let outage_grants = request.outage_grants();
-    let registry = request.repository.root();
-    let reached = outage_grants.fetch(&registry, Subject::Realm(realm.to_string()));
+    let registry = request.repository.registry_root();
+    let reached = outage_grants.fetch(
+        &registry,
+        Subject::RealmOrBaselineOrManifestGet(realm.to_string()),
+    );
     reached.await.confirmed_at.age() < KNOWN_REALM_TTL
 }
 
@@ -272,7 +280,7 @@ pub(super) async fn respond_in_outage(
 fn has_other_image_source(request: &RegistryRequest<'_>) -> bool {
     let client_request = request.client_request;
     let shares_any = |images: &Arc<Images>| {
-        let registry = client_request.named.authority().parse();
+        let registry = client_request.named_server.authority().parse();
         registry.is_ok_and(|registry| images.repositories().shares_any(&registry))
     };
     client_request.pull_through_cache.is_some()
@@ -292,7 +300,7 @@ async fn challenges_for_root(
     let challenges = match request.state.challenges.last(client_request, request.path) {
         Some(last) => last,
         None => {
-            let root = request.repository.scope().root();
+            let root = request.repository.scope().server_scope();
             let facts = request
                 .fetch_facts(&root, SCHEMES.map(Subject::SignIn))
                 .await;
@@ -324,11 +332,11 @@ async fn challenges_for_root(
 /// such as a cookie.
 async fn is_signed_in(request: &RegistryRequest<'_>) -> bool {
     let identity = request.principal().identity;
-    let registry = request.repository.root();
+    let registry = request.repository.registry_root();
     !identity.is_anonymous()
         && request
             .outage_grants()
-            .is_accepted(&registry, identity)
+            .was_last_granted(&registry, identity)
             .await
 }
 
@@ -351,8 +359,9 @@ async fn challenges_for_repository(
     let [.., public_access] = request
         .fetch_facts(&request.repository.scope(), subjects)
         .await;
-    let was_recently_used =
-        |scheme: &SignInScheme| outage_grants.is_recent(&request.fact(&Subject::SignIn(*scheme)));
+    let was_recently_used = |scheme: &SignInScheme| {
+        outage_grants.is_within_credentials_ttl(&request.fact(&Subject::SignIn(*scheme)))
+    };
     let mut schemes = schemes.into_iter().filter(was_recently_used).peekable();
     if schemes.peek().is_none() || public_access.value().is_some() {
         return None;
@@ -369,9 +378,9 @@ async fn challenges_for_repository(
 
 /// Generates a challenge, for a node that has not seen the registry's.
 fn generate_challenge(request: &RegistryRequest<'_>, scheme: SignInScheme) -> Option<HeaderValue> {
-    let service = request.client_request.named.authority();
+    let service = request.client_request.named_server.authority();
     let text = match scheme {
-        SignInScheme::Open => return None,
+        SignInScheme::NoSignIn => return None,
         SignInScheme::Basic => format!("Basic realm=\"{service}\""),
         SignInScheme::Bearer => {
             format!(

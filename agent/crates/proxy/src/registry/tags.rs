@@ -73,7 +73,7 @@ pub(crate) struct TagQuery {
 impl TagQuery {
     /// Creates a lookup whose result does not depend on the client's `Accept` headers. `name` takes
     /// the place of the tag, and may be another text, such as a manifest's digest.
-    pub(crate) fn for_all_clients(repository: &Repository, name: &str) -> Self {
+    pub(crate) fn for_any_accept_header(repository: &Repository, name: &str) -> Self {
         let tag = TagId::new(&repository.registry.to_string(), &repository.name, name);
         Self {
             tag,
@@ -124,10 +124,11 @@ impl TagResolver {
             .is_whole_and_unconditional()
             .then(|| TagQuery {
                 accepts: AcceptHash::new(values),
-                age_max: self
-                    .ttls
-                    .for_registry(&client_request.named, &client_request.contacted),
-                ..TagQuery::for_all_clients(repository, tag)
+                age_max: self.ttls.for_registry(
+                    &client_request.named_server,
+                    &client_request.contacted_server,
+                ),
+                ..TagQuery::for_any_accept_header(repository, tag)
             })
     }
 

@@ -110,8 +110,8 @@ impl Adapter for TokenRequest<'_> {
     }
 
     fn route_info(&self) -> Option<RouteInfo> {
-        let repository = self.repository(self.target.name.clone());
-        let identity = OutageIdentity::at_realm(&self.client_request.upstream_request);
+        let repository = self.repository(self.target.repository_name.clone());
+        let identity = OutageIdentity::for_token_request(&self.client_request.upstream_request);
         Some(RouteInfo {
             is_trusted: self.client_request.is_trusted,
             silence_timeout: SHORT_SILENCE_TIMEOUT,
@@ -139,7 +139,9 @@ impl Adapter for TokenRequest<'_> {
     fn learn<'a>(&'a self, failure: &'a mut Failure) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let form = TokenForm::parse(self.client_request);
-            let Some((identity, status)) = self.identity(&form).zip(failure.refusal()) else {
+            let Some((identity, status)) =
+                self.identity(&form).zip(failure.upstream_refusal_status())
+            else {
                 return;
             };
             // After a 400 or 401 to a password by POST, clients such as containerd 2.1.4 try a GET:
@@ -179,7 +181,7 @@ impl TokenRequest<'_> {
         realm: &Uri,
         form: &TokenForm,
     ) -> Outcome {
-        let url = match (client_request.requested.query(), realm.query()) {
+        let url = match (client_request.requested_url.query(), realm.query()) {
             (None, _) => Ok(realm.clone()),
             (Some(query), None) => format!("{realm}?{query}").parse(),
             (Some(query), Some(_)) => format!("{realm}&{query}").parse(),
@@ -213,7 +215,11 @@ impl TokenRequest<'_> {
             // agent. The new entry expires at once, so the next challenge probes whether the agent
             // can reach the realm.
             let challenges = &self.state.challenges;
-            challenges.record_realm((self.target.registry.clone(), realm), false, Duration::ZERO);
+            challenges.record_tokens_through_agent(
+                (self.target.registry.clone(), realm),
+                false,
+                Duration::ZERO,
+            );
         }
         let (response, body) = forwarder
             .buffer(
@@ -226,7 +232,7 @@ impl TokenRequest<'_> {
         {
             self.record_tokens(form, &body, requested_at);
         }
-        Ok(Reply::new(response, ServedFrom::Other))
+        Ok(Reply::new(response, ServedFrom::NotSwarmContent))
     }
 
     /// Records the identity behind the tokens of a response.
@@ -245,7 +251,7 @@ impl TokenRequest<'_> {
             && let Some(password) = form.client.headers.get(AUTHORIZATION)
             && let Some(sealed) = self
                 .services
-                .realm
+                .realm_keys
                 .substitute_token(registry, Some(password))
             && let Some(probe_target) = self.token_service()
         {
@@ -331,13 +337,13 @@ impl TokenRequest<'_> {
     fn substitute_token(&self, form: &TokenForm) -> Option<Reply> {
         let password = form.client.headers.get(AUTHORIZATION);
         let is_basic = password.is_none_or(|value| value.as_bytes().starts_with(b"Basic "));
-        let names_image = !form.names.is_empty() || !self.target.name.is_empty();
+        let names_image = !form.names.is_empty() || !self.target.repository_name.is_empty();
         if !(self.identity(form).is_some() && form.is_pull && is_basic && names_image) {
             return None;
         }
         let token = self
             .services
-            .realm
+            .realm_keys
             .substitute_token(&self.target.registry, password)?;
         let expires_in = SUBSTITUTE_TOKEN_TTL.as_secs();
         let body = json!({"token": token, "access_token": token, "expires_in": expires_in});
@@ -360,7 +366,10 @@ impl TokenRequest<'_> {
         };
         let grants = &self.services.authorizer.outage_grants;
         for name in self.repositories(form) {
-            if grants.had_access(&self.repository(name), identity).await {
+            if grants
+                .had_own_or_public_access(&self.repository(name), identity)
+                .await
+            {
                 return true;
             }
         }
@@ -371,9 +380,12 @@ impl TokenRequest<'_> {
     fn identity(&self, form: &TokenForm) -> Option<OutageIdentity> {
         // The realm's URL is bound to the credentials other than `Authorization`, such as a cookie,
         // of the client that has got the challenge.
-        let is_same_client = self.services.realm.is_for(self.target, &form.client);
+        let is_same_client = self
+            .services
+            .realm_keys
+            .matches_client_signature(self.target, &form.client);
         (form.has_only_known_credentials && is_same_client)
-            .then(|| OutageIdentity::at_realm(&form.client))
+            .then(|| OutageIdentity::for_token_request(&form.client))
     }
 
     /// Returns the repositories that a token is requested for. The scope in the challenge of a
@@ -383,7 +395,7 @@ impl TokenRequest<'_> {
         let RealmTarget {
             prefix,
             base_path,
-            name,
+            repository_name: name,
             ..
         } = self.target;
         // `prefix` is the path before the registry's `/v2/`. `base_path` is the registry's path to
@@ -404,7 +416,7 @@ impl TokenRequest<'_> {
                 // Parsing a manifest's path validates the name, and gives it its usual form.
                 let path = RegistryPath::parse(&format!("{path}/manifests/x"));
                 if let Some(path) = path.filter(RegistryPath::is_manifest) {
-                    repositories.push(path.repository() + suffix);
+                    repositories.push(path.prefixed_repository() + suffix);
                 }
             }
         }
@@ -416,7 +428,7 @@ impl TokenForm {
     fn parse(client_request: &ClientRequest) -> Self {
         let body = client_request.notes.token_form.get();
         let query = client_request
-            .requested
+            .requested_url
             .query()
             .unwrap_or_default()
             .as_bytes();

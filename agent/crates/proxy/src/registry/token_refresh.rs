@@ -14,7 +14,7 @@ use super::request::RegistryRequest;
 use crate::adapter::Services;
 use crate::authorize::{IdentityProof, Repository};
 use crate::outage::RouteInfo;
-use crate::outage::gateway::unmask_failure;
+use crate::outage::gateway::reclassify_refusal_as_outage;
 use crate::outage::probe::{ProbeRole, ProbeTarget};
 use crate::outcome::Failure;
 use crate::per_registry::PerRegistry;
@@ -78,7 +78,7 @@ fn route_info_for(
     Some(RouteInfo {
         token_service: token::url_without_scope(refusal)
             .map(|url| ProbeTarget::token_service(&registry, url)),
-        signs_in: true,
+        needs_token_service: true,
         ..RouteInfo::new(probe_target, repository, principal.identity)
     })
 }
@@ -91,7 +91,7 @@ async fn revoke(
 ) {
     let failure = Failure::refused_by_upstream(refusal);
     // The refusal may come from a gateway whose registry is down, and then revokes nothing.
-    let failure = unmask_failure(&services.monitor, route_info, failure).await;
+    let failure = reclassify_refusal_as_outage(&services.monitor, route_info, failure).await;
     if failure.is_outage() {
         return;
     }

@@ -26,7 +26,7 @@ use darter_config::WhenRegistryDown;
 use darter_facts::fact::{Fact, Grantee, Subject};
 use darter_swarm::tags::TagUpdate;
 use darter_tracker::Digest;
-use darter_upstream::{UpstreamError, UpstreamRequest, keep_credentials};
+use darter_upstream::{UpstreamError, UpstreamRequest, retain_only_credentials};
 use futures_util::future::join_all;
 use http::header::{ACCEPT, USER_AGENT};
 use http::response::Parts;
@@ -57,7 +57,7 @@ pub(super) enum Denial {
     /// The item is gone, or the repository is hidden from this client.
     Missing,
     /// The item is blocked, or the client is refused.
-    Forbidden,
+    BlockedOrRefused,
     /// The item is blocked, as Harbor does with vulnerable images.
     Blocked,
 }
@@ -82,7 +82,7 @@ impl Denial {
             return None;
         }
         let principal = request.principal();
-        if let Failure::Upstream(error) = failure
+        if let Failure::NoUsableResponse(error) = failure
             && matches!(**error, UpstreamError::CredentialsFile { .. })
         {
             // The registry has rejected the node's credentials, on which anonymous clients also
@@ -95,21 +95,22 @@ impl Denial {
         // A push begins with a HEAD of each blob, and a 404 for a new blob is expected.
         let authorizer = &request.services.authorizer;
         let repository = &request.repository;
-        let is_known = |digest| authorizer.knows(repository, RepositoryItem::blob(digest));
+        let is_known =
+            |digest| authorizer.is_known_to_exist(repository, RepositoryItem::blob(digest));
         let is_new_blob = match request.path.resource {
             Resource::Blob(digest) => !is_known(digest),
             _ => false,
         };
         let is_before_push =
             is_new_blob && !client_request.is_get() && !principal.identity.is_anonymous();
-        match failure.refusal()?.as_u16() {
+        match failure.upstream_refusal_status()?.as_u16() {
             404 | 410 if !is_before_push => Some(Self::Missing),
-            403 | 451 => Some(Self::Forbidden),
+            403 | 451 => Some(Self::BlockedOrRefused),
             // A 412 is a normal response to a conditional request, so it counts only for one
             // without conditions or a range.
             412 if client_request.is_whole_and_unconditional() => Some(Self::Blocked),
             401 => Some(Self::Refused(match failure.challenge() {
-                Some(challenge) => principal.refused_by(challenge.headers()),
+                Some(challenge) => principal.identities_refused_by(challenge.headers()),
                 None => principal.identity.equivalents(),
             })),
             _ => None,
@@ -137,7 +138,8 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
         refused_digest = named_digest(&head.headers).filter(|_| request.tag().is_some());
     }
     let grants = request.outage_grants();
-    let had_access = || grants.had_access(&request.repository, request.principal().identity);
+    let had_access =
+        || grants.had_own_or_public_access(&request.repository, request.principal().identity);
     let is_about_item = match (&denial, has_access) {
         (_, Some(true)) | (Denial::Blocked, None) => true,
         // The registry may have blocked the witness along with the image, so the refusal of the
@@ -158,7 +160,7 @@ pub(super) async fn learn(request: &RegistryRequest<'_>, denial: Denial) {
     // item.
     let is_client_refused = match has_access {
         Some(has_access) => !has_access && denial != Denial::Blocked,
-        None => denial == Denial::Forbidden,
+        None => denial == Denial::BlockedOrRefused,
     };
     // The refusal of an expired token, or of one for another repository, ends no grant.
     if is_client_refused && principal.speaks_for_identity() {
@@ -198,7 +200,7 @@ async fn forget(
 ) {
     // A block applies to the image, so the image must not be served by its digest either.
     let items = match (request.tag(), refused_digest) {
-        (None, _) => Vec::from_iter(request.item()),
+        (None, _) => Vec::from_iter(request.item_by_digest()),
         (Some(_), _) if *denial == Denial::Missing => Vec::new(),
         (Some(_), Some(digest)) => vec![RepositoryItem::manifest(digest)],
         (Some(tag), None) => {
@@ -210,7 +212,7 @@ async fn forget(
     for item in items {
         if is_blocked {
             let authorizer = &request.services.authorizer;
-            authorizer.block(&request.repository, item.digest);
+            authorizer.record_block(&request.repository, item.digest);
         }
         forget_item(request, item).await;
     }
@@ -229,7 +231,7 @@ pub(super) async fn after_write(request: &RegistryRequest<'_>) {
     let tags = request.tag().map(Cow::from).into_iter().chain(pushed);
     let tags: Vec<_> = tags.take(PUSHED_TAGS_MAX).collect();
     let deleted = request
-        .item()
+        .item_by_digest()
         .filter(|_| client_request.method == Method::DELETE);
     for alias in request
         .under_all_names()
@@ -268,7 +270,7 @@ async fn revoke(request: &RegistryRequest<'_>, identities: &[OutageIdentity]) {
     if is_now_private && request.repository.allows_stale() {
         // Members that run the release of commit 13a7c7a record a public repository as a tag with
         // an empty name. That tag's home must forget it too.
-        let public = TagQuery::for_all_clients(&request.repository, "").tag;
+        let public = TagQuery::for_any_accept_header(&request.repository, "").tag;
         request
             .state
             .tags
@@ -287,7 +289,7 @@ pub(super) async fn check_for_rejected_password(
     let services = request.services;
     let principal = request.principal();
     // A 401 that refuses no identity only asks for a token, or for a new one.
-    if principal.refused_by(challenge).is_empty() {
+    if principal.identities_refused_by(challenge).is_empty() {
         return;
     }
     // Harbor's token service responds to a wrong password with an anonymous token, which the
@@ -333,7 +335,9 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
         // The registry shows the repository to this client, and has deleted the witness too.
         AccessResult::Refused(response) if is_blob_unknown(&response) => Some(true),
         AccessResult::Refused(response) => {
-            let refused = request.principal().refused_by(response.headers());
+            let refused = request
+                .principal()
+                .identities_refused_by(response.headers());
             let has_token_expired =
                 response.status() == StatusCode::UNAUTHORIZED && refused.is_empty();
             if has_token_expired { None } else { Some(false) }
@@ -348,7 +352,7 @@ async fn has_access(request: &RegistryRequest<'_>) -> Option<bool> {
 /// CNCF Distribution, for example, sends 404 if `Accept` lacks the type of an OCI manifest:
 /// <https://github.com/distribution/distribution/blob/00f0ef83/registry/handlers/manifests.go>
 async fn retest(request: &RegistryRequest<'_>, refused_digest: Option<Digest>) -> Retest {
-    let known = match (request.tag(), request.item()) {
+    let known = match (request.tag(), request.item_by_digest()) {
         // Under `when_registry_down: deny`, no outage needs the facts, so the denial is not tested.
         _ if !request.repository.allows_stale() => return Retest::Denied,
         (Some(tag), _) => request.fetch_tag_facts(tag).await.into(),
@@ -384,7 +388,7 @@ async fn repeat(request: &RegistryRequest<'_>, method: &Method) -> Option<Parts>
     let upstream_request = with_only_credentials(request.client_request.upstream_request.clone());
     let forwarder = &request.services.forwarder;
     let follows_redirects = true;
-    let pending = forwarder.read(method, &upstream_request, follows_redirects);
+    let pending = forwarder.send_without_body(method, &upstream_request, follows_redirects);
     let upstream_response = timeout(WITNESS_TIMEOUT, pending).await.ok()?.ok()?;
     let (head, _) = upstream_response.response.into_parts();
     Some(head)
@@ -393,7 +397,7 @@ async fn repeat(request: &RegistryRequest<'_>, method: &Method) -> Option<Parts>
 /// Replaces all of the client's headers but its credentials with the agent's own.
 pub(super) fn with_only_credentials(mut upstream_request: UpstreamRequest) -> UpstreamRequest {
     let headers = &mut upstream_request.headers;
-    keep_credentials(headers);
+    retain_only_credentials(headers);
     headers.insert(USER_AGENT, HeaderValue::from_static("darter"));
     headers.extend(
         HeaderValue::try_from(accept_any_manifest() + ", */*").map(|types| (ACCEPT, types)),

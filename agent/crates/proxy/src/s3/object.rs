@@ -18,8 +18,8 @@ use darter_upstream::{UpstreamRequest, content_length, content_range, is_encoded
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED, SET_COOKIE};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Uri};
 
-use super::signature::BUCKET_SESSION;
-use crate::open::FILE_BYTES_MIN;
+use super::signature::BUCKET_SESSION_HEADER;
+use crate::open::SWARM_FILE_BYTES_MIN;
 
 /// The headers that tell versions apart. The ETag covers only the content.
 const VALIDATORS: [HeaderName; 3] = [
@@ -31,7 +31,7 @@ const VALIDATORS: [HeaderName; 3] = [
 const ENCRYPTION: HeaderName = HeaderName::from_static("x-amz-server-side-encryption");
 
 /// The headers that carry the session token of temporary credentials.
-const SESSION_TOKENS: [&str; 2] = ["x-amz-security-token", BUCKET_SESSION];
+const SESSION_TOKENS: [&str; 2] = ["x-amz-security-token", BUCKET_SESSION_HEADER];
 
 /// The prefixes of headers that depend on the range, or that need a permission of their own.
 const UNSHARED_HEADERS: [&str; 4] = [
@@ -58,7 +58,7 @@ pub(super) struct ObjectVersion {
     pub(super) length: u64,
     /// The object's ETag.
     #[serde(with = "darter_upstream::serialized::value")]
-    pub(super) tag: HeaderValue,
+    pub(super) etag: HeaderValue,
     /// The headers that hold for any range of it.
     #[serde(with = "darter_upstream::serialized::headers")]
     pub(super) headers: HeaderMap,
@@ -73,8 +73,8 @@ impl ObjectVersion {
             StatusCode::PARTIAL_CONTENT => content_range(&headers).map(|(_, length)| length)?,
             _ => return None,
         };
-        let tag = headers.get(ETAG)?.clone();
-        let is_strong_tag = tag.as_bytes().starts_with(b"\"");
+        let etag = headers.get(ETAG)?.clone();
+        let is_strong_tag = etag.as_bytes().starts_with(b"\"");
         // An object that is encrypted with its client's own key (SSE-C) must not be stored in the
         // clear.
         let has_client_key =
@@ -94,7 +94,7 @@ impl ObjectVersion {
         });
         Some(Self {
             length,
-            tag,
+            etag,
             headers,
         })
     }
@@ -107,7 +107,7 @@ impl ObjectVersion {
     /// object, which the swarm does not serve. Each node must see for itself that the signer may
     /// use a KMS key.
     pub(super) fn may_be_shared_with_members(&self) -> bool {
-        self.length >= FILE_BYTES_MIN && !self.needs_kms()
+        self.length >= SWARM_FILE_BYTES_MIN && !self.needs_kms()
     }
 
     /// Returns the object with the date and the request ID of a 304, unless that 304 is about

@@ -16,7 +16,7 @@ const HEADER_LIFETIME: Duration = Duration::from_secs(15 * 60);
 const SESSION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The header that names such a session.
-pub(super) const BUCKET_SESSION: &str = "x-amz-s3session-token";
+pub(super) const BUCKET_SESSION_HEADER: &str = "x-amz-s3session-token";
 
 /// The parameters that hold the signature of a presigned URL: versions 4 and 2, and Google's.
 const URL_SIGNATURES: [&str; 3] = ["X-Amz-Signature", "Signature", "X-Goog-Signature"];
@@ -63,7 +63,7 @@ impl<'a> Signature<'a> {
         }
         let date = headers.get("x-amz-date").or(headers.get(DATE))?;
         let date = parse_date(date.to_str().ok()?)?;
-        let lifetime = if headers.contains_key(BUCKET_SESSION) {
+        let lifetime = if headers.contains_key(BUCKET_SESSION_HEADER) {
             SESSION_LIFETIME
         } else {
             HEADER_LIFETIME
@@ -95,11 +95,11 @@ impl<'a> Signature<'a> {
 /// Returns whether a request has an S3 signature of any version.
 pub(crate) fn is_signed(url: &Uri, headers: &HeaderMap) -> bool {
     let names = ["X-Amz-Credential", "AWSAccessKeyId"];
-    has_signed_header(headers) || names.iter().any(|name| parameter(url, name).is_some())
+    is_signed_in_authorization(headers) || names.iter().any(|name| parameter(url, name).is_some())
 }
 
 /// Returns whether `Authorization` has an S3 signature of version 4 or 2.
-pub(crate) fn has_signed_header(headers: &HeaderMap) -> bool {
+pub(crate) fn is_signed_in_authorization(headers: &HeaderMap) -> bool {
     let authorization = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
     authorization.is_some_and(|value| value.starts_with(b"AWS4-") || value.starts_with(b"AWS "))
 }

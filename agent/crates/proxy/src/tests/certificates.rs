@@ -46,13 +46,13 @@ async fn start() -> (ScriptedServer, RunningProxy) {
     setup.settings.mirror.remote = Some("https://registry.example".into());
     let hub = EndpointSettings {
         url: "https://registry.example".parse().unwrap(),
-        is_explicit: true,
+        is_url_configured: true,
     };
     setup.settings.endpoints = vec![(crate::hub::paths::ENDPOINT, hub)];
     let node = ca.certificate(&["node"]);
     let policy = ConnectionPolicy {
         authorities: ca.pair.chain.clone(),
-        client: ClientCertificate::new(&node.chain, &node.key),
+        client_certificate: ClientCertificate::new(&node.chain, &node.key),
         ..ConnectionPolicy::default()
     };
     setup.policies = vec![("registry.example", policy)];
@@ -114,7 +114,7 @@ async fn no_other_server_sees_the_certificate() {
         ("https://registry.example:5000/", false),
     ] {
         let answer = upstream
-            .follow(&Method::GET, &with_certificate(&proxy, url), None)
+            .request_blob(&Method::GET, &with_certificate(&proxy, url), None)
             .await;
         assert_eq!(answer.is_ok(), is_shown, "{url}");
     }

@@ -181,7 +181,7 @@ async fn a_mismatched_key_is_rejected_at_startup() {
         &settings,
         running.proxy.pipeline.services().upstream.clone(),
         running.blobs,
-        darter_facts::FactStore::alone().into(),
+        darter_facts::FactStore::without_peers_or_disk().into(),
         running.metrics,
     );
     assert!(matches!(made, Err(ProxyError::Tls(_))));

@@ -32,7 +32,7 @@ pub(super) async fn endpoints(server: &RecordingRegistry, host: &str) -> Running
 pub(super) fn endpoints_setup(
     server: &RecordingRegistry,
     host: &str,
-    is_explicit: bool,
+    is_url_configured: bool,
 ) -> ProxySetup {
     let mut setup = ProxySetup::of(server);
     for host in [host, "files.example"] {
@@ -46,7 +46,10 @@ pub(super) fn endpoints_setup(
     };
     setup.policies.push(("files.example", plain));
     let url = format!("http://{host}/base").parse().unwrap();
-    let settings = EndpointSettings { url, is_explicit };
+    let settings = EndpointSettings {
+        url,
+        is_url_configured,
+    };
     setup.settings.endpoints = vec![
         (hub::paths::ENDPOINT, settings.clone()),
         (index::paths::ENDPOINT, settings),
@@ -176,7 +179,7 @@ async fn default_endpoints_yield_to_a_mirror_that_is_named() {
         (false, false, "port", "files.example"),
     ] {
         let mut setup = endpoints_setup(&server, "default.example", is_explicit);
-        setup.settings.mirror.is_explicit = has_remote;
+        setup.settings.mirror.is_remote_explicit = has_remote;
         let mut proxy = setup.start().await;
         if way == "port" {
             proxy = proxy.mirror_of("http://files.example").await;
@@ -382,8 +385,8 @@ async fn a_download_is_pinned_on_every_way_in() {
         regex: "/resolve/".parse().unwrap(),
         direct: false,
         use_https: false,
-        redirect: None,
-        filter: None,
+        replacement_host: None,
+        ignored_query_params: None,
     }];
     let proxy = setup.start().await;
     let wget = [("x-session-id", "a"), ("user-agent", "Wget/1.21")];
@@ -409,7 +412,7 @@ async fn a_download_is_pinned_on_every_way_in() {
 async fn a_further_endpoint_gets_its_own_parser() {
     const GO: EndpointKind = EndpointKind {
         prefix: "/go",
-        key: "endpoints.go",
+        config_key: "endpoints.go",
         upstream_url: |_| None,
         parse: |endpoint, request| {
             let path = format!("/modules{}", request.path);
@@ -424,7 +427,7 @@ async fn a_further_endpoint_gets_its_own_parser() {
     let mut setup = endpoints_setup(&server, "index.example", true);
     let settings = EndpointSettings {
         url: "http://index.example/base".parse().unwrap(),
-        is_explicit: true,
+        is_url_configured: true,
     };
     setup.settings.endpoints.push((GO, settings));
     let proxy = setup.start().await;

@@ -66,7 +66,7 @@ async fn agent(a: &RecordingRegistry, b: &RecordingRegistry, explicit: bool) -> 
     let remote = Some("http://b.example".to_owned());
     setup.settings.mirror = MirrorSettings {
         remote,
-        is_explicit: explicit,
+        is_remote_explicit: explicit,
         via: via.into(),
         ..setup.settings.mirror
     };

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use darter_common::hash::sha256;
-use darter_common::headers::STALE_RESPONSE;
+use darter_common::headers::STALE_RESPONSE_HEADER;
 use darter_config::WhenRegistryDown::{self, Allow, Seen};
 use darter_testing::{ScriptedReply, SeenRequest};
 use tokio::time::{Instant, advance, sleep};
@@ -116,7 +116,7 @@ impl Scene {
         let status = head.status.as_str();
         match head
             .headers
-            .get(STALE_RESPONSE)
+            .get(STALE_RESPONSE_HEADER)
             .map(|value| value.to_str().unwrap())
         {
             Some(mark) => format!("{status} {}", mark.split_once("; age=").unwrap().0),

@@ -199,8 +199,8 @@ async fn rules_apply_to_proxied_gets_but_not_the_mirror() {
         regex: regex.parse().unwrap(),
         direct,
         use_https: false,
-        redirect: redirect.map(|host| host.parse().unwrap()),
-        filter: None,
+        replacement_host: redirect.map(|host| host.parse().unwrap()),
+        ignored_query_params: None,
     };
     let mut setup = ProxySetup::of(&registry);
     setup

@@ -95,7 +95,7 @@ async fn a_revoked_logins_token_lasts_only_as_long_as_its_pull() {
     let mut setup = ProxySetup::of(&registry);
     setup.granted = false;
     let (proxy, chunks) = setup.start_slow().await;
-    let token = proxy.proxy.pipeline.services().realm.substitute_token(
+    let token = proxy.proxy.pipeline.services().realm_keys.substitute_token(
         &"http://registry.example:80".parse().unwrap(),
         Some(&"Basic alice".parse().unwrap()),
     );

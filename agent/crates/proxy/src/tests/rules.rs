@@ -236,7 +236,7 @@ async fn an_unused_connection_gives_way_to_a_client_that_waits() {
         &stop,
         is_paused.1,
         |mut stream, _| async move {
-            let in_use = stream.activity().begin_use();
+            let in_use = stream.activity().track_request_or_tunnel();
             stream.write_u8(1).await.unwrap();
             stream.read_u8().await.unwrap();
             drop(in_use);

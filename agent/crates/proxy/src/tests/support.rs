@@ -75,10 +75,10 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         tls: None,
         mirror: MirrorSettings {
             remote: Some(registry),
-            is_explicit: true,
+            is_remote_explicit: true,
             direct: false,
             via: Vec::new(),
-            names: HostNames::default(),
+            accepted_host_names: HostNames::default(),
         },
         endpoints: Vec::new(),
         s3: Default::default(),
@@ -86,7 +86,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
         drain: Duration::from_secs(10),
         rules: Vec::new(),
         hijack: None,
-        registries: Vec::new(),
+        trusted_registries: Vec::new(),
         mirror_port_upstreams: Vec::new(),
         when_registry_down: WhenRegistryDown::Seen.into(),
         credentials_ttl: Some(CREDENTIALS_TTL),
@@ -96,7 +96,7 @@ pub(super) fn mirror_of(registry: String) -> ProxySettings {
             ..Sizes::DEFAULT
         },
         secrets: vec![Redacted::new(b"secret".into())],
-        grants: None,
+        grant_sharing: None,
         admin: None,
     }
 }
@@ -480,7 +480,7 @@ impl ProxySetup {
             granted: true,
             swarm: SwarmBehaviour::Gives,
             tags: None,
-            facts: Arc::new(FactStore::alone()),
+            facts: Arc::new(FactStore::without_peers_or_disk()),
         }
     }
 
@@ -519,7 +519,7 @@ impl ProxySetup {
         )
         .unwrap();
         let proxy = Arc::new(match self.tags {
-            Some((ttls, homes)) => proxy.with_tags(ttls, homes),
+            Some((ttls, homes)) => proxy.with_shared_tag_lookups(ttls, homes),
             None => proxy,
         });
         let stop = proxy.transfers.stopping.clone();
@@ -582,9 +582,11 @@ impl RunningProxy {
         };
         let authorizer = &self.proxy.pipeline.services().authorizer;
         let principal = authorizer.principal(&repository, client);
-        authorizer
-            .blob_grants
-            .insert(&repository, &principal, tokio::time::Instant::now());
+        authorizer.blob_grants.record_read_and_take_deferred(
+            &repository,
+            &principal,
+            tokio::time::Instant::now(),
+        );
         authorizer.record_manifest(
             &repository,
             client,

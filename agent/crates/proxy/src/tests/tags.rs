@@ -252,7 +252,7 @@ impl TagCluster {
         let registry = RecordingRegistry::start(None, move |seen| answers.answer(seen)).await;
         let home = Arc::new(FakeTagHome::default());
         let mut agents = Vec::new();
-        let facts = Arc::new(FactStore::alone());
+        let facts = Arc::new(FactStore::without_peers_or_disk());
         for (grants, number) in grants.zip(1..) {
             let link = HomeConnection {
                 agent: NodeId::from_bytes([number; 16]),
@@ -264,7 +264,7 @@ impl TagCluster {
             let setup = ProxySetup {
                 settings: ProxySettings {
                     when_registry_down: policy.into(),
-                    grants,
+                    grant_sharing: grants,
                     ..mirror_of(registry.server.url(""))
                 },
                 policies: vec![("127.0.0.1", ConnectionPolicy::default())],

@@ -150,7 +150,7 @@ async fn tunnels_reach_only_allowed_targets() {
     let setup = |listen| {
         let mut setup = ProxySetup::of(&registry);
         setup.listen = listen;
-        setup.settings.registries = vec![
+        setup.settings.trusted_registries = vec![
             "named.example:5000".parse().unwrap(),
             "plain.example".parse().unwrap(),
         ];

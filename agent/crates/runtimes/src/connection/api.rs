@@ -91,7 +91,7 @@ impl RuntimeApi {
     }
 
     /// Checks that the runtime accepts pulls. For docker, returns what `docker info` prints.
-    pub(super) async fn check(&self) -> anyhow::Result<Option<Value>> {
+    pub(super) async fn check_accepts_pulls(&self) -> anyhow::Result<Option<Value>> {
         let runtime = self.runtime;
         let Some(path) = &self.path else {
             bail!("{runtime} is not running");
@@ -104,7 +104,7 @@ impl RuntimeApi {
                 let info = ask_docker(path, Request::get("/info")).await?;
                 return Ok(Some(serde_json::from_slice(&info)?));
             }
-            while let Err(error) = cri::check(path).await {
+            while let Err(error) = cri::check_image_service(path).await {
                 match error.kind() {
                     // A runtime that is still starting fails with this kind of error.
                     ErrorKind::Other => sleep(READY_POLL_INTERVAL).await,

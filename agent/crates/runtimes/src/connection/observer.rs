@@ -90,19 +90,19 @@ impl Observer {
             _listeners: listeners,
         };
         // This fails if the agent is needed, but cannot report requests.
-        observer.registries().await?;
+        observer.requested_registries().await?;
         Ok(observer)
     }
 
     /// Returns the registries for which the runtime has sent a request, as image names spell them.
-    pub(super) async fn registries(&self) -> anyhow::Result<BTreeSet<String>> {
+    pub(super) async fn requested_registries(&self) -> anyhow::Result<BTreeSet<String>> {
         let mut registries = lock(&self.heard).clone();
         if let Some(agent) = &self.agent {
             let response = timeout(TIMEOUT, agent.get("/api/v1/runtimes")).await;
             let response = response.context("the agent does not respond")??;
             let mut requests: Vec<RuntimeRequest> = serde_json::from_value(response)?;
             requests.retain(|request| {
-                request.runtime == self.runtime && request.is_since(self.started_at)
+                request.runtime == self.runtime && request.has_arrived_since(self.started_at)
             });
             registries.extend(requests.into_iter().map(|request| request.registry));
         }
@@ -112,13 +112,13 @@ impl Observer {
     /// Ends the test. A token service may refuse the runtime before the runtime has requested the
     /// test image from the agent. The agent would record that as the refusal of a private image. So
     /// this function requests the test image, which makes the agent forget that refusal. `seen` is
-    /// the result of [`Self::registries`].
+    /// the result of [`Self::requested_registries`].
     pub(super) async fn finish(self, setup: &RuntimeSetup<'_>, seen: &BTreeSet<String>) {
         let path = format!("/v2/{TEST_REPOSITORY}/manifests/{TEST_DIGEST}");
         let mut clients = self.mirrors;
         for host in &setup.registries {
-            if setup.uses_proxy() && seen.contains(&host.image_name_host()) {
-                clients.extend(probe::client(setup, host));
+            if setup.uses_agent_as_proxy() && seen.contains(&host.image_name_host()) {
+                clients.extend(probe::client_like_runtime(setup, host));
             }
         }
         for client in &clients {

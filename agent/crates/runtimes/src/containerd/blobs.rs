@@ -44,12 +44,14 @@ pub(super) fn plan(
     let mut units: Vec<PathBuf> = AGENT_UNIT_FILES.iter().map(PathBuf::from).collect();
     // A masked unit is a link to a device.
     units.retain(|unit| root.locate(unit).is_file());
-    if units.is_empty() || setup.args.no_runtime_blobs || setup.config.cache.runtime_blobs.is_some()
+    if units.is_empty()
+        || setup.args.no_runtime_blobs
+        || setup.config.cache.runtime_blobs_dir.is_some()
     {
         return Ok(());
     }
     // The operator may also have set the key by its variable, in the unit or in another drop-in.
-    units.extend(root.list(&drop_in.with_file_name(""), "conf")?);
+    units.extend(root.files_with_extension(&drop_in.with_file_name(""), "conf")?);
     for file in units.iter().filter(|file| *file != drop_in) {
         if root.locate(file).is_file()
             && root
@@ -62,7 +64,10 @@ pub(super) fn plan(
     let data_folder = match kind {
         ContainerdFlavour::System => {
             let settings = ContainerdSettings::read(root, &[CONFIG.into()])?;
-            settings.root().unwrap_or(kind.layout().data_dir).to_owned()
+            settings
+                .data_dir()
+                .unwrap_or(kind.layout().data_dir)
+                .to_owned()
         }
         _ => kind.layout().data_dir.to_owned(),
     };

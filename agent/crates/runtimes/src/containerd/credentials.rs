@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use darter_common::server::Server;
 use darter_config::{Config, HostPort};
-use darter_proxy::{PasswordSealer, SEALED_PASSWORD};
+use darter_proxy::{PasswordSealer, SEALED_PASSWORD_PREFIX};
 use http::HeaderValue;
 use toml_edit::{InlineTable, Item, Table, value};
 
@@ -78,10 +78,15 @@ impl NodeCredentials {
         let mut named = config.registries.iter();
         let named = named.find(|(name, _)| same_registry(name, registry));
         // The agent has credentials of its own for this registry's pull-through cache.
-        if named.is_some_and(|(_, entry)| entry.via.is_some() && entry.credentials_file.is_some()) {
+        if named
+            .is_some_and(|(_, entry)| entry.via.is_some() && entry.via_credentials_file.is_some())
+        {
             return None;
         }
-        let server = self.sealer.as_ref()?.contacted(&registry_name(registry))?;
+        let server = self
+            .sealer
+            .as_ref()?
+            .contacted_server(&registry_name(registry))?;
         let contacted = server.authority().parse().ok()?;
         let mut credentials = self.credentials.iter();
         let (_, credentials) = credentials.rfind(|(host, _)| same_registry(host, &contacted))?;
@@ -145,7 +150,7 @@ pub(super) fn set(entry: &mut Table, credentials: Option<&str>) -> bool {
     let is_sealed = |header: &Item| {
         header
             .as_str()
-            .is_some_and(|value| value.starts_with(SEALED_PASSWORD))
+            .is_some_and(|value| value.starts_with(SEALED_PASSWORD_PREFIX))
     };
     let is_operators =
         |(name, header): (&str, &Item)| name.eq_ignore_ascii_case(HEADER) && !is_sealed(header);

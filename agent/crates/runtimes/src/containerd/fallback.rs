@@ -7,14 +7,14 @@
 //! registry. To say so, the agent's entry in that file makes containerd send a `Cache-Control`
 //! directive.
 
-use darter_common::cache_control::NO_FALLBACK;
+use darter_common::cache_control::NO_FALLBACK_DIRECTIVE;
 use toml_edit::{Array, InlineTable, Item, Table, Value, value};
 
 const HEADER: &str = "Cache-Control";
 
 /// Adds the directive to the agent's entry if the file excludes the registry, and otherwise removes
 /// it. The operator's own directives stay.
-pub(super) fn set(entry: &mut Table, excludes_registry: bool) {
+pub(super) fn set_no_fallback_directive(entry: &mut Table, excludes_registry: bool) {
     if excludes_registry && !entry.contains_key("header") {
         entry.insert("header", value(InlineTable::new()));
     }
@@ -26,13 +26,13 @@ pub(super) fn set(entry: &mut Table, excludes_registry: bool) {
         Some(Value::Array(values)) => values.clone(),
         single => Array::from_iter(single.cloned()),
     };
-    let is_directive = |value: &Value| value.as_str() == Some(NO_FALLBACK);
+    let is_directive = |value: &Value| value.as_str() == Some(NO_FALLBACK_DIRECTIVE);
     if values.iter().any(is_directive) == excludes_registry {
         return;
     }
     values.retain(|value| !is_directive(value));
     if excludes_registry {
-        values.push(NO_FALLBACK);
+        values.push(NO_FALLBACK_DIRECTIVE);
     }
     values.fmt();
     if values.is_empty() {

@@ -7,20 +7,24 @@ use std::path::PathBuf;
 use anyhow::bail;
 use darter_config::HostPort;
 
-use crate::hosts::{HOSTS_FILE, registry};
+use crate::hosts::{HOSTS_FILE, registry_of_folder};
 use crate::names::same_registry;
 use crate::root::FsRoot;
 
 /// Fails if a link in `folders` joins the settings of `host` and those of another registry.
 /// `folders` are those of containerd's `config_path`, which have a directory for each registry.
-pub(super) fn check(root: &FsRoot, folders: &[PathBuf], host: &HostPort) -> anyhow::Result<()> {
+pub(super) fn check_no_shared_settings(
+    root: &FsRoot,
+    folders: &[PathBuf],
+    host: &HostPort,
+) -> anyhow::Result<()> {
     let mut of_host = Vec::new();
     let mut others = Vec::new();
     for folder in folders {
         for entry in root.entries(folder)? {
             let file = root.resolved(&entry.join(HOSTS_FILE));
             let target = file.parent().unwrap_or(&file).to_owned();
-            if registry(&entry).is_some_and(|named| same_registry(&named, host)) {
+            if registry_of_folder(&entry).is_some_and(|named| same_registry(&named, host)) {
                 of_host.push(target)
             } else {
                 others.push((entry, target))

@@ -18,7 +18,7 @@ pub(super) struct HostsLookup {
     pub(super) folders: Vec<PathBuf>,
     /// The whole `config_path` as a single path, for the versions of containerd that do not split
     /// it at its colons; see `system::LIST_AS_PATH_SINCE`.
-    pub(super) list_as_path: Option<PathBuf>,
+    pub(super) unsplit_config_path: Option<PathBuf>,
     /// The registry credentials in containerd's configuration. containerd sends them to no mirror,
     /// so `hosts.toml` passes them to the agent in a sealed header.
     pub(super) credentials: NodeCredentials,

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use crate::hosts::{HOSTS_FILE, registry};
+use crate::hosts::{HOSTS_FILE, registry_of_folder};
 use crate::problem::{LikelyCause, Problem};
 use crate::setup::{RuntimePlan, RuntimeSetup};
 use crate::upstream;
@@ -36,7 +36,7 @@ const SYSTEMS: [ManagedSystem; 2] = [
         marker: "/var/lib/bottlerocket",
         config: super::settings::CONFIG,
         // This is containerd's `certs.d`, which holds the `hosts.toml` files too.
-        hosts: super::settings::CERTS,
+        hosts: super::settings::CERTS_DIR,
         remedy: "add this to the node's user data:\n[[settings.container-registry.mirrors]]\n\
                registry = \"*\"\nendpoint = [\"URL\"]",
     },
@@ -83,16 +83,16 @@ fn explain(
         if !root.locate(&folder).is_dir() {
             continue;
         }
-        // `registry` returns `None` for a folder that names no registry, such as `_default`, which
-        // applies to all registries that have no folder of their own.
+        // `registry_of_folder` returns `None` for a folder that names no registry, such as
+        // `_default`, which applies to all registries that have no folder of their own.
         let file = folder.join(HOSTS_FILE);
         let text = root.read(&file)?.unwrap_or_default();
         if text.contains(&url) {
             is_agent_named = true;
             if let Some(first) = upstream::host_before_agent(&text, &url) {
-                plan.add_preceded(registry(&folder).as_ref(), &file, &first);
+                plan.add_host_before_agent(registry_of_folder(&folder).as_ref(), &file, &first);
             }
-        } else if let Some(host) = registry(&folder) {
+        } else if let Some(host) = registry_of_folder(&folder) {
             let problem = Problem::new(
                 format!("the settings of {name} have an entry for {host} without the agent"),
                 format!(

@@ -24,19 +24,19 @@ pub(super) fn add(
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
     // A registry that shares its settings with another through a symlink cannot use the agent.
-    links::check(&setup.root, &lookup.folders, host)?;
+    links::check_no_shared_settings(&setup.root, &lookup.folders, host)?;
     let mut hosts = lookup.find(&setup.root, &registry_name(host))?;
     rancher::check_no_embedded_mirror(&hosts)?;
     // `shadowed` names the directory, such as `_default`, from which the settings are copied into a
     // new one for this registry. An entry for the agent there may have been made for other
     // registries, so this registry gets a new entry.
-    if hosts.shadowed().is_some() {
+    if hosts.inherited_from().is_some() {
         hosts.remove(&setup.agent_url());
     }
     let shadowed = if hosts.document.is_empty() {
         None
     } else {
-        hosts.shadowed()
+        hosts.inherited_from()
     };
     let shadowed = shadowed.map(|from| {
         let own = hosts.folder.display();
@@ -77,7 +77,7 @@ fn with_agent(
     if let Some(agent) = &mut agent {
         // If the file never lets containerd resolve a tag at the registry itself, a header in the
         // entry tells the agent that containerd has no such fallback.
-        fallback::set(agent, upstream.excludes_registry);
+        fallback::set_no_fallback_directive(agent, upstream.excludes_registry);
     }
     let credential = lookup.credentials.sealed(host, &setup.config);
     let credential = credential.unwrap_or_else(|problem| {
@@ -95,7 +95,7 @@ fn with_agent(
     }
     let text = document.to_string();
     if let Some(first) = upstream::host_before_agent(&text, &url) {
-        plan.add_preceded(Some(host), &path, &first);
+        plan.add_host_before_agent(Some(host), &path, &first);
     }
     plan.notes.extend(upstream.notes);
     plan.files.push(DesiredFile {
@@ -105,11 +105,11 @@ fn with_agent(
     Ok(())
 }
 
-/// Plans the registry's entry below [`HostsLookup::list_as_path`]. Some versions of containerd look
-/// there, because they take the list of directories in `config_path` for one path. The entry is a
-/// link to `target`, the registry's directory in `config_path`. If the operator has a directory in
-/// the entry's place, the agent is added to that one. Without `host`, the entry is `_default`, and
-/// an operator's directory stays unchanged.
+/// Plans the registry's entry below [`HostsLookup::unsplit_config_path`]. Some versions of
+/// containerd look there, because they take the list of directories in `config_path` for one path.
+/// The entry is a link to `target`, the registry's directory in `config_path`. If the operator has
+/// a directory in the entry's place, the agent is added to that one. Without `host`, the entry is
+/// `_default`, and an operator's directory stays unchanged.
 pub(super) fn link_below_list_path(
     setup: &RuntimeSetup<'_>,
     lookup: &HostsLookup,
@@ -117,7 +117,7 @@ pub(super) fn link_below_list_path(
     host: Option<&HostPort>,
     plan: &mut RuntimePlan,
 ) -> anyhow::Result<()> {
-    let Some(list_path) = &lookup.list_as_path else {
+    let Some(list_path) = &lookup.unsplit_config_path else {
         return Ok(());
     };
     let root = &setup.root;
@@ -130,7 +130,7 @@ pub(super) fn link_below_list_path(
         folders.any(|folder| canonical(from) == canonical(&folder.join(DEFAULT_FOLDER)))
     };
     // `existing.from` is the directory that containerd reads the registry's settings from, if any.
-    match (&existing.from, host) {
+    match (&existing.source_folder, host) {
         // The link exists already.
         (Some(from), _) if canonical(from) == canonical(target) => {}
         (Some(from), Some(host)) if !is_linked_default(from) => {

@@ -9,10 +9,10 @@ use toml_edit::DocumentMut;
 
 use super::credentials::NodeCredentials;
 use super::lookup::HostsLookup;
-use super::settings::{ContainerdSettings, RESTART};
+use super::settings::{ContainerdSettings, RESTART_COMMAND};
 use crate::names::registry_name;
 use crate::problem::Problem;
-use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES};
+use crate::setup::{RuntimeSetup, UNNAMED_REGISTRIES_LABEL};
 
 /// The key of the entry that applies to all registries without one of their own.
 const WILDCARD: &str = "*";
@@ -75,7 +75,7 @@ pub(super) fn lookup(
             ..HostsLookup::default()
         }));
     }
-    let plugin = file.plugin();
+    let plugin = file.registry_plugin_name();
     let mut lines = String::new();
     for name in &missing {
         let _ = write!(
@@ -89,9 +89,11 @@ pub(super) fn lookup(
     }
     let problem = Problem::new(
         format!("{path} has registry.mirrors, which stops containerd from reading hosts.toml"),
-        format!("add these lines at the end of {path}:{lines}\nthen {RESTART}"),
+        format!("add these lines at the end of {path}:{lines}\nthen {RESTART_COMMAND}"),
     );
-    let names = missing.join(", ").replace(WILDCARD, UNNAMED_REGISTRIES);
+    let names = missing
+        .join(", ")
+        .replace(WILDCARD, UNNAMED_REGISTRIES_LABEL);
     Ok(Some(HostsLookup {
         refused: Some((names, problem.into())),
         ..HostsLookup::default()

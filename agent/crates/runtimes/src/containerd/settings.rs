@@ -16,10 +16,10 @@ use crate::root::FsRoot;
 pub(super) const CONFIG: &str = "/etc/containerd/config.toml";
 
 /// The registry directory that containerd's documentation uses.
-pub(super) const CERTS: &str = "/etc/containerd/certs.d";
+pub(super) const CERTS_DIR: &str = "/etc/containerd/certs.d";
 
 /// The command that restarts the host's own containerd.
-pub(super) const RESTART: &str = ContainerdFlavour::System.layout().restart;
+pub(super) const RESTART_COMMAND: &str = ContainerdFlavour::System.layout().restart;
 
 /// The plugin that holds the registry settings in a file of format version 1.
 const PLUGIN_V1: &str = "cri";
@@ -112,7 +112,7 @@ impl ContainerdSettings {
     /// Applies the rule of containerd 1.x: the last file that configures a plugin replaces all
     /// earlier settings for it. See `mergeConfig` in
     /// <https://github.com/containerd/containerd/blob/v1.7.30/services/server/config/config.go>
-    pub(super) fn last_file_only(mut self) -> Self {
+    pub(super) fn with_containerd_1_merging(mut self) -> Self {
         for file in &mut self.files {
             file.is_for_containerd_1 = true;
         }
@@ -135,14 +135,14 @@ impl ContainerdSettings {
     }
 
     /// Returns the directory of containerd's data, if a file sets it.
-    pub(super) fn root(&self) -> Option<&str> {
+    pub(super) fn data_dir(&self) -> Option<&str> {
         let files = self.files.iter();
         let mut roots = files.filter_map(|file| file.document.get("root")?.as_str());
         roots.rfind(|root| !root.is_empty())
     }
 
     /// Returns the path of containerd's socket, if a file sets it.
-    pub(super) fn address(&self) -> Option<&str> {
+    pub(super) fn socket_path(&self) -> Option<&str> {
         let files = self.files.iter();
         let mut paths =
             files.filter_map(|file| file.document.get("grpc")?.get("address")?.as_str());
@@ -271,8 +271,8 @@ impl ContainerdSettings {
             return Err(Problem::new(
                 format!("{file} has {conflict}, which stops containerd from reading {HOSTS_FILE}"),
                 format!(
-                    "move each entry to {CERTS}/REGISTRY/{HOSTS_FILE}, set config_path = \
-                     \"{CERTS}\" instead, then {RESTART}"
+                    "move each entry to {CERTS_DIR}/REGISTRY/{HOSTS_FILE}, set config_path = \
+                     \"{CERTS_DIR}\" instead, then {RESTART_COMMAND}"
                 ),
             )
             .into());
@@ -282,7 +282,7 @@ impl ContainerdSettings {
 
     /// Returns the edit that makes containerd read `folder` after its next start. `default_file` is
     /// the file to create if none exists.
-    pub(super) fn change(&self, default_file: &Path, folder: &str) -> ConfigChange {
+    pub(super) fn change_for_config_path(&self, default_file: &Path, folder: &str) -> ConfigChange {
         let file = self
             .files
             .iter()
@@ -380,7 +380,7 @@ impl ConfigFile {
 
     /// Returns the plugin that holds the registry settings in this file. containerd 2 also accepts
     /// [`PLUGIN_V3`] in a file of version 2, and the nodes of AKS rely on that.
-    pub(super) fn plugin(&self) -> &'static str {
+    pub(super) fn registry_plugin_name(&self) -> &'static str {
         let has_registry = |plugin: &str| {
             let plugins = self.document.get("plugins");
             let settings = plugins.and_then(|plugins| plugins.get(plugin));
@@ -396,7 +396,9 @@ impl ConfigFile {
 
     /// Returns the file's settings for that plugin.
     fn settings(&self) -> Option<&Item> {
-        self.document.get("plugins")?.get(self.plugin())
+        self.document
+            .get("plugins")?
+            .get(self.registry_plugin_name())
     }
 
     /// Returns the table `registry` of that plugin.
@@ -433,7 +435,7 @@ impl ConfigFile {
 
     /// Adds the setting below its table's header.
     fn insert_line(&self, folder: &str) -> Option<ConfigChange> {
-        let plugin = self.plugin();
+        let plugin = self.registry_plugin_name();
         let head = self.settings()?.get("registry")?;
         let head = head
             .as_table()
@@ -457,7 +459,7 @@ impl ConfigFile {
 
     /// Appends the setting in a new table.
     fn append_table(&self, folder: &str) -> ConfigChange {
-        let plugin = self.plugin();
+        let plugin = self.registry_plugin_name();
         let lines = format!("[plugins.\"{plugin}\".registry]\nconfig_path = \"{folder}\"\n");
         let instructions = format!(
             "add these lines at the end of {}:\n{lines}",

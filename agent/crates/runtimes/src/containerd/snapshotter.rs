@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::settings::{ContainerdSettings, RESTART};
+use super::settings::{ContainerdSettings, RESTART_COMMAND};
 use crate::problem::Problem;
 use crate::read::toml;
 use crate::root::FsRoot;
@@ -30,7 +30,7 @@ pub(super) fn check(root: &FsRoot, settings: &ContainerdSettings, plan: &mut Run
                  straight from the registry"
             ),
             format!(
-                "write snapshotter = \"overlayfs\" in {file}, then {RESTART}. On EKS, remove the \
+                "write snapshotter = \"overlayfs\" in {file}, then {RESTART_COMMAND}. On EKS, remove the \
                  feature gate FastImagePull instead and replace the node"
             ),
         ));

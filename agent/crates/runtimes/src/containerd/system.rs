@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::lookup::{HostsLookup, folders};
 use super::mirrors;
-use super::settings::{CERTS, CONFIG, ContainerdSettings, RESTART};
+use super::settings::{CERTS_DIR, CONFIG, ContainerdSettings, RESTART_COMMAND};
 use crate::hosts::HOSTS_FILE;
 use crate::problem::Problem;
 use crate::root::FsRoot;
@@ -39,10 +39,10 @@ pub(super) fn lookup(
 ) -> anyhow::Result<(HostsLookup, ContainerdSettings)> {
     let root = &setup.root;
     let installed = || parse_version(&run_containerd(root, &["--version"])?);
-    let version = setup.version.or_else(installed);
+    let version = setup.containerd_version.or_else(installed);
     let mut settings = ContainerdSettings::read(root, &[CONFIG.into()])?;
     if version.is_some_and(|version| version < MERGES_SINCE) {
-        settings = settings.last_file_only();
+        settings = settings.with_containerd_1_merging();
     }
     if let Some(dump) = run_containerd(root, &["config", "dump"]) {
         settings = settings.with_dump(Path::new(CONFIG), dump);
@@ -71,7 +71,7 @@ fn lookup_for_version(
         let folders = folders(file, paths)?;
         return Ok(HostsLookup {
             folders,
-            list_as_path: list_as_path(paths),
+            unsplit_config_path: list_as_path(paths),
             ..HostsLookup::default()
         });
     }
@@ -82,7 +82,7 @@ fn lookup_for_version(
     if let Some(file) = settings.cri_disabled_in() {
         lookup.next_steps = Some(format!(
             "{} disables containerd's CRI plugin, so Kubernetes pulls nothing with it. nerdctl \
-             reads {HOSTS_FILE} at every pull, and so does ctr with --hosts-dir {CERTS}: nothing \
+             reads {HOSTS_FILE} at every pull, and so does ctr with --hosts-dir {CERTS_DIR}: nothing \
              has to be restarted",
             file.display()
         ));
@@ -96,7 +96,7 @@ fn lookup_for_version(
     let config_path_to_be_set = version.is_none_or(|version| version < default_since);
     settings.check_no_conflict_with_hosts_toml(config_path_to_be_set)?;
     if version.is_none_or(|version| version >= default_since) {
-        lookup.list_as_path = list_as_path(DEFAULT_CONFIG_PATH);
+        lookup.unsplit_config_path = list_as_path(DEFAULT_CONFIG_PATH);
     }
     if config_path_to_be_set {
         let release = match default_since {
@@ -109,7 +109,7 @@ fn lookup_for_version(
                 "if containerd is older than version {release}, it does not read these files yet"
             ),
         };
-        let change = settings.change(Path::new(CONFIG), CERTS);
+        let change = settings.change_for_config_path(Path::new(CONFIG), CERTS_DIR);
         let edit = change.instructions;
         let file = change.file.display();
         let then = if edit.ends_with('\n') {
@@ -117,7 +117,7 @@ fn lookup_for_version(
         } else {
             ", then"
         };
-        let remedy = format!("once: {edit}{then} {RESTART} (containers keep running)");
+        let remedy = format!("once: {edit}{then} {RESTART_COMMAND} (containers keep running)");
         lookup.next_steps = Some(format!("{reason}. To have it read them, {remedy}"));
         // A containerd of unknown version may read the files already, so it gets no problem.
         lookup.problem = version.map(|(major, minor, patch)| {

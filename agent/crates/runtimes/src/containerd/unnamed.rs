@@ -15,7 +15,9 @@ use toml_edit::DocumentMut;
 use super::lookup::HostsLookup;
 use super::mirror_entry::{add, insert, link_below_list_path};
 use crate::desired::DesiredFile;
-use crate::hosts::{DEFAULT_FOLDER, HOSTS_FILE, HostsConfig, base, hosts_in_order, registry};
+use crate::hosts::{
+    DEFAULT_FOLDER, HOSTS_FILE, HostsConfig, api_base_url, hosts_in_order, registry_of_folder,
+};
 use crate::names::registry_name;
 use crate::problem::Problem;
 use crate::rancher;
@@ -86,7 +88,7 @@ pub(super) fn plan(
         // `_default` would shadow the registry's directory, which lies in a later directory of
         // `config_path`. A link beside `_default` keeps the registry's settings in effect.
         if let Some(from) = hosts
-            .shadowed()
+            .inherited_from()
             .filter(|from| !is_default_in_last_folder && !from.ends_with(DEFAULT_FOLDER))
         {
             plan.files
@@ -121,7 +123,7 @@ fn default_hosts(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Resu
     let is_usable = |last: &Path| {
         // `from` is the directory that the settings were read from. `next_steps` is set if the
         // operator must act before containerd reads the directories in `lookup`.
-        let from = hosts.from.as_deref();
+        let from = hosts.source_folder.as_deref();
         lookup.next_steps.is_none()
             && !has_docker
             && from.is_none_or(|from| from.parent() == Some(last))
@@ -134,7 +136,7 @@ fn default_hosts(setup: &RuntimeSetup<'_>, lookup: &HostsLookup) -> anyhow::Resu
 
 /// Returns why the agent cannot be added to `_default`.
 fn default_problem(hosts: &HostsConfig, agent_url: &str) -> Option<Problem> {
-    let from = hosts.from.as_deref()?;
+    let from = hosts.source_folder.as_deref()?;
     let file = from.join(HOSTS_FILE);
     if !hosts.is_from_toml && !hosts.document.is_empty() {
         return Some(Problem::new(
@@ -160,7 +162,7 @@ fn default_problem(hosts: &HostsConfig, agent_url: &str) -> Option<Problem> {
         format!(
             "name each registry in the agent's configuration:\nregistries:\n  \"docker.io\": \
              {{via: \"{}\"}}",
-            redact(base(url, table).unwrap_or_default())
+            redact(api_base_url(url, table).unwrap_or_default())
         ),
     ))
 }
@@ -175,7 +177,7 @@ fn registries_with_own_settings(
         let entries = setup.root.entries(folder)?.into_iter();
         let folders = entries
             .filter(|entry| !entry.ends_with(DEFAULT_FOLDER) && setup.root.locate(entry).is_dir());
-        hosts.extend(folders.filter_map(|folder| registry(&folder)));
+        hosts.extend(folders.filter_map(|folder| registry_of_folder(&folder)));
     }
     let agent = setup.proxy_address().to_string();
     hosts.retain(|host| !setup.is_selected_registry(host) && host.to_string() != agent);
@@ -204,7 +206,7 @@ fn reason_to_skip(
     }
     if !hosts.is_from_toml
         && hosts
-            .from
+            .source_folder
             .as_ref()
             .is_some_and(|from| !from.ends_with(DEFAULT_FOLDER))
     {
@@ -213,7 +215,9 @@ fn reason_to_skip(
     let (url, table) = first_host(&hosts.document, &setup.agent_url())?;
     // If the first host is a mirror, no reason is returned here. Adding the agent then calls
     // `upstream::find`, which fails with its own reason if the agent would bypass that mirror.
-    if !url.is_empty() && !base(url, table).is_some_and(|base| upstream::is_registry(&base, host)) {
+    if !url.is_empty()
+        && !api_base_url(url, table).is_some_and(|base| upstream::is_registry_itself(&base, host))
+    {
         return None;
     }
     if url.starts_with("http://") {

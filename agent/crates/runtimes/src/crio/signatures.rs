@@ -24,7 +24,7 @@ const AGENT_FILE: &str = "/etc/containers/registries.d/darter.yaml";
 pub(super) fn plan(root: &FsRoot, mirrors: &[&CrioMirror]) -> anyhow::Result<Option<DesiredFile>> {
     let mut existing = Map::new();
     let mut agent_scopes = Map::new();
-    for file in root.list(Path::new(FOLDER), "yaml")? {
+    for file in root.files_with_extension(Path::new(FOLDER), "yaml")? {
         let text = if file == Path::new(AGENT_FILE) {
             None
         } else {

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use bytes::Bytes;
-use darter_proxy::{PasswordSealer, SEALED_PASSWORD};
+use darter_proxy::{PasswordSealer, SEALED_PASSWORD_PREFIX};
 use http_body_util::Full;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -238,7 +238,7 @@ fn a_login_of_the_node_goes_to_its_own_registry_only() {
         Some(header.as_str()?.to_owned())
     };
     let own = "registry.example.org";
-    let hub = sealer.contacted("docker.io").unwrap();
+    let hub = sealer.contacted_server("docker.io").unwrap();
     for (name, expected) in [
         (own, sealed(own, "YTpi")),
         ("docker.io", sealed(hub.host(), "Yzpk")),
@@ -281,7 +281,10 @@ async fn without_a_secret_no_login_is_copied() {
     node.expect("", &["login", "set secret_file"]).await;
     assert!(!node.hosts_file("a.example").contains("Authorization"));
     node.expect(&node.secret(), &[]).await;
-    assert!(node.hosts_file("a.example").contains(SEALED_PASSWORD));
+    assert!(
+        node.hosts_file("a.example")
+            .contains(SEALED_PASSWORD_PREFIX)
+    );
 }
 
 #[tokio::test]
@@ -306,7 +309,7 @@ fn undo_never_widens_a_file_that_was_edited_with_a_login_in_it() {
     node.write(MAIN, &main_file(""));
     node.run(RuntimeKind::Containerd, &secret, &[]).unwrap();
     node.undo(RuntimeKind::Containerd).unwrap();
-    assert!(node.read(HOSTS).contains(SEALED_PASSWORD));
+    assert!(node.read(HOSTS).contains(SEALED_PASSWORD_PREFIX));
     assert_eq!(node.mode(HOSTS), 0o600);
 }
 
@@ -509,7 +512,10 @@ async fn k3s_gets_logins_without_a_restart() {
     );
     for yaml in ["", "registries: {a.example: {}}"] {
         node.expect(&(node.secret() + yaml), &[]).await;
-        assert!(node.read(&hosts("a.example")).contains(SEALED_PASSWORD));
+        assert!(
+            node.read(&hosts("a.example"))
+                .contains(SEALED_PASSWORD_PREFIX)
+        );
         let default = node.root.locate(Path::new(&hosts("_default")));
         assert_eq!(default.exists(), yaml.is_empty());
     }

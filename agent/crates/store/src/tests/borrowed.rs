@@ -30,7 +30,7 @@ impl RuntimeDirectory {
         let settings = StoreSettings {
             runtime_blobs,
             max_size: DiskSpace::Bytes(2 * PIECE),
-            idle: Duration::ZERO,
+            idle_timeout: Duration::ZERO,
             ..settings(dir)
         };
         Store::open(settings, Arc::default()).unwrap()
@@ -81,7 +81,7 @@ async fn runtime_blob_is_served_in_place_until_deleted() {
     assert!(borrow(&store, &content).await.unwrap() && !borrow(&store, &content).await.unwrap());
     for _ in 0..2 {
         assert!(store.importable_runtime_blobs().0.is_empty());
-        assert_eq!(store.health().held_bytes, PIECE, "it takes no room");
+        assert_eq!(store.health().used_bytes, PIECE, "it takes no room");
         let blob = store.find(&content.task).unwrap();
         assert_eq!(
             blob.read_piece(PieceIndex(5)).await.unwrap(),
@@ -96,7 +96,7 @@ async fn runtime_blob_is_served_in_place_until_deleted() {
         drop(store);
         store = runtime.open(dir.path());
     }
-    let mut removed = store.removed();
+    let mut removed = store.subscribe_to_removals();
     store.sweep_at(Instant::now() + Duration::from_secs(3600));
     assert!(
         removed.try_recv().is_ok_and(|task| task == own.task) && removed.try_recv().is_err(),
@@ -136,7 +136,7 @@ async fn mismatching_runtime_blob_is_not_served() {
         .read_piece(PieceIndex(1))
         .await;
     assert!(
-        matches!(piece, Err(StoreError::NotHeld { .. })),
+        matches!(piece, Err(StoreError::PieceNotStored { .. })),
         "{piece:?}"
     );
     assert!(store.find(&changed.task).is_none() && runtime.file(&changed).exists());

@@ -50,7 +50,7 @@ async fn piece_stays_verified_until_the_file_changes() {
     assert_eq!(checked(), [false; 3]);
     assert!(matches!(
         blob.read_piece(PieceIndex(1)).await,
-        Err(StoreError::NotHeld { .. })
+        Err(StoreError::PieceNotStored { .. })
     ));
 }
 
@@ -66,7 +66,7 @@ async fn disk_corruption_does_not_poison_a_blob() {
     flip(&path(dir.path(), &content, CacheArea::Partial), PIECE);
     content.write(&blob, 0).await;
     let mut state = blob.subscribe();
-    let lost_pieces = state.wait_for(|progress| progress.lost_pieces == 1);
+    let lost_pieces = state.wait_for(|progress| progress.lost_piece_count == 1);
     tokio::time::timeout(TEST_TIMEOUT, lost_pieces)
         .await
         .expect("it is found")

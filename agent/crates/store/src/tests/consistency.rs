@@ -81,8 +81,8 @@ fn compare(dir: &Path, store: &Store) -> Result<(), TestCaseError> {
             .sum::<u64>()
     };
     let bounds = store.tasks().into_iter().map(held).sum()..=there.values().sum::<u64>();
-    prop_assert!(bounds.contains(&store.health().held_bytes));
-    prop_assert!(store.health().held_bytes <= 9 * PIECE, "over the limit");
+    prop_assert!(bounds.contains(&store.health().used_bytes));
+    prop_assert!(store.health().used_bytes <= 9 * PIECE, "over the limit");
     Ok(())
 }
 
@@ -103,7 +103,7 @@ proptest! {
             let open = || {
                 let settings = StoreSettings {
                     max_size: DiskSpace::Bytes(9 * PIECE),
-                    idle: Duration::from_secs(60),
+                    idle_timeout: Duration::from_secs(60),
                     ..settings(dir.path())
                 };
                 Store::open(settings, Arc::default()).unwrap()

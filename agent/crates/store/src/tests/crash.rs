@@ -101,7 +101,7 @@ proptest! {
         file.set_len(kept).unwrap();
         let mut expected: std::collections::BTreeSet<u32> =
             (0..pieces - 1)
-                .filter(|piece| super::journal::slot(PieceIndex(piece + 1)) <= kept)
+                .filter(|piece| super::journal::record_offset(PieceIndex(piece + 1)) <= kept)
                 .collect();
         if kept < super::journal::HEADER_BYTES as u64 {
             expected.clear();
@@ -116,7 +116,7 @@ proptest! {
                 (u64::from(piece) * PIECE) as usize..((u64::from(piece) + 1) * PIECE) as usize;
             if now[range.clone()] != content.bytes[range] {
                 expected.remove(&piece);
-            } else if super::journal::slot(PieceIndex(piece + 1)) <= kept
+            } else if super::journal::record_offset(PieceIndex(piece + 1)) <= kept
                 && kept >= super::journal::HEADER_BYTES as u64
             {
                 expected.insert(piece);
@@ -152,7 +152,7 @@ async fn truncated_partial_keeps_intact_pieces() {
     file.set_len(2 * PIECE + 1).unwrap();
     let store = open(dir.path());
     assert_eq!(held(&store, &content), [0, 1]);
-    assert_eq!(store.health().held_bytes, 2 * PIECE);
+    assert_eq!(store.health().used_bytes, 2 * PIECE);
 }
 
 #[tokio::test]
@@ -244,14 +244,14 @@ async fn corruption_in_a_published_blob_costs_one_piece() {
     assert!(blob.read_piece(PieceIndex(0)).await.is_ok());
     assert!(matches!(
         blob.read_piece(PieceIndex(1)).await,
-        Err(StoreError::NotHeld {
+        Err(StoreError::PieceNotStored {
             piece: PieceIndex(1)
         })
     ));
     assert_eq!(held(&store, &content), [0, 2, 3]);
     let progress = *blob.subscribe().borrow();
     assert_eq!(
-        (progress.status, progress.lost_pieces),
+        (progress.status, progress.lost_piece_count),
         (BlobStatus::Incomplete, 1)
     );
     assert!(!path(dir.path(), &content, CacheArea::Blobs).exists());
@@ -279,7 +279,7 @@ fn lost_piece_is_rewritten_only_after_unpublishing() {
     let reading = Arc::clone(&blob);
     runtime.spawn(async move { reading.read_piece(PieceIndex(0)).await });
     runtime
-        .block_on(state.wait_for(|progress| progress.lost_pieces == 1))
+        .block_on(state.wait_for(|progress| progress.lost_piece_count == 1))
         .unwrap();
     let mut writing = Box::pin(content.write(&blob, 0));
     let short = Duration::from_millis(50);
@@ -306,13 +306,16 @@ async fn reader_never_returns_corrupt_bytes() {
     );
     let mut reader = blob.reader(0..u64::MAX);
     let (bytes, error) = drain(&mut reader).await;
-    assert!(matches!(error, Some(StoreError::Lost)), "{error:?}");
+    assert!(matches!(error, Some(StoreError::PieceLost)), "{error:?}");
     assert!(error.is_some_and(|error| error.is_disk()));
     assert!(bytes == content.bytes[..1024 * 1024]);
     assert_eq!(reader.offset(), 1024 * 1024);
     // A reader that waits for a lost piece also gets an error, because the pull does not know of
     // the loss.
-    assert!(matches!(next(&mut reader).await, Err(StoreError::Lost)));
+    assert!(matches!(
+        next(&mut reader).await,
+        Err(StoreError::PieceLost)
+    ));
     let mut rest = blob.reader(reader.offset()..u64::MAX);
     content.write(&blob, 1).await;
     assert!(drain(&mut rest).await.0 == content.bytes[1024 * 1024..]);

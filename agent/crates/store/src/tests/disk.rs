@@ -32,7 +32,7 @@ async fn cache_recovers_after_directory_is_emptied() {
         |dir: &Path| empty(dir),
         |dir: &Path| fs::remove_dir_all(dir).unwrap(),
     ] {
-        let mut removed = store.removed();
+        let mut removed = store.subscribe_to_removals();
         drop(old.store(&store).await);
         drop(other.store(&store).await);
         wait_for_jobs(&store.context).await;
@@ -119,7 +119,7 @@ async fn health_reports_usage() {
     content.store(&store).await;
     let health = store.health();
     assert_eq!(
-        (health.held_bytes, health.max_bytes, health.fault),
+        (health.used_bytes, health.max_bytes, health.fault),
         (2 * PIECE, 5 * PIECE, None)
     );
     assert!(health.free_bytes.is_some_and(|free| free > 0));
@@ -179,7 +179,7 @@ async fn percent_limits_follow_the_current_disk() {
         store.sweep().await;
         let stat = rustix::fs::statvfs(disk.path()).unwrap();
         let percent = stat.f_blocks * stat.f_frsize / 100;
-        let (limits, _) = store.limits();
+        let (limits, _) = store.limits_and_free_bytes();
         assert_eq!(
             (store.health().max_bytes, limits.min_free_bytes),
             (50 * percent, 10 * percent)

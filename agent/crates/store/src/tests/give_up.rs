@@ -83,7 +83,7 @@ impl SlowPull {
     fn stall(&self) -> Option<u32> {
         let now = clock::now();
         self.blob
-            .with_state(|it| it.record_overflow(now, now + 2000 * TICK));
+            .with_state(|it| it.record_write_buffer_overflow(now, now + 2000 * TICK));
         self.blob
             .is_slowed_by_disk()
             .then(|| self.blob.make_transient())?
@@ -109,9 +109,9 @@ async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
         blob,
         ..
     } = pull;
-    assert!(pull.read == content.bytes && pull.reader.is_complete());
+    assert!(pull.read == content.bytes && pull.reader.has_complete_copy());
     assert_eq!(
-        (store.buffered_bytes(), store.health().not_kept),
+        (store.buffered_bytes(), store.health().slow_disk_drop_count),
         (MIB / 4, 1)
     );
     let file = path(&pull.dir.path().join("cache"), &content, CacheArea::Partial);
@@ -130,7 +130,7 @@ async fn a_blob_that_is_given_up_reaches_only_its_reader_and_not_the_disk() {
     assert!(matches!(claim, Err(StoreError::Transient)));
     let wait = || store.wait_while_transient(&content.task);
     assert!(timeout(1000 * TICK, wait()).await.is_err());
-    let mut removed = store.removed();
+    let mut removed = store.subscribe_to_removals();
     drop((blob, pull.reader));
     wait().await;
     assert_eq!(removed.recv().await.unwrap(), content.task);
@@ -141,8 +141,8 @@ async fn its_space_is_counted_until_its_file_is_closed() {
     let mut pull = SlowPull::new(layer(1)).await;
     pull.overflow().await.unwrap();
     let files = pull.blob.files().unwrap();
-    let mut removed = pull.store.removed();
-    let space = &pull.store.context.closing_space;
+    let mut removed = pull.store.subscribe_to_removals();
+    let space = &pull.store.context.deleted_open_file_space;
     assert_eq!(space.bytes(), 0);
     drop((pull.blob, pull.reader));
     removed.recv().await.unwrap();
@@ -177,7 +177,7 @@ async fn the_next_pull_of_an_abandoned_one_starts_afresh() {
 #[tokio::test(start_paused = true)]
 async fn a_copy_that_is_wanted_or_holds_up_nobody_is_not_given_up() {
     let wishes: [fn(&Store, TaskId); 3] = [
-        |store, _| store.keep_everything(),
+        |store, _| store.require_every_blob_cached(),
         |store, task| store.require_cached(&task),
         |store, task| store.pin_kept_images([task].into()),
     ];
@@ -222,7 +222,7 @@ async fn each_reader_of_a_truncated_blob_ends_where_it_can_continue_the_digest()
         hasher.update(rest);
         assert!(hasher.matches(pull.content.task.digest()));
     }
-    let mut removed = pull.store.removed();
+    let mut removed = pull.store.subscribe_to_removals();
     drop(pull.blob);
     assert_eq!(removed.recv().await.unwrap(), pull.content.task);
 }
@@ -234,7 +234,10 @@ async fn bytes_that_ran_ahead_are_compared_before_a_reader_ends_early() {
     pull.content.write(&pull.blob, BUFFERED).await;
     assert!(pull.blob.truncate() && !pull.reader.may_stream_unverified());
     assert!(pull.reader.end_early().await.is_none());
-    assert!(matches!(pull.reader.next().await, Err(StoreError::Differs)));
+    assert!(matches!(
+        pull.reader.next().await,
+        Err(StoreError::StreamedBytesDiffer)
+    ));
 }
 
 #[tokio::test(start_paused = true)]
@@ -253,7 +256,7 @@ async fn a_reader_that_has_the_digest_gets_no_repaired_piece() {
     late.end_early().await.unwrap();
     crate::publish::drop_corrupt_piece(&pull.blob, &pull.blob.files().unwrap(), PieceIndex(0));
     pull.content.write(&pull.blob, 0).await;
-    assert!(matches!(late.next().await, Err(StoreError::Lost)));
+    assert!(matches!(late.next().await, Err(StoreError::PieceLost)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -278,7 +281,7 @@ async fn peers_fill_the_gaps_of_a_blob_before_it_is_truncated_while_the_source_w
         assert!(!blob.is_stream_only() && store.buffered_bytes() > buffered);
     };
     let truncate = async {
-        blob.fill_gaps().await;
+        blob.wait_for_gap_filling().await;
         assert!(blob.truncate());
     };
     tokio::join!(biased; truncate, from_source, from_peer);

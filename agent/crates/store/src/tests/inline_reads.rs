@@ -20,14 +20,14 @@ async fn page_cached_piece_is_verified_and_read_inline() {
     // A freshly opened store has verified nothing.
     let store = open(dir.path());
     let files = store.find(&content.task).unwrap().files().unwrap();
-    if files.read_cached(&Arc::default(), 0, 1).is_none() {
+    if files.read_from_page_cache(&Arc::default(), 0, 1).is_none() {
         // This file system has no non-blocking reads, so all reads use a blocking thread.
         return;
     }
     let second = PieceIndex(1);
     assert!(!files.is_checked(second), "the files were just opened");
     let offset = PIECE + 3;
-    let range = verify::try_read_range(&files, &Arc::default(), second, offset, 40)
+    let range = verify::read_range_without_waiting(&files, &Arc::default(), second, offset, 40)
         .expect("it was written a moment ago");
     assert_eq!(
         range.into_bytes(),
@@ -35,8 +35,9 @@ async fn page_cached_piece_is_verified_and_read_inline() {
     );
     assert!(files.is_checked(second) && !files.is_checked(PieceIndex(0)));
     // The piece is now verified, and the read stops at its end.
-    let range = verify::try_read_range(&files, &Arc::default(), second, offset, u64::MAX)
-        .expect("it is there still");
+    let range =
+        verify::read_range_without_waiting(&files, &Arc::default(), second, offset, u64::MAX)
+            .expect("it is there still");
     assert_eq!(
         range.into_bytes(),
         content.bytes[offset as usize..2 * PIECE as usize]
@@ -44,7 +45,9 @@ async fn page_cached_piece_is_verified_and_read_inline() {
 
     // Hashing more than a chunk needs a blocking thread.
     let files = store.find(&large.task).unwrap().files().unwrap();
-    assert!(verify::try_read_range(&files, &Arc::default(), second, LARGE, 40).is_none());
+    assert!(
+        verify::read_range_without_waiting(&files, &Arc::default(), second, LARGE, 40).is_none()
+    );
     assert_eq!(
         verify::read_range(&files, second, LARGE, 40)
             .unwrap()
@@ -52,7 +55,7 @@ async fn page_cached_piece_is_verified_and_read_inline() {
         large.piece(1)[..40]
     );
     assert_eq!(
-        verify::try_read_range(&files, &Arc::default(), second, LARGE, 40)
+        verify::read_range_without_waiting(&files, &Arc::default(), second, LARGE, 40)
             .expect("checked")
             .into_bytes(),
         large.piece(1)[..40]
@@ -68,13 +71,20 @@ async fn inline_read_rejects_a_corrupt_piece() {
     let files = blob.files().unwrap();
     // Far from the flipped bit, but in the same piece.
     assert!(
-        verify::try_read_range(&files, &Arc::default(), PieceIndex(1), 2 * PIECE - 8, 8).is_none()
+        verify::read_range_without_waiting(
+            &files,
+            &Arc::default(),
+            PieceIndex(1),
+            2 * PIECE - 8,
+            8
+        )
+        .is_none()
     );
     assert!(!files.is_checked(PieceIndex(1)));
     assert!(verify::read_range(&files, PieceIndex(1), 2 * PIECE - 8, 8).is_err());
     // The reader gets the same error whichever path detects the corruption.
     let mut reader = blob.reader(0..2 * PIECE);
     let (bytes, error) = drain(&mut reader).await;
-    assert!(matches!(error, Some(StoreError::Lost)), "{error:?}");
+    assert!(matches!(error, Some(StoreError::PieceLost)), "{error:?}");
     assert_eq!(bytes, content.bytes[..PIECE as usize]);
 }

@@ -1,14 +1,14 @@
 //! Midstates on their way from a holder to the next, and through restarts.
 
-use darter_sha256::{Sha256, Starts, is_fast};
+use darter_sha256::{Sha256, SliceStartStates, is_fast};
 use darter_tracker::NodeId;
 
 use super::*;
 
 /// Returns the starts of all whole pieces.
-fn starts(content: &TestContent) -> Vec<Starts> {
+fn starts(content: &TestContent) -> Vec<SliceStartStates> {
     let mut hasher = Sha256::default();
-    let record = |piece| hasher.record(&[piece]).unwrap().starts;
+    let record = |piece| hasher.hash_recording_midstates(&[piece]).unwrap().starts;
     content
         .bytes
         .chunks_exact(PIECE as usize)
@@ -16,7 +16,7 @@ fn starts(content: &TestContent) -> Vec<Starts> {
         .collect()
 }
 
-async fn known(blob: &Arc<Blob>) -> Vec<Starts> {
+async fn known(blob: &Arc<Blob>) -> Vec<SliceStartStates> {
     let mut known = Vec::new();
     for piece in (0..blob.geometry().pieces()).map(PieceIndex) {
         known.extend(blob.midstates(piece).await.map(|it| it.starts()));
@@ -24,10 +24,10 @@ async fn known(blob: &Arc<Blob>) -> Vec<Starts> {
     known
 }
 
-async fn receive(blob: &Arc<Blob>, content: &TestContent, piece: u32, told: &Starts) {
+async fn receive(blob: &Arc<Blob>, content: &TestContent, piece: u32, told: &SliceStartStates) {
     let proof = content.proof(piece);
     let bytes = content.piece(piece);
-    let bytes = HashedBytes::received(blob.task(), &proof, bytes, Some(told), |_| None);
+    let bytes = HashedBytes::hash_from_peer(blob.task(), &proof, bytes, Some(told), |_| None);
     let written = blob.write(PieceIndex(piece), &proof, bytes, PieceOrigin::Peer);
     assert!(written.await.unwrap());
 }
@@ -38,7 +38,7 @@ const GUARANTOR: NodeId = NodeId::from_bytes([7; 16]);
 async fn receive_vouched(blob: &Arc<Blob>, right: &TestContent, sent: &TestContent) {
     let proof = right.proof(0);
     let told = &starts(sent)[0];
-    let bytes = HashedBytes::received(blob.task(), &proof, sent.piece(0), Some(told), |_| {
+    let bytes = HashedBytes::hash_from_peer(blob.task(), &proof, sent.piece(0), Some(told), |_| {
         Some(GUARANTOR)
     });
     let written = blob.write(PieceIndex(0), &proof, bytes, PieceOrigin::Peer);
@@ -100,7 +100,11 @@ async fn only_the_bytes_decide_whatever_a_peer_tells() {
         (&right, BlobStatus::Complete),
         (&wrong, BlobStatus::Poisoned),
     ] {
-        for told in [starts(&right), starts(&wrong), vec![Starts::default(); 3]] {
+        for told in [
+            starts(&right),
+            starts(&wrong),
+            vec![SliceStartStates::default(); 3],
+        ] {
             let (_dir, store) = cache();
             let blob = right.begin(&store);
             let _open = blob.keep_open().await;
@@ -143,7 +147,11 @@ async fn a_forged_piece_poisons_its_blob_whenever_it_is_found() {
         receive_vouched(&blob, &right, &wrong).await;
         if is_passed_on {
             let (proof, bytes) = blob.read_piece(first).await.unwrap();
-            assert!(blob.confirm(first, &proof, &bytes).await.is_err());
+            assert!(
+                blob.confirm_piece_digest(first, &proof, &bytes)
+                    .await
+                    .is_err()
+            );
         } else {
             right.write_all(&blob).await;
         }

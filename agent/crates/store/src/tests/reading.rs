@@ -28,12 +28,12 @@ async fn ranges_are_exact_and_read_in_chunks() {
     assert!(next(&mut past).await.unwrap().is_none());
     let mut reader = blob.reader(1_048_575..length);
     assert_eq!(
-        (reader.position(), reader.offset()),
+        (reader.current_piece(), reader.offset()),
         (PieceIndex(0), 1_048_575)
     );
     assert_eq!(next(&mut reader).await.unwrap().unwrap().len(), 1);
     assert_eq!(
-        (reader.position(), reader.offset()),
+        (reader.current_piece(), reader.offset()),
         (PieceIndex(1), 1_048_576)
     );
 }
@@ -55,7 +55,10 @@ async fn streamed_bytes_are_compared_with_the_stored_piece() {
     assert!(is_blocked(&mut right).await && is_blocked(&mut wrong).await);
     content.write(&blob, 0).await;
     assert_eq!(next(&mut right).await.unwrap().unwrap(), whole[100..]);
-    assert!(matches!(next(&mut wrong).await, Err(StoreError::Differs)));
+    assert!(matches!(
+        next(&mut wrong).await,
+        Err(StoreError::StreamedBytesDiffer)
+    ));
     // A piece that was streamed to its end is compared before the next one starts.
     assert_eq!(right.stream_unverified(content.piece(1)), content.piece(1));
     assert!(!right.may_stream_unverified());

@@ -24,7 +24,7 @@ async fn partial(store: &Arc<Store>, content: &TestContent) -> Arc<Blob> {
 
 fn cached_pieces(blob: &Blob) -> Vec<u32> {
     (0..blob.geometry().pieces())
-        .filter(|piece| blob.cached_piece(PieceIndex(*piece)).is_some())
+        .filter(|piece| blob.piece_in_memory(PieceIndex(*piece)).is_some())
         .collect()
 }
 
@@ -53,7 +53,7 @@ async fn recent_pieces_are_served_from_memory() {
         next(&mut reader).await.unwrap().unwrap(),
         content.piece(4)[..3]
     );
-    assert_eq!(blob.subscribe().borrow().lost_pieces, 0);
+    assert_eq!(blob.subscribe().borrow().lost_piece_count, 0);
     // The piece is not rewritten, and a complete blob leaves the memory cache.
     assert!(content.write(&blob, 0).await);
     outcome(&blob, BlobStatus::Complete).await;
@@ -65,7 +65,7 @@ async fn recent_pieces_are_served_from_memory() {
     let blob = store.find(&content.task).unwrap();
     assert!(matches!(
         blob.read_piece(PieceIndex(2)).await,
-        Err(StoreError::NotHeld { .. })
+        Err(StoreError::PieceNotStored { .. })
     ));
 }
 
@@ -74,7 +74,7 @@ async fn memory_cache_is_a_bounded_lru() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_with_memory(dir.path());
     let first = partial(&store, &TestContent::new(5 * PIECE, 1)).await;
-    assert!(first.cached_piece(PieceIndex(1)).is_some(), "used last");
+    assert!(first.piece_in_memory(PieceIndex(1)).is_some(), "used last");
     let second = partial(&store, &TestContent::new(3 * PIECE, 2)).await;
     assert_eq!(
         (cached_pieces(&first), cached_pieces(&second)),
@@ -114,7 +114,7 @@ async fn poisoned_or_discarded_blob_leaves_memory() {
     assert!(cached_pieces(&recreated).is_empty());
     assert!(matches!(
         recreated.read_piece(PieceIndex(1)).await,
-        Err(StoreError::NotHeld { .. })
+        Err(StoreError::PieceNotStored { .. })
     ));
 }
 

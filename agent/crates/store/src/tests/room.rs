@@ -6,7 +6,7 @@ fn bounded(dir: &Path, pieces: u64) -> (Arc<Store>, Arc<Metrics>) {
     let metrics = Arc::new(Metrics::default());
     let settings = StoreSettings {
         max_size: DiskSpace::Bytes(pieces * PIECE),
-        idle: Duration::from_secs(60),
+        idle_timeout: Duration::from_secs(60),
         ..settings(dir)
     };
     (
@@ -27,7 +27,7 @@ fn present(store: &Store, contents: &[&TestContent]) -> Vec<bool> {
 async fn lru_blob_is_evicted_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (store, metrics) = bounded(dir.path(), 6);
-    let mut removed = store.removed();
+    let mut removed = store.subscribe_to_removals();
     let [a, b, c, d] = [1, 2, 3, 4].map(|seed| TestContent::new(2 * PIECE, seed));
     for content in [&a, &b, &c] {
         drop(content.store(&store).await);
@@ -160,7 +160,7 @@ async fn new_layout_replaces_an_unused_partial() {
     small.write(&blob, 1).await;
     let refused = store.create(&large.task, large.geometry);
     assert!(
-        matches!(refused, Err(StoreError::Geometry { held }) if held == small.geometry),
+        matches!(refused, Err(StoreError::GeometryConflict { held }) if held == small.geometry),
         "{refused:?}"
     );
     drop((blob, refused));
@@ -171,7 +171,7 @@ async fn new_layout_replaces_an_unused_partial() {
     let longer = Geometry::new(5 * PIECE, small.geometry.piece_size()).unwrap();
     assert!(matches!(
         store.create(&small.task, longer),
-        Err(StoreError::Geometry { .. })
+        Err(StoreError::GeometryConflict { .. })
     ));
 }
 
@@ -192,7 +192,7 @@ async fn a_claim_evicts_nothing_until_its_length_is_confirmed() {
     );
     wait_for_jobs(&store.context).await;
     store.sweep_at(Instant::now());
-    assert_eq!(store.health().held_bytes, 2 * PIECE);
+    assert_eq!(store.health().used_bytes, 2 * PIECE);
 
     drop(claimed);
     store.sweep_at(Instant::now());
@@ -200,7 +200,7 @@ async fn a_claim_evicts_nothing_until_its_length_is_confirmed() {
 
     let claimed = store.open_for_write(&large.task, large.geometry).unwrap();
     claimed.reserve().await.unwrap();
-    assert_eq!(store.health().held_bytes, 5 * PIECE);
+    assert_eq!(store.health().used_bytes, 5 * PIECE);
     assert!(store.peek(&a.task).is_none());
 }
 
@@ -216,7 +216,7 @@ async fn a_partly_read_blob_takes_only_the_space_of_its_pieces() {
         .open_sparse(&lazy.task, lazy.geometry, 3 * MIB)
         .unwrap();
     assert!(lazy.write(&blob, 7).await);
-    assert_eq!(store.health().held_bytes, 3 * MIB);
+    assert_eq!(store.health().used_bytes, 3 * MIB);
     assert_eq!(present(&store, &[&warm, &lazy]), [true, true]);
 
     // A whole download reserves everything, until it is given up.
@@ -227,7 +227,7 @@ async fn a_partly_read_blob_takes_only_the_space_of_its_pieces() {
     wait_for_jobs(&store.context).await;
     store.sweep().await;
     for _ in ["swept", "reopened"] {
-        assert_eq!(store.health().held_bytes, PIECE);
+        assert_eq!(store.health().used_bytes, PIECE);
         let file = path(dir.path(), &lazy, CacheArea::Partial)
             .metadata()
             .unwrap();
@@ -278,5 +278,5 @@ async fn a_download_that_wrote_nothing_leaves_no_demand_for_space() {
         .open_sparse(&content.task, content.geometry, PIECE)
         .unwrap();
     content.write(&blob, 1).await;
-    assert_eq!(store.health().held_bytes, 1 << 20);
+    assert_eq!(store.health().used_bytes, 1 << 20);
 }

@@ -50,7 +50,7 @@ fn s5_directory_must_be_owned_and_private() {
         std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)).unwrap();
         let error = refusal(&dir);
         assert!(
-            matches!(&error, StoreError::Refused { path: named, .. } if *named == path),
+            matches!(&error, StoreError::UnusableDirectory { path: named, .. } if *named == path),
             "{error}"
         );
         assert!(
@@ -87,14 +87,23 @@ fn s5_links_are_refused_at_every_level() {
         dir.clone(),
         Path::new(&format!("{}/", dir.display())).to_path_buf(),
     ] {
-        assert!(matches!(refusal(&spelled), StoreError::Refused { .. }));
+        assert!(matches!(
+            refusal(&spelled),
+            StoreError::UnusableDirectory { .. }
+        ));
     }
     std::fs::remove_file(&dir).unwrap();
     symlink(top.path().join("nowhere"), &dir).unwrap();
-    assert!(matches!(refusal(&dir), StoreError::Refused { .. }));
+    assert!(matches!(
+        refusal(&dir),
+        StoreError::UnusableDirectory { .. }
+    ));
     std::fs::remove_file(&dir).unwrap();
     std::fs::write(&dir, b"a file").unwrap();
-    assert!(matches!(refusal(&dir), StoreError::Refused { .. }));
+    assert!(matches!(
+        refusal(&dir),
+        StoreError::UnusableDirectory { .. }
+    ));
     std::fs::remove_file(&dir).unwrap();
 
     drop(open(&dir));
@@ -104,7 +113,7 @@ fn s5_links_are_refused_at_every_level() {
         symlink(elsewhere.path(), &path).unwrap();
         let error = refusal(&dir);
         assert!(
-            matches!(&error, StoreError::Refused { path: named, .. } if *named == path),
+            matches!(&error, StoreError::UnusableDirectory { path: named, .. } if *named == path),
             "{inside}: {error}"
         );
         std::fs::remove_file(&path).unwrap();
@@ -135,7 +144,7 @@ async fn s5_links_at_blob_paths_are_not_followed() {
     wait_for_jobs(&store.context).await;
     assert!(matches!(
         blob.read_piece(PieceIndex(0)).await,
-        Err(StoreError::NotHeld { .. })
+        Err(StoreError::PieceNotStored { .. })
     ));
     assert!(store.find(&content.task).is_none() && !published.is_symlink() && victim.exists());
 }
@@ -156,7 +165,7 @@ fn one_process_at_a_time() {
 #[tokio::test]
 async fn externally_deleted_blobs_are_dropped() {
     let (dir, store) = cache();
-    let mut removed = store.removed();
+    let mut removed = store.subscribe_to_removals();
     let [whole, part] = [1, 2].map(|seed| TestContent::new(2 * PIECE, seed));
     let whole_blob = whole.store(&store).await;
     let part_blob = part.begin(&store);
@@ -170,7 +179,7 @@ async fn externally_deleted_blobs_are_dropped() {
         let mut reader = blob.reader(0..2 * PIECE);
         assert!(matches!(
             blob.read_piece(PieceIndex(0)).await,
-            Err(StoreError::NotHeld { .. })
+            Err(StoreError::PieceNotStored { .. })
         ));
         assert!(matches!(next(&mut reader).await, Err(StoreError::Gone)));
         assert!(store.find(&content.task).is_none());
@@ -272,6 +281,6 @@ async fn s7_every_read_is_verified_after_a_failed_sync() {
     assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(0));
     flip(&path(dir.path(), &content, CacheArea::Blobs), 7);
     let mut again = blob.reader(0..1);
-    assert!(matches!(next(&mut again).await, Err(StoreError::Lost)));
+    assert!(matches!(next(&mut again).await, Err(StoreError::PieceLost)));
     assert_eq!(next(&mut reader).await.unwrap().unwrap(), content.piece(1));
 }

@@ -37,7 +37,7 @@ impl NodeDisk {
             runtime_blobs: Some(self.dir.path().join("runtime")),
             write_buffer: self.buffer_bytes,
             write_delay: DELAY,
-            idle: IDLE,
+            idle_timeout: IDLE,
             ..settings(&self.dir.path().join("cache"))
         };
         Store::open(settings, Arc::default()).unwrap()
@@ -112,7 +112,7 @@ async fn a_layer_goes_from_memory_to_the_runtime_unwritten() {
     sleep(MOMENT).await;
     assert!(disk.has_no_copy(&content));
     assert_eq!(
-        (store.runtime_blob_count(), store.health().held_bytes),
+        (store.runtime_blob_count(), store.health().used_bytes),
         (1, 0)
     );
     assert!([&first[..], &drain(&mut slow).await.0].concat() == content.bytes);
@@ -222,7 +222,7 @@ async fn a_layer_that_the_runtime_discards_is_kept_unless_it_is_spare() {
     let unseen = layer(3);
     let kept_task = kept.task;
     store.set_redundancy_rule(move |task| *task != kept_task);
-    let mut removed = store.removed();
+    let mut removed = store.subscribe_to_removals();
     for content in [&kept, &spare, &unseen] {
         pull(&store, content).await;
     }
@@ -363,7 +363,12 @@ async fn a_buffered_blob_leaves_its_disk_space_to_the_client() {
     let file = path(&disk.dir.path().join("cache"), &content, CacheArea::Partial);
     let taken_bytes = 512 * fs::metadata(file).unwrap().blocks();
     assert!(taken_bytes < 3 * MIB / 4, "{taken_bytes}");
-    let released = || store.context.released_bytes.load(Ordering::Relaxed);
+    let released = || {
+        store
+            .context
+            .released_reservation_bytes
+            .load(Ordering::Relaxed)
+    };
     assert_eq!(released(), MIB / 2, "other blobs cannot have it");
     assert_served(&store, &content).await;
     sleep(DELAY + 5 * MOMENT).await;
@@ -383,7 +388,7 @@ async fn a_slow_reader_outlasts_damage_to_the_other_copy() {
     file.set_modified(SystemTime::now()).unwrap();
     sleep(MOMENT).await;
     assert!(blob.read_piece(PieceIndex(2)).await.is_err() && store.find(&content.task).is_none());
-    assert!(slow.is_complete());
+    assert!(slow.has_complete_copy());
     assert!([&first[..], &drain(&mut slow).await.0].concat() == content.bytes);
 }
 
@@ -431,7 +436,7 @@ async fn blobs_that_were_read_give_way_while_the_disk_is_behind() {
     for (is_keeping, are_layers) in [(false, false), (false, true), (true, false)] {
         let (disk, store) = NodeDisk::new(4 * MIB);
         if is_keeping {
-            store.keep_everything();
+            store.require_every_blob_cached();
         }
         let now = darter_common::clock::now();
         let pace = &store.context.disk_latency;
@@ -502,7 +507,7 @@ async fn a_disk_that_hangs_fails_the_cache_until_it_returns() {
     let (_disk, store) = NodeDisk::new(2 * MIB);
     let content = layer(1);
     let claim = || store.open_sparse_with_timeout(content.task, content.geometry, 1);
-    let stuck = store.context.disk_latency.begin();
+    let stuck = store.context.disk_latency.begin_operation();
     store
         .context
         .disk_latency

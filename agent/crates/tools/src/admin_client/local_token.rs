@@ -5,15 +5,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::{env, fs};
 
-use darter_config::{CONFIG_FILE, Config, env_variables, host};
+use darter_config::{Config, DEFAULT_CONFIG_FILE, env_variables, host};
 
 use crate::listening;
 
 /// Returns the configured token if `admin` is the admin port of the local agent, and only root or
 /// the agent's user listens there.
 pub(super) fn token(admin: SocketAddr) -> Option<String> {
-    let file =
-        env::var_os("DARTER_CONFIG").map_or_else(|| PathBuf::from(CONFIG_FILE), PathBuf::from);
+    let file = env::var_os("DARTER_CONFIG")
+        .map_or_else(|| PathBuf::from(DEFAULT_CONFIG_FILE), PathBuf::from);
     // `DARTER_ADMIN` sets the command's option `--admin`, and must not be read as a configuration
     // key.
     let variables = env_variables().filter(|(name, _)| name != "DARTER_ADMIN");
@@ -22,7 +22,7 @@ pub(super) fn token(admin: SocketAddr) -> Option<String> {
     // Another user could listen on the port while the agent is down, and must not get the token.
     // The agent's user is the owner of the cache.
     let agent_uid = fs::metadata(&config.cache.dir).ok()?.uid();
-    let are_listeners_trusted = listening::users(admin)
+    let are_listeners_trusted = listening::listener_user_ids(admin)
         .into_iter()
         .all(|owner| owner == 0 || owner == agent_uid);
     let token = config.admin.token?;

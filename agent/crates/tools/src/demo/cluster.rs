@@ -101,10 +101,10 @@ impl LocalCluster {
             .with_context(|| format!("cannot write {}", std::env::temp_dir().display()))?;
         // The agents avoid the registry's port, because an agent refuses to connect to a local
         // address with one of its own port numbers.
-        let addresses = subnet.agents(options.agents, options.registry.address.port());
+        let addresses = subnet.agent_addresses(options.agents, options.registry.address.port());
         let addresses = addresses.context("cannot find addresses for the agents")?;
         let secret_file = directory.path().join("secret");
-        write(&secret_file, &secret()?, PRIVATE_MODE)?;
+        write(&secret_file, &generate_secret()?, PRIVATE_MODE)?;
         let mut ca_file = None;
         if let Some(pem) = &options.registry.authority_pem {
             let path = directory.path().join("registry-ca.crt");
@@ -115,7 +115,7 @@ impl LocalCluster {
             agents: Vec::with_capacity(options.agents),
             directory,
         };
-        for (own, number) in addresses.iter().zip(1..) {
+        for (own_addresses, number) in addresses.iter().zip(1..) {
             let name = format!("agent-{number}");
             let agent_dir = cluster.directory.path().join(&name);
             std::fs::create_dir(&agent_dir)
@@ -138,8 +138,8 @@ impl LocalCluster {
                 name: &name,
                 directory: &agent_dir,
                 secret_file: &secret_file,
-                own,
-                all: &addresses,
+                own_addresses,
+                all_agent_addresses: &addresses,
                 registry: options.registry.address,
                 ca_file: ca_file.as_deref(),
                 overrides: &options.overrides,
@@ -148,7 +148,7 @@ impl LocalCluster {
             write(&agent_dir.join("darter.yaml"), &yaml, PUBLIC_MODE)?;
             let agent = AgentProcess::new(
                 name,
-                *own,
+                *own_addresses,
                 agent_dir,
                 options.program.clone(),
                 interception_ca.client_config()?,
@@ -213,7 +213,7 @@ impl LocalCluster {
 }
 
 /// Generates the contents of a `secret_file`.
-fn secret() -> anyhow::Result<String> {
+fn generate_secret() -> anyhow::Result<String> {
     let mut bytes = [0; SECRET_BYTES];
     aws_lc_rs::rand::fill(&mut bytes)
         .map_err(|_| anyhow!("the system's random number generator failed"))?;

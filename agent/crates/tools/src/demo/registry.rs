@@ -39,7 +39,7 @@ mod tests;
 mod token;
 
 use body::Pacer;
-use stats::BlobCount;
+use stats::LiveBlobCounters;
 pub use stats::{BlobStats, RegistryStats, ServedGet};
 
 /// The kernel send buffer per connection, which Linux doubles. It is small so that few unread bytes
@@ -76,9 +76,9 @@ pub struct RegistryOptions {
     /// `token_lifetime`, only `/token` needs them.
     pub credentials: Option<BasicCredentials>,
     /// The rate limit per blob in bytes per second, shared by its readers.
-    pub blob_rate: Option<NonZeroU64>,
+    pub blob_bytes_per_second: Option<NonZeroU64>,
     /// Whether `Range` is honoured. Otherwise the whole blob is sent with 200.
-    pub ranges: bool,
+    pub supports_ranges: bool,
     /// Blobs that are served with one wrong byte in the middle.
     pub corrupt: BTreeSet<Digest>,
     /// A delay before every response.
@@ -89,7 +89,7 @@ pub struct RegistryOptions {
     pub ignores_range_until_cached: bool,
     /// Redirects blob requests to this scheme and authority, which must serve the same images
     /// without authentication.
-    pub storage: Option<String>,
+    pub blob_redirect_origin: Option<String>,
     /// Requires Bearer tokens with this lifetime. `/token` issues them to clients that match
     /// `credentials`.
     pub token_lifetime: Option<Duration>,
@@ -101,13 +101,13 @@ impl Default for RegistryOptions {
             listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
             tls: None,
             credentials: None,
-            blob_rate: None,
-            ranges: true,
+            blob_bytes_per_second: None,
+            supports_ranges: true,
             corrupt: BTreeSet::new(),
             delay: Duration::ZERO,
             blob_delay: Duration::ZERO,
             ignores_range_until_cached: false,
-            storage: None,
+            blob_redirect_origin: None,
             token_lifetime: None,
         }
     }
@@ -152,7 +152,7 @@ impl DemoRegistry {
             .shared
             .blobs
             .iter()
-            .map(|(digest, served)| (*digest, served.count.read()))
+            .map(|(digest, served)| (*digest, served.counters.read()))
             .collect();
         self.shared.totals.read(blobs)
     }
@@ -217,7 +217,7 @@ struct Throttle {
 
 impl Throttle {
     /// Records a request and returns the remaining pause, if any.
-    fn remaining(&mut self, now: Instant) -> Option<Duration> {
+    fn throttle_request(&mut self, now: Instant) -> Option<Duration> {
         let pause = self.pause?;
         let until = *self.requests.first().unwrap_or(&now) + pause;
         let remaining = until
@@ -242,7 +242,7 @@ struct DemoRepository {
 #[derive(Debug)]
 struct ServedBlob {
     blob: DemoBlob,
-    count: BlobCount,
+    counters: LiveBlobCounters,
     pacer: Option<Arc<Pacer>>,
     /// Whether the blob has been sent in full.
     was_sent_whole: Arc<AtomicBool>,
@@ -265,10 +265,12 @@ impl RegistryState {
             for blob in image.blobs() {
                 repository.blobs.insert(blob.digest());
                 blobs.entry(blob.digest()).or_insert_with(|| {
-                    let pacer = options.blob_rate.map(|rate| Arc::new(Pacer::new(rate)));
+                    let pacer = options
+                        .blob_bytes_per_second
+                        .map(|rate| Arc::new(Pacer::new(rate)));
                     Arc::new(ServedBlob {
                         blob: blob.clone(),
-                        count: BlobCount::default(),
+                        counters: LiveBlobCounters::default(),
                         pacer,
                         was_sent_whole: Arc::default(),
                     })

@@ -23,7 +23,7 @@ impl ExpectedChecksum {
     ///
     /// # Errors
     /// Returns a message for the user if the text is invalid.
-    pub(super) fn digest(text: &str) -> Result<Self, String> {
+    pub(super) fn parse_digest(text: &str) -> Result<Self, String> {
         let text = text.trim().to_ascii_lowercase();
         let named = match text.len() {
             64 => format!("sha256:{text}"),
@@ -39,7 +39,7 @@ impl ExpectedChecksum {
     ///
     /// # Errors
     /// Returns a message for the user if the text is invalid.
-    pub(super) fn md5(text: &str) -> Result<Self, String> {
+    pub(super) fn parse_md5(text: &str) -> Result<Self, String> {
         let digits = text.trim();
         let byte = |offset: usize| u8::from_str_radix(digits.get(offset..offset + 2)?, 16).ok();
         let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
@@ -107,7 +107,7 @@ impl ChecksumVerifier {
     }
 
     /// Returns whether exactly `position` bytes have been hashed, or no hash is needed.
-    pub(super) fn is_at(&self, position: u64) -> bool {
+    pub(super) fn is_caught_up_to(&self, position: u64) -> bool {
         self.running.is_empty() || self.hashed == position
     }
 
@@ -151,11 +151,14 @@ mod tests {
 
     #[test]
     fn digests_are_read_as_tools_print_them() {
-        let sha256 = ExpectedChecksum::digest(&format!("sha256:{SHA256}")).unwrap();
-        assert_eq!(ExpectedChecksum::digest(&SHA256.to_uppercase()), Ok(sha256));
+        let sha256 = ExpectedChecksum::parse_digest(&format!("sha256:{SHA256}")).unwrap();
+        assert_eq!(
+            ExpectedChecksum::parse_digest(&SHA256.to_uppercase()),
+            Ok(sha256)
+        );
         assert_eq!(sha256.to_string(), format!("sha256:{SHA256}"));
         assert_eq!(
-            ExpectedChecksum::md5(&MD5.to_uppercase())
+            ExpectedChecksum::parse_md5(&MD5.to_uppercase())
                 .unwrap()
                 .to_string(),
             format!("md5:{MD5}")
@@ -168,7 +171,7 @@ mod tests {
             &SHA256[1..],
             &format!("md5:{MD5}"),
         ] {
-            assert!(ExpectedChecksum::digest(wrong).is_err(), "{wrong}");
+            assert!(ExpectedChecksum::parse_digest(wrong).is_err(), "{wrong}");
         }
         for wrong in [
             "",
@@ -177,24 +180,26 @@ mod tests {
             "+10150983cd24fb0d6963f7d28e17f72",
             "éééééééééééééééé",
         ] {
-            assert!(ExpectedChecksum::md5(wrong).is_err(), "{wrong}");
+            assert!(ExpectedChecksum::parse_md5(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
     fn every_expectation_has_to_be_met() {
-        let sha256 = ExpectedChecksum::digest(SHA256).unwrap();
-        let md5 = ExpectedChecksum::md5(MD5).unwrap();
+        let sha256 = ExpectedChecksum::parse_digest(SHA256).unwrap();
+        let md5 = ExpectedChecksum::parse_md5(MD5).unwrap();
         let mut check = ChecksumVerifier::new([sha256, md5]);
         check.update(b"ab");
-        assert!(check.is_at(2) && !check.is_at(3));
+        assert!(check.is_caught_up_to(2) && !check.is_caught_up_to(3));
         check.restart();
         check.update(b"abc");
         assert!(check.verify().is_ok());
-        let mut check =
-            ChecksumVerifier::new([sha256, ExpectedChecksum::md5(&"0".repeat(32)).unwrap()]);
+        let mut check = ChecksumVerifier::new([
+            sha256,
+            ExpectedChecksum::parse_md5(&"0".repeat(32)).unwrap(),
+        ]);
         check.update(b"abc");
         assert!(check.verify().unwrap_err().to_string().contains(MD5));
-        assert!(ChecksumVerifier::new([]).is_at(7));
+        assert!(ChecksumVerifier::new([]).is_caught_up_to(7));
     }
 }

@@ -27,7 +27,10 @@ use super::options::{GetOptions, SourceUrl};
 use super::output::OutputError;
 use super::progress::{ProgressReporter, TransferMeter};
 use super::transfer::{BypassReason, TransferError, TransferEvent};
-use super::{GetContext, Interruption, output_path, run_interruptibly, state_directory, warnings};
+use super::{
+    GetContext, Interruption, direct_connection_warnings, output_path, run_interruptibly,
+    state_directory,
+};
 use crate::demo::progress::DisplayMode;
 use log::{DfgetLog, Level};
 
@@ -205,13 +208,13 @@ fn port(text: &str) -> Result<i64, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DfgetCode {
     /// `dfget server` was called.
-    Server = 1100,
+    ServerUnsupported = 1100,
     /// The download could not be set up.
-    Prepare = 1101,
+    SetupFailed = 1101,
     /// The user has no home directory.
-    User = 1102,
+    NoHomeDirectory = 1102,
     /// The download failed.
-    Download = 1104,
+    DownloadFailed = 1104,
 }
 
 impl DfgetCode {
@@ -254,16 +257,16 @@ impl From<&TransferError> for DfgetError {
         // write error. A full disk counts as a forbidden fallback, because the upstream is then not
         // tried.
         let reason = match failure {
-            TransferError::Output(OutputError::Room { .. }) => 4 + FALLBACK_FORBIDDEN,
+            TransferError::Output(OutputError::NoSpace { .. }) => 4 + FALLBACK_FORBIDDEN,
             TransferError::Output(OutputError::Wrong(_)) => 2,
             TransferError::Output(_) => 6,
             TransferError::Upstream { bypass, .. } => reason_code(Some(*bypass)),
-            TransferError::Forbidden { bypass, .. } => {
+            TransferError::FallbackForbidden { bypass, .. } => {
                 reason_code(Some(*bypass)) + FALLBACK_FORBIDDEN
             }
         };
         Self {
-            code: DfgetCode::Download,
+            code: DfgetCode::DownloadFailed,
             reason,
             message: error_chain(failure),
         }
@@ -289,10 +292,10 @@ impl Dfget {
         let options = &mut self.options;
         options.locallimit = options
             .locallimit
-            .or(file.local_limit)
+            .or(file.file_rate_limit)
             .or(Some(DEFAULT_LOCAL_LIMIT));
         options.minrate = options.minrate.or(file.min_rate).or(Some(DEFAULT_MIN_RATE));
-        options.totallimit = options.totallimit.or(file.total_limit);
+        options.totallimit = options.totallimit.or(file.total_rate_limit);
         options.home = options.home.take().or(file.work_home);
     }
 
@@ -305,7 +308,7 @@ impl Dfget {
                 }
                 Some(DfgetCommand::Server { .. }) => {
                     terminal::print_error("dfget serves no peers; the agent does: darter agent");
-                    return DfgetCode::Server.exit();
+                    return DfgetCode::ServerUnsupported.exit();
                 }
                 None => {}
             }
@@ -318,7 +321,7 @@ impl Dfget {
                 Ok(home) => home,
                 Err(error) => {
                     terminal::print_error(&error.to_string());
-                    return DfgetCode::User.exit();
+                    return DfgetCode::NoHomeDirectory.exit();
                 }
             };
             let target = match output_path(self.options.output.as_deref(), &source.url) {
@@ -341,7 +344,7 @@ impl Dfget {
 
             let started = Instant::now();
             let meter = TransferMeter::default();
-            let time = log::now(log::TIME_CHARS_TO_SECONDS);
+            let time = log::timestamp_prefix(log::TIMESTAMP_CHARS_WITHOUT_MILLIS);
             print_line(format_args!("--{time}--  {}", redact(&source.url)));
             print_line(format_args!("dfget version:{}", env!("CARGO_PKG_VERSION")));
             print_line(format_args!("workspace:{}", home.display()));
@@ -383,7 +386,7 @@ impl Dfget {
         log: &DfgetLog,
         meter: &TransferMeter,
     ) -> Result<(u64, u32), DfgetError> {
-        for line in warnings(&self.options) {
+        for line in direct_connection_warnings(&self.options) {
             terminal::print_error(line);
             log.line(Level::Warn, line);
         }
@@ -393,7 +396,7 @@ impl Dfget {
             format!(" ({})", self.callsystem)
         };
         let setup_error = |error| DfgetError {
-            code: DfgetCode::Prepare,
+            code: DfgetCode::SetupFailed,
             reason: 0,
             message: format!("{error:#}"),
         };
@@ -447,7 +450,7 @@ impl Dfget {
             Ok(Ok(fetched)) => Ok((fetched.bytes, reason_code(fetched.bypass))),
             Ok(Err(failure)) => Err(DfgetError::from(&failure)),
             Err(ended @ (Interruption::TimedOut | Interruption::Stopped)) => Err(DfgetError {
-                code: DfgetCode::Download,
+                code: DfgetCode::DownloadFailed,
                 reason: 0,
                 message: ended.to_string(),
             }),

@@ -35,7 +35,7 @@ pub(super) fn from_argument(text: &str) -> Result<Vec<Header>, String> {
 }
 
 /// Reads an environment variable with one header per line.
-pub(super) fn from_variable(name: &str) -> Result<Vec<Header>, String> {
+pub(super) fn from_environment_variable(name: &str) -> Result<Vec<Header>, String> {
     parse_lines(&std::env::var(name).map_err(|_| "there is no such variable, or it is not UTF-8")?)
 }
 

@@ -68,7 +68,7 @@ pub(super) struct FileCounts {
 impl FileCounts {
     /// Prints and counts the outcome of one file's download. `result` has the line that describes
     /// the success, or the error message.
-    pub(super) fn report(
+    pub(super) fn print_and_count(
         &mut self,
         url: &Url,
         result: &Result<String, String>,
@@ -251,7 +251,7 @@ async fn download_and_count(
         .map_err(|error| error_chain(&error)),
         Err(error) => Err(error_chain(&error)),
     };
-    counts.report(url, &result, display_mode);
+    counts.print_and_count(url, &result, display_mode);
     result.is_ok()
 }
 
@@ -290,9 +290,12 @@ async fn request(
     let uri: Uri = url
         .as_str()
         .parse()
-        .map_err(|_| UpstreamError::Broken("its index has an invalid URL"))?;
+        .map_err(|_| UpstreamError::InvalidResponse("its index has an invalid URL"))?;
     let headers: HeaderMap = context.headers.clone();
-    context.upstream.get(method, &uri, headers).await
+    context
+        .upstream
+        .request_with_retries(method, &uri, headers)
+        .await
 }
 
 /// Fetches an index, always directly from the upstream, because agents cannot share an index with

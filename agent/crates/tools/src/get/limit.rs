@@ -48,14 +48,14 @@ impl GetLimits {
 
     /// Accounts for received `bytes` and waits until they are within the limits.
     pub(super) async fn throttle(&mut self, bytes: usize) {
-        let shared_rate = self.share.as_mut().map(RateShare::rate);
+        let shared_rate = self.share.as_mut().map(RateShare::current_bytes_per_second);
         // The lower of the two limits applies, and 0 stands for no limit.
         let rate = [self.local, shared_rate.unwrap_or(0)]
             .into_iter()
             .filter(|rate| *rate > 0)
             .min();
         self.rate.store(rate.unwrap_or(0), Ordering::Relaxed);
-        self.limit.count(bytes as u64);
+        self.limit.record_bytes(bytes as u64);
         self.limit.wait_for_capacity().await;
     }
 }
@@ -107,7 +107,7 @@ impl RateShare {
     }
 
     /// Returns this invocation's rate, given the current number of invocations.
-    pub(super) fn rate(&mut self) -> u64 {
+    pub(super) fn current_bytes_per_second(&mut self) -> u64 {
         if self.counted_at.elapsed() >= RECOUNT_INTERVAL {
             self.recount();
         }
@@ -142,18 +142,29 @@ mod tests {
     async fn invocations_share_the_rate_and_release_it_on_exit() {
         let home = tempfile::tempdir().unwrap();
         let mut first = RateShare::join(home.path(), 12).unwrap();
-        assert_eq!(first.rate(), 12);
+        assert_eq!(first.current_bytes_per_second(), 12);
         let mut second = RateShare::join(home.path(), 12).unwrap();
         let third = RateShare::join(home.path(), 12).unwrap();
         assert_eq!((third.rate, second.rate), (4, 6));
         tokio::time::advance(RECOUNT_INTERVAL).await;
-        assert_eq!((first.rate(), second.rate()), (4, 4));
+        assert_eq!(
+            (
+                first.current_bytes_per_second(),
+                second.current_bytes_per_second()
+            ),
+            (4, 4)
+        );
         drop(first);
         tokio::time::advance(RECOUNT_INTERVAL).await;
-        assert_eq!(second.rate(), 6);
+        assert_eq!(second.current_bytes_per_second(), 6);
         drop((second, third));
         let elsewhere = tempfile::tempdir().unwrap();
         let _other = RateShare::join(elsewhere.path(), 12).unwrap();
-        assert_eq!(RateShare::join(home.path(), 12).unwrap().rate(), 12);
+        assert_eq!(
+            RateShare::join(home.path(), 12)
+                .unwrap()
+                .current_bytes_per_second(),
+            12
+        );
     }
 }

@@ -31,7 +31,7 @@ use super::request::{AttemptError, explain};
 use super::transfer::TransferError;
 use super::{GetContext, fetch_and_describe, run_interruptibly};
 use crate::demo::progress::DisplayMode;
-use crate::hub::{self, TOKEN};
+use crate::hub::{self, TOKEN_VARIABLE};
 use crate::revision::{
     ApiResponse, HubApi, HubRepository, RESPONSE_BYTES_MAX, RateLimitWaits, RateLimited, Revision,
     RevisionFile, is_outage,
@@ -100,7 +100,7 @@ pub(super) async fn run(
             model,
         };
         let revision = repository
-            .revision(repository.commit().await?, patterns)
+            .list_revision(repository.resolve_commit().await?, patterns)
             .await?;
         // The advice says that the patterns select no weights, or that the revision has its weights
         // in several file formats.
@@ -129,13 +129,15 @@ impl FolderDownload<'_> {
         revision: &Revision,
     ) -> anyhow::Result<()> {
         let mut overall = MultiFileProgress {
-            done: 0,
-            total: revision.bytes(),
+            earlier_files_bytes: 0,
+            total_bytes: revision.bytes(),
         };
         for file in revision.files() {
             self.progress.meter().next_file(overall);
             self.file(context, file).await?;
-            overall.done = overall.done.saturating_add(file.size.unwrap_or(0));
+            overall.earlier_files_bytes = overall
+                .earlier_files_bytes
+                .saturating_add(file.size.unwrap_or(0));
         }
         Ok(())
     }
@@ -157,12 +159,12 @@ impl FolderDownload<'_> {
         let url: Url = file.url.to_string().parse()?;
         let length = file.size.map(ExpectedChecksum::Length);
         let digest = file.digest.map(ExpectedChecksum::Digest);
-        context.expected = digest.or(length).into_iter().collect();
+        context.expected_checksums = digest.or(length).into_iter().collect();
         let result = self.transfer(context, &url, &path).await;
         let is_refused = result.as_ref().is_err_and(is_refusal);
         let is_rate_limited = result
             .as_ref()
-            .is_err_and(|error| status(error) == Some(StatusCode::TOO_MANY_REQUESTS));
+            .is_err_and(|error| hub_error_status(error) == Some(StatusCode::TOO_MANY_REQUESTS));
         let result = result.map_err(|error| error_chain(&error));
         if let (Ok(_), Some(size)) = (&result, file.size) {
             let (bytes, _elapsed) = self.counts.transferred.unwrap_or_default();
@@ -174,7 +176,7 @@ impl FolderDownload<'_> {
             other => other,
         };
         self.progress
-            .suspend(|| self.counts.report(&url, &result, display_mode));
+            .suspend(|| self.counts.print_and_count(&url, &result, display_mode));
         if is_refused {
             bail!(token_advice(context));
         }
@@ -233,11 +235,18 @@ impl ApiClient<'_> {
             reset: None,
         };
         let headers = self.context.headers.clone();
-        let sent = self.context.upstream.get(&Method::GET, url, headers).await;
+        let sent = self
+            .context
+            .upstream
+            .request_with_retries(&Method::GET, url, headers)
+            .await;
         let response = sent.map_err(|error| failed(explain(&error)))?.response;
         if !response.status().is_success() {
             return Err(ApiError {
-                message: self.describe(response.status(), hub::explanation(response.headers())),
+                message: self.describe(
+                    response.status(),
+                    hub::error_explanation(response.headers()),
+                ),
                 is_outage: is_outage(response.status()),
                 reset: rate_limit_reset(&response),
             });
@@ -306,7 +315,7 @@ async fn wait_for_reset(progress: &ProgressReporter<'_>, pause: Duration) {
 }
 
 /// Returns the status with which the hub has ended a download.
-pub(super) fn status(error: &TransferError) -> Option<StatusCode> {
+pub(super) fn hub_error_status(error: &TransferError) -> Option<StatusCode> {
     match error {
         TransferError::Upstream {
             cause: AttemptError::Status { status, .. },
@@ -319,7 +328,7 @@ pub(super) fn status(error: &TransferError) -> Option<StatusCode> {
 /// Returns whether the hub has refused the user's token, or asks for one.
 pub(super) fn is_refusal(error: &TransferError) -> bool {
     matches!(
-        status(error),
+        hub_error_status(error),
         Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
     )
 }
@@ -332,7 +341,7 @@ pub(super) fn token_advice(context: &GetContext<'_>) -> String {
         "No token was sent."
     };
     format!(
-        "{state} Set {TOKEN}, or run `hf auth login`. A gated model also needs an approval on its page."
+        "{state} Set {TOKEN_VARIABLE}, or run `hf auth login`. A gated model also needs an approval on its page."
     )
 }
 

@@ -70,7 +70,7 @@ pub struct GetOptions {
     )]
     pub headers: Vec<Headers>,
     /// A variable with headers to send, one per line.
-    #[arg(long, value_name = "VARIABLE", value_parser = headers::from_variable)]
+    #[arg(long, value_name = "VARIABLE", value_parser = headers::from_environment_variable)]
     pub header_env: Vec<Headers>,
     /// Read the user and password from ~/.netrc, like curl.
     ///
@@ -81,10 +81,10 @@ pub struct GetOptions {
     #[arg(long, value_name = "FILE")]
     pub netrc_file: Option<PathBuf>,
     /// The expected hash: sha256:HEX or sha512:HEX.
-    #[arg(long, value_name = "DIGEST", value_parser = ExpectedChecksum::digest)]
+    #[arg(long, value_name = "DIGEST", value_parser = ExpectedChecksum::parse_digest)]
     pub digest: Option<ExpectedChecksum>,
     /// The expected MD5 hash, for old scripts.
-    #[arg(short, long, value_name = "HEX", value_parser = ExpectedChecksum::md5)]
+    #[arg(short, long, value_name = "HEX", value_parser = ExpectedChecksum::parse_md5)]
     pub md5: Option<ExpectedChecksum>,
     /// Query parameters to ignore, such as 'A&B'.
     ///
@@ -266,9 +266,9 @@ impl SourceUrl {
     fn from_model(model: Model, user_hub: &UserHub) -> Result<Self, String> {
         let hub: Self = user_hub.url().parse()?;
         let base = hub.url.as_str();
-        let url = match model.file() {
+        let url = match model.possible_file_path() {
             Some(file) => model.file_url(base, None, file),
-            None => model.description_url(base, model.revision(), false),
+            None => model.revision_info_url(base, model.revision(), false),
         };
         let url = url
             .and_then(|url| url.to_string().parse().ok())
@@ -293,7 +293,7 @@ impl SourceUrl {
             return Ok(self.clone());
         };
         let mut user_hub = UserHub::from_environment().map_err(anyhow::Error::msg)?;
-        if let Some(warning) = user_hub.follow_agent(agent).await {
+        if let Some(warning) = user_hub.switch_to_agent_hub(agent).await {
             terminal::print_error(&warning);
         }
         Self::from_model(model.clone(), &user_hub).map_err(anyhow::Error::msg)
@@ -301,18 +301,18 @@ impl SourceUrl {
 
     /// Returns whether this is a model whose hub URL is `/hf` on `agent` or on loopback. Under that
     /// path, an agent mirrors its hub.
-    pub(super) fn is_endpoint(&self, agent: &AgentChoice) -> bool {
+    pub(super) fn is_model_at_agent_endpoint(&self, agent: &AgentChoice) -> bool {
         let agent = match agent {
             AgentChoice::At(address) => Some(address.as_str()),
             AgentChoice::None => None,
         };
         let hub = self.model.as_ref().map(|(hub, _)| hub);
-        hub.is_some_and(|hub| hub::is_agent(hub, agent))
+        hub.is_some_and(|hub| hub::is_agent_endpoint(hub, agent))
     }
 
     /// Returns whether this is a model of a hub on loopback, while the `agent` runs on another
     /// machine. That agent would find a different hub at the same address.
-    pub(super) fn is_loopback_hub_of_remote(&self, agent: &str) -> bool {
+    pub(super) fn is_local_hub_with_remote_agent(&self, agent: &str) -> bool {
         self.model.is_some()
             && hub::is_loopback(&hub::address(&self.url))
             && !hub::is_loopback(agent)
@@ -335,7 +335,7 @@ fn authorization(url: &Url) -> Option<HeaderValue> {
 
 impl GetOptions {
     /// Returns the expected hashes.
-    pub(super) fn expected(&self) -> Vec<ExpectedChecksum> {
+    pub(super) fn expected_checksums(&self) -> Vec<ExpectedChecksum> {
         self.digest.into_iter().chain(self.md5).collect()
     }
 
@@ -404,7 +404,7 @@ impl GetOptions {
 
     /// Returns the URL without the query parameters of `--filter`, followed by `--identifier`. The
     /// result identifies a partial download for resuming.
-    pub(super) fn identity(&self, url: &Url) -> String {
+    pub(super) fn resume_key(&self, url: &Url) -> String {
         let filtered: Vec<&str> = self.filter.split('&').collect();
         let query = url.query().unwrap_or_default().split('&');
         let query: Vec<&str> = query
@@ -503,7 +503,7 @@ mod tests {
     fn filtered_parameters_do_not_tell_files_apart() {
         let identity = |line: &str| {
             let args = parse(line).unwrap();
-            args.options.identity(&args.source.url)
+            args.options.resume_key(&args.source.url)
         };
         let a = identity("http://h/f?v=1&Expires=3&Sig=x -f Expires&Sig");
         assert_eq!(identity("http://h/f?Expires=4&v=1&Sig=y -f Sig&Expires"), a);

@@ -29,7 +29,7 @@ const QUEUED_CHUNKS_MAX: usize = 16;
 pub(crate) enum OutputError {
     /// The path is unusable, for the given reason.
     #[error("{0}")]
-    Name(String),
+    InvalidPath(String),
     /// An I/O error.
     #[error("cannot write {path}")]
     Write {
@@ -41,7 +41,7 @@ pub(crate) enum OutputError {
     },
     /// The file does not fit on the disk. The partial file is deleted.
     #[error("not enough space for {path}: {} needed, {} free", ByteSize(*wanted), ByteSize(*free))]
-    Room {
+    NoSpace {
         /// The file's path.
         path: String,
         /// The bytes still to be written.
@@ -92,7 +92,7 @@ impl OutputPath {
                 return Ok(Self(path.to_owned()));
             }
         };
-        Err(OutputError::Name(message))
+        Err(OutputError::InvalidPath(message))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -149,29 +149,29 @@ impl FileSink {
 
     /// Returns the number of bytes accepted.
     pub(super) fn position(&self) -> u64 {
-        self.resume_point.bytes
+        self.resume_point.written_bytes
     }
 
     /// Returns the offset and version with which to request the missing bytes, if the download can
     /// be resumed. For a complete file the last byte is requested again, because the upstream has
     /// to confirm the version, and a range cannot be empty.
-    pub(super) fn range_start(&self) -> Option<(u64, &FileVersion)> {
+    pub(super) fn resume_offset_and_version(&self) -> Option<(u64, &FileVersion)> {
         let last = self
             .resume_point
-            .length
+            .total_length
             .map_or(u64::MAX, |length| length.saturating_sub(1));
-        let position = self.resume_point.bytes.min(last);
+        let position = self.resume_point.written_bytes.min(last);
         let version = self.resume_point.version.as_ref()?;
         (position > 0).then_some((position, version))
     }
 
     /// Returns the file's length, if the upstream reported it.
     pub(super) fn length(&self) -> Option<u64> {
-        self.resume_point.length
+        self.resume_point.total_length
     }
 
     /// Marks the bytes so far as unusable, so that the next request is for the whole file.
-    pub(super) fn discard_version(&mut self) {
+    pub(super) fn mark_not_resumable(&mut self) {
         self.resume_point.version = None;
     }
 
@@ -179,25 +179,25 @@ impl FileSink {
     pub(super) async fn begin(
         &mut self,
         version: Option<FileVersion>,
-        length: Option<u64>,
+        total_length: Option<u64>,
     ) -> Result<(), OutputError> {
         self.resume_point = ResumePoint {
-            bytes: 0,
-            length,
+            written_bytes: 0,
+            total_length,
             version: version.clone(),
         };
-        self.send(WriteCommand::Begin(version, length)).await
+        self.send(WriteCommand::Begin(version, total_length)).await
     }
 
     /// Resumes after the first `position` bytes, which the file must have.
     pub(super) async fn resume(&mut self, position: u64) -> Result<(), OutputError> {
-        self.resume_point.bytes = position;
+        self.resume_point.written_bytes = position;
         self.send(WriteCommand::Resume(position)).await
     }
 
     /// Writes the next bytes, waiting while the queue for the disk is full.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), OutputError> {
-        self.resume_point.bytes += bytes.len() as u64;
+        self.resume_point.written_bytes += bytes.len() as u64;
         self.send(WriteCommand::Write(bytes)).await
     }
 
@@ -206,7 +206,7 @@ impl FileSink {
         self.send(WriteCommand::Publish).await?;
         drop(self.commands);
         writer_result(self.writer.await)?;
-        Ok(self.resume_point.bytes)
+        Ok(self.resume_point.written_bytes)
     }
 
     async fn send(&mut self, command: WriteCommand) -> Result<(), OutputError> {
@@ -245,9 +245,9 @@ fn write(
             WriteCommand::Resume(position) => {
                 partial.resume(position)?;
                 // The bytes of an earlier invocation have not been hashed yet.
-                if !verifier.is_at(position) {
+                if !verifier.is_caught_up_to(position) {
                     verifier.restart();
-                    partial.read(position, |bytes| verifier.update(bytes))?;
+                    partial.read_prefix(position, |bytes| verifier.update(bytes))?;
                 }
             }
             WriteCommand::Write(bytes) => {

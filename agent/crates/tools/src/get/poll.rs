@@ -5,15 +5,16 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use darter_common::headers::FILE_PROGRESS;
+use darter_common::headers::PROGRESS_URL_HEADER;
 use http::{HeaderMap, Method, StatusCode, Uri};
 use tokio::time::{sleep, timeout};
 
-use super::progress::{ReceivedBytes, TransferMeter};
+use super::progress::{AgentPullReport, TransferMeter};
 use crate::client::RegistryClient;
 
-/// The path prefix that a progress URL must have. The header `FILE_PROGRESS`, which has that URL,
-/// is not trusted, because it could come from an upstream whose response the agent has forwarded.
+/// The path prefix that a progress URL must have. The header `PROGRESS_URL_HEADER`, which has that
+/// URL, is not trusted, because it could come from an upstream whose response the agent has
+/// forwarded.
 const PATH: &str = "/api/v1/tasks/";
 
 /// The polling interval.
@@ -33,7 +34,12 @@ impl ProgressPoller {
     /// Reads the URL from a response of the agent at `agent`. Returns `None` if it is missing,
     /// lacks the prefix [`PATH`], or has an address that is neither loopback nor the agent's.
     pub(super) fn from_headers(agent: &str, headers: &HeaderMap) -> Option<Self> {
-        let url: Uri = headers.get(FILE_PROGRESS)?.to_str().ok()?.parse().ok()?;
+        let url: Uri = headers
+            .get(PROGRESS_URL_HEADER)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()?;
         let address: SocketAddr = url.authority()?.as_str().parse().ok()?;
         let is_agents_ip = agent
             .parse::<SocketAddr>()
@@ -68,7 +74,7 @@ impl ProgressPoller {
             .ok()
             .and_then(Result::ok)
             .filter(|response| response.status() == StatusCode::OK);
-        let received: Option<ReceivedBytes> =
+        let received: Option<AgentPullReport> =
             response.and_then(|response| serde_json::from_slice(response.body()).ok());
         if let Some(received) = received {
             meter.record_report(received);
@@ -84,7 +90,7 @@ mod tests {
     #[test]
     fn only_an_agent_on_this_machine_or_at_its_address_is_asked() {
         let is_polled = |agent: &str, url: &str| {
-            let response = [(FILE_PROGRESS, url.parse().unwrap())]
+            let response = [(PROGRESS_URL_HEADER, url.parse().unwrap())]
                 .into_iter()
                 .collect();
             ProgressPoller::from_headers(agent, &response).is_some()

@@ -37,7 +37,7 @@ pub(super) struct TransferMeter {
     /// Whether another invocation could resume the download.
     resumable: AtomicBool,
     /// The agent's last report, for which the module `poll` asks, and the time at which it arrived.
-    received: Mutex<Option<(ReceivedBytes, Instant)>>,
+    received: Mutex<Option<(AgentPullReport, Instant)>>,
     /// Set if the file is one of several, whose progress is shown together.
     overall: Mutex<Option<MultiFileProgress>>,
 }
@@ -46,15 +46,15 @@ pub(super) struct TransferMeter {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct MultiFileProgress {
     /// The bytes of the earlier files.
-    pub(super) done: u64,
+    pub(super) earlier_files_bytes: u64,
     /// The bytes of all files, or 0 if they are unknown.
-    pub(super) total: u64,
+    pub(super) total_bytes: u64,
 }
 
 /// The agent's report of where a file's bytes came from in its latest pull. For a cached file, that
 /// pull may have ended before this command began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
-pub(super) struct ReceivedBytes {
+pub(super) struct AgentPullReport {
     pub(super) from_peers: u64,
     /// The bytes from the upstream.
     pub(super) from_source: u64,
@@ -62,7 +62,7 @@ pub(super) struct ReceivedBytes {
     received_ms_ago: Option<u64>,
 }
 
-impl ReceivedBytes {
+impl AgentPullReport {
     /// Returns the percentage from peers, or `None` if the agent reports no received bytes.
     pub(super) fn peer_percent(self) -> Option<u64> {
         let all = self
@@ -97,8 +97,8 @@ impl TransferMeter {
         match *lock(&self.overall) {
             // One bar runs through all files, so only the first reset starts the display anew.
             Some(overall) => (
-                overall.done.saturating_add(done),
-                overall.total,
+                overall.earlier_files_bytes.saturating_add(done),
+                overall.total_bytes,
                 resets.min(1),
             ),
             None => (done, self.total.load(Relaxed), resets),
@@ -123,11 +123,11 @@ impl TransferMeter {
         }
     }
 
-    pub(super) fn last_report(&self) -> Option<ReceivedBytes> {
+    pub(super) fn last_report(&self) -> Option<AgentPullReport> {
         lock(&self.received).map(|(received, _)| received)
     }
 
-    pub(super) fn record_report(&self, received: ReceivedBytes) {
+    pub(super) fn record_report(&self, received: AgentPullReport) {
         *lock(&self.received) = Some((received, Instant::now()));
     }
 
@@ -141,7 +141,7 @@ impl TransferMeter {
     }
 
     fn peer_percent(&self) -> Option<u64> {
-        self.last_report().and_then(ReceivedBytes::peer_percent)
+        self.last_report().and_then(AgentPullReport::peer_percent)
     }
 }
 
@@ -347,8 +347,8 @@ mod tests {
         let meter = TransferMeter::default();
         for (before, shown) in [(0, 30), (100, 130)] {
             meter.next_file(MultiFileProgress {
-                done: before,
-                total: 200,
+                earlier_files_bytes: before,
+                total_bytes: 200,
             });
             meter.reset(0, 100, true);
             meter.add(30);
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn the_peer_share_is_relative_to_downloaded_bytes() {
         let share = |from_peers, from_source| {
-            ReceivedBytes {
+            AgentPullReport {
                 received_ms_ago: None,
                 from_peers,
                 from_source,

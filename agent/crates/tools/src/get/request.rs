@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use darter_common::headers::FILE_REQUEST;
+use darter_common::headers::FILE_REQUEST_HEADER;
 use darter_common::proxy_status;
 use darter_common::readable::error_chain;
 use darter_upstream::dial::DialError;
@@ -94,7 +94,7 @@ impl FetchRoute<'_> {
         response: Response<Incoming>,
     ) -> AttemptError {
         let status = response.status();
-        let explanation = hub::explanation(response.headers());
+        let explanation = hub::error_explanation(response.headers());
         let reset = rate_limit_reset(&response);
         let by_source = matches!(self, Self::Upstream(_)) || is_relayed_refusal(response).await;
         AttemptError::Status {
@@ -131,14 +131,17 @@ impl FetchRoute<'_> {
         let address = match self {
             Self::Agent(address) => address,
             Self::Upstream(upstream) => {
-                return match upstream.get(&Method::GET, url, headers).await {
+                return match upstream
+                    .request_with_retries(&Method::GET, url, headers)
+                    .await
+                {
                     Ok(followed) => Ok(followed.response),
                     Err(error) => Err(AttemptError::Broken(explain(&error))),
                 };
             }
         };
         if let Some(value) = file_request_value(options) {
-            headers.insert(FILE_REQUEST, value);
+            headers.insert(FILE_REQUEST_HEADER, value);
         }
         let mut request = Request::new(Empty::new());
         *request.uri_mut() = url.clone();
@@ -165,7 +168,7 @@ fn upstream_name(url: &Uri) -> String {
 /// those is harmless.
 async fn is_relayed_refusal(mut response: Response<Incoming>) -> bool {
     match response.status() {
-        _ if proxy_status::is_own_error(response.headers()) => false,
+        _ if proxy_status::is_agent_error(response.headers()) => false,
         StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => true,
         // Only a model hub sends this header, so a direct request would get the same answer.
         StatusCode::NOT_FOUND => response.headers().contains_key("x-error-code"),
@@ -192,8 +195,8 @@ fn is_older_agents_refusal(text: &[u8]) -> bool {
         || text.ends_with(b" did not answer\n")
 }
 
-/// Returns the value of [`FILE_REQUEST`], the header that asks the agent to serve the file from the
-/// swarm. It has the values of `--filter`, `--identifier` and `--digest`.
+/// Returns the value of [`FILE_REQUEST_HEADER`], the header that asks the agent to serve the file
+/// from the swarm. It has the values of `--filter`, `--identifier` and `--digest`.
 fn file_request_value(options: &GetOptions) -> Option<HeaderValue> {
     let mut form = form_urlencoded::Serializer::new(String::new());
     for (name, value) in [
@@ -219,10 +222,10 @@ pub(super) fn explain(error: &UpstreamError) -> String {
                 "{host} shows a certificate of no trusted CA; name the CA's file with --cacerts"
             )
         }
-        UpstreamError::Dial(DialError::Plain { host, .. }) => {
+        UpstreamError::Dial(DialError::ServerLacksTls { host, .. }) => {
             format!("{host} speaks HTTP, not HTTPS: use http://")
         }
-        UpstreamError::Dial(DialError::Refused { host, reason }) => {
+        UpstreamError::Dial(DialError::AddressForbidden { host, reason }) => {
             format!("{host} is {reason}; nothing is fetched from there")
         }
         UpstreamError::Dial(DialError::Proxy {

@@ -35,7 +35,7 @@ impl DirectClient {
     }
 
     /// Sends a request, with retries for up to [`RESTART_TIMEOUT`].
-    pub(super) async fn get(
+    pub(super) async fn request_with_retries(
         &self,
         method: &Method,
         url: &Uri,
@@ -43,7 +43,10 @@ impl DirectClient {
     ) -> Result<FollowedResponse, UpstreamError> {
         loop {
             let sent_at = Instant::now();
-            let result = self.upstream.get(method, url, headers.clone()).await;
+            let result = self
+                .upstream
+                .request_url(method, url, headers.clone())
+                .await;
             if !may_be_restart(&result) {
                 *lock(&self.failing_since) = None;
                 return result;
@@ -66,11 +69,11 @@ fn may_be_restart(result: &Result<FollowedResponse, UpstreamError>) -> bool {
         Ok(FollowedResponse { response, .. }) => {
             matches!(response.status().as_u16(), 502..=504)
                 && !response.headers().contains_key(RETRY_AFTER)
-                && !proxy_status::is_own_error(response.headers())
+                && !proxy_status::is_agent_error(response.headers())
         }
         Err(error) => matches!(
             error,
-            UpstreamError::Dial(DialError::Connect { .. }) | UpstreamError::Exchange { .. }
+            UpstreamError::Dial(DialError::Connect { .. }) | UpstreamError::HttpTransport { .. }
         ),
     }
 }

@@ -108,7 +108,7 @@ pub(super) enum TransferError {
     /// The agent failed or is not used, and `--notbs` (Dragonfly v1's "not back to source") forbids
     /// the fallback to the upstream.
     #[error("{why}, and --notbs forbids falling back to the source")]
-    Forbidden { bypass: BypassReason, why: String },
+    FallbackForbidden { bypass: BypassReason, why: String },
 }
 
 /// The inputs of a transfer.
@@ -116,11 +116,11 @@ pub(super) struct Transfer<'a> {
     pub(super) url: &'a Uri,
     pub(super) headers: HeaderMap,
     /// The name of this download. A later invocation with the same name resumes its partial file.
-    pub(super) identity: String,
+    pub(super) resume_key: String,
     pub(super) target: &'a OutputPath,
     pub(super) options: &'a GetOptions,
     /// The expected hashes.
-    pub(super) expected: &'a [ExpectedChecksum],
+    pub(super) expected_checksums: &'a [ExpectedChecksum],
     /// The agent's address, or the reason for bypassing it.
     pub(super) agent: Result<&'a str, BypassReason>,
     pub(super) upstream: &'a DirectClient,
@@ -132,8 +132,8 @@ pub(super) struct Transfer<'a> {
 impl Transfer<'_> {
     /// Downloads the file.
     pub(super) async fn run(mut self) -> Result<FetchedFile, TransferError> {
-        let expected = self.expected;
-        let mut sink = FileSink::open(self.target, &self.identity, expected)?;
+        let expected = self.expected_checksums;
+        let mut sink = FileSink::open(self.target, &self.resume_key, expected)?;
         let (bypass, why) = match self.agent {
             Err(bypass) => (bypass, "the agent is not used".to_owned()),
             Ok(address) => match self.fetch_through_agent(address, &mut sink).await {
@@ -151,7 +151,7 @@ impl Transfer<'_> {
                             BypassReason::Wrong,
                             &cause,
                         ));
-                        sink = FileSink::open(self.target, &self.identity, expected)?;
+                        sink = FileSink::open(self.target, &self.resume_key, expected)?;
                         // `why` is shown only with `--notbs`, which is not set here.
                         (BypassReason::Wrong, String::new())
                     }
@@ -176,7 +176,7 @@ impl Transfer<'_> {
         };
         // A direct request to an agent's endpoint is no fallback, so `--notbs` allows it.
         if self.options.notbs && bypass != BypassReason::Endpoint {
-            return Err(TransferError::Forbidden { bypass, why });
+            return Err(TransferError::FallbackForbidden { bypass, why });
         }
         (self.on_event)(&TransferEvent::Upstream);
         match self.fetch_from_upstream(&mut sink, bypass).await {
@@ -270,7 +270,7 @@ impl Transfer<'_> {
         sink: &mut FileSink,
     ) -> Result<Response<Incoming>, AttemptError> {
         let resume_from = sink
-            .range_start()
+            .resume_offset_and_version()
             .map(|(position, version)| (position, version.clone()));
         let mut headers = self.headers.clone();
         if let Some((position, version)) = &resume_from {
@@ -291,7 +291,7 @@ impl Transfer<'_> {
             }
             // The range does not continue the partial file, so that file is of another version.
             (StatusCode::PARTIAL_CONTENT | StatusCode::RANGE_NOT_SATISFIABLE, Some(_)) => {
-                sink.discard_version();
+                sink.mark_not_resumable();
                 return Err(AttemptError::Changed);
             }
             (StatusCode::OK | StatusCode::NON_AUTHORITATIVE_INFORMATION, _) => {

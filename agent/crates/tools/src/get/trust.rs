@@ -62,7 +62,10 @@ impl ServerCertVerifier for InsecureVerifier {
 }
 
 /// Builds the client for direct requests to the upstream.
-pub(super) fn upstream(options: &GetOptions, source: &SourceUrl) -> anyhow::Result<Upstream> {
+pub(super) fn build_upstream_client(
+    options: &GetOptions,
+    source: &SourceUrl,
+) -> anyhow::Result<Upstream> {
     let tls = if options.insecure {
         RegistryTls::verified_by(Arc::new(InsecureVerifier(
             default_provider().signature_verification_algorithms,
@@ -71,7 +74,7 @@ pub(super) fn upstream(options: &GetOptions, source: &SourceUrl) -> anyhow::Resu
         let extra_cas: Result<Vec<_>, _> = options
             .cacerts
             .iter()
-            .map(|file| config::read_authorities(file))
+            .map(|file| config::read_ca_certificates(file))
             .collect();
         RegistryTls::trusting(extra_cas.map_err(anyhow::Error::msg)?.concat())?
     };
@@ -84,7 +87,7 @@ pub(super) fn upstream(options: &GetOptions, source: &SourceUrl) -> anyhow::Resu
     };
     // `Upstream` refuses to connect to the addresses in `listeners`, which keeps direct requests
     // away from the agent. The list is empty if the URL is the agent's own endpoint `/hf`.
-    let (listeners, proxies) = if source.is_endpoint(&options.agent) {
+    let (listeners, proxies) = if source.is_model_at_agent_endpoint(&options.agent) {
         (Vec::new(), Proxies::none())
     } else {
         // The unspecified address stands for all addresses of this machine. With `--agent none`, an
@@ -102,8 +105,8 @@ pub(super) fn upstream(options: &GetOptions, source: &SourceUrl) -> anyhow::Resu
         .into_iter()
         .collect();
     let settings = UpstreamSettings {
-        listeners,
-        local_hosts,
+        own_listen_addresses: listeners,
+        hosts_allowed_local_addresses: local_hosts,
         ..UpstreamSettings::default()
     };
     Ok(Upstream::with_tls(

@@ -215,7 +215,7 @@ fn the_earlier_certificate_verifies_the_leaves_of_its_replacement() {
     gen_ca(&args).unwrap();
     assert!(believed(dir.path(), "b.org"));
     let later = CertificateDer::from_pem_file(&cert).unwrap();
-    assert_eq!(generated_name(&later).unwrap(), name);
+    assert_eq!(generated_ca_common_name(&later).unwrap(), name);
     fs::write(&cert, earlier).unwrap();
     assert!(believed(dir.path(), "a.org") && !believed(dir.path(), "b.org"));
 }
@@ -243,8 +243,8 @@ fn an_unwritable_directory_is_reported() {
 
 #[test]
 fn a_secret_is_one_line_of_32_random_bytes() {
-    let one = secret().unwrap();
-    let other = secret().unwrap();
+    let one = generate_cluster_secret().unwrap();
+    let other = generate_cluster_secret().unwrap();
     assert_eq!(STANDARD.decode(&one).unwrap().len(), SECRET_BYTES);
     assert!(!one.contains('\n'));
     assert_ne!(one, other);

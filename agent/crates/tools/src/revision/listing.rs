@@ -104,11 +104,11 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     ///
     /// # Errors
     /// Fails if the request does, or if the response is no description.
-    pub async fn commit(&self) -> Result<Option<String>, Api::Error> {
+    pub async fn resolve_commit(&self) -> Result<Option<String>, Api::Error> {
         let with_sizes = false;
         let url = self
             .model
-            .description_url(self.hub, self.model.revision(), with_sizes);
+            .revision_info_url(self.hub, self.model.revision(), with_sizes);
         let url = url.ok_or(RevisionError::InvalidUrl)?;
         let described: DescribedCommit = parse(&url, &self.api.get(&url).await?)?;
         Ok(described.sha)
@@ -118,7 +118,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
     ///
     /// # Errors
     /// Fails if a request does, if the listing is invalid or too long, or if no file is selected.
-    pub async fn revision(
+    pub async fn list_revision(
         &self,
         commit: Option<String>,
         patterns: &FilePatterns,
@@ -183,7 +183,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         // The hub lists only folders, so a path that may be a file is looked up in its parent. The
         // parent is listed first, because listing a file's own path would give a 404. The agents
         // share a listing with each other, but not a 404.
-        if self.model.file().is_some() {
+        if self.model.possible_file_path().is_some() {
             let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
             let listing = self.list_folder(revision, parent, false).await?;
             if let Listing::Files(files) = &listing
@@ -244,7 +244,7 @@ impl<Api: HubApi> HubRepository<'_, Api> {
         let with_sizes = true;
         let url = self
             .model
-            .description_url(self.hub, self.model.revision(), with_sizes)?;
+            .revision_info_url(self.hub, self.model.revision(), with_sizes)?;
         let response = self.api.get(&url).await.ok()?;
         let DescribedFiles { sha, siblings } = parse(&url, &response).ok()?;
         let is_same_commit = sha.is_none() || sha.as_deref() == commit;

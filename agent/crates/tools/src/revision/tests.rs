@@ -49,7 +49,7 @@ impl MemoryHub {
             model: &model,
         };
         repository
-            .revision(repository.commit().await?, &patterns)
+            .list_revision(repository.resolve_commit().await?, &patterns)
             .await
     }
 }

@@ -64,17 +64,21 @@ async fn connect(
     peer: Peer,
     timing: Timing,
 ) -> Result<Connection, NetError> {
-    let (config, refusal_slot) = tls.client(peer.id)?;
+    let (config, refusal_slot) = tls.client_config(peer.id)?;
     // This fails for unreachable address families, such as IPv6 from an IPv4 socket.
-    let connecting = endpoint.connect_with(quic::client(config, &timing)?, peer.addr, SERVER_NAME);
+    let connecting = endpoint.connect_with(
+        quic::client_config(config, &timing)?,
+        peer.addr,
+        SERVER_NAME,
+    );
     let outcome = timeout(
-        timing.connect,
+        timing.handshake_timeout,
         connecting.map_err(|_| NetError::Unreachable)?,
     )
     .await;
     // TLS reports only an alert, so the verifier's own reason takes precedence.
     if let Some(refusal) = refusal_slot.get() {
-        return Err(NetError::Refused(*refusal));
+        return Err(NetError::PeerCertificateRefused(*refusal));
     }
     match outcome {
         Ok(Ok(connection)) => Ok(connection),

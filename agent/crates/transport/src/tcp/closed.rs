@@ -25,7 +25,7 @@ const WATCH_TIME_MAX: Duration = Duration::from_secs(3600);
 /// Probes the TCP port of `peer`, and reports it in the metrics for as long as it is closed.
 /// Returns `true` if the port was closed and has opened since. `listen` is this agent's own
 /// address.
-pub(super) async fn watch(
+pub(super) async fn report_until_port_opens(
     listen: SocketAddr,
     peer: Peer,
     live_connections: Arc<LiveConnections>,
@@ -33,10 +33,10 @@ pub(super) async fn watch(
     timing: Timing,
 ) -> bool {
     let since = Instant::now();
-    let before = live_connections.received(peer.id);
+    let before = live_connections.packets_received(peer.id);
     // First wait for a sign of life. A peer that sends nothing is dead, and its port is not the
     // problem. A live one sends keep-alives, so the wait uses the timers of a connection.
-    while live_connections.received(peer.id) <= before {
+    while live_connections.packets_received(peer.id) <= before {
         if since.elapsed() > timing.silence_timeout {
             return false;
         }
@@ -46,7 +46,7 @@ pub(super) async fn watch(
     let mut is_open = false;
     while since.elapsed() < WATCH_TIME_MAX {
         let connected = timeout(
-            timing.connect,
+            timing.handshake_timeout,
             super::socket::connect(listen, peer.addr, &timing),
         )
         .await;

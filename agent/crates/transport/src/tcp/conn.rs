@@ -166,10 +166,10 @@ impl Conn {
             // The queue holds at most one data chunk at a time.
             let queues_chunk = has_data && self.unwritten == 0;
             if queues_chunk && self.ended {
-                return Poll::Ready(Err(NetError::Finished));
+                return Poll::Ready(Err(NetError::SendAfterFinish));
             }
             if (queues_chunk || self.unwritten > 0) && self.stopped_by_peer {
-                return Poll::Ready(Err(NetError::Abandoned));
+                return Poll::Ready(Err(NetError::AbortedByPeer));
             }
             if queues_chunk {
                 self.queue_data(parts, last);
@@ -217,7 +217,7 @@ impl Conn {
     pub(super) fn end(&mut self, complete: bool) {
         if self.unwritten > 0 || (!self.ended && !complete) {
             self.ended = true;
-            self.abort(NetError::Abandoned);
+            self.abort(NetError::AbortedByPeer);
         } else if !self.ended {
             self.queue_end();
             self.send_queued();
@@ -381,7 +381,7 @@ impl Conn {
             Some(ChunkKind::Ack) if self.ended => self.acknowledged = true,
             Some(ChunkKind::Stop) => self.stopped_by_peer = true,
             Some(ChunkKind::Alive) => {}
-            Some(ChunkKind::Full) => self.abort(NetError::Full),
+            Some(ChunkKind::Full) => self.abort(NetError::LimitReached),
             Some(ChunkKind::Data | ChunkKind::End | ChunkKind::Ack) | None => {
                 self.abort(NetError::Protocol)
             }
@@ -481,13 +481,13 @@ impl Conn {
                 break;
             }
             if self.unread > DISCARD_BYTES_MAX {
-                return Poll::Ready(Err(NetError::Abandoned));
+                return Poll::Ready(Err(NetError::AbortedByPeer));
             }
             if self.unread > 0 {
                 let limit_bytes = DISCARD_BYTES_MAX;
                 ready!(self.poll_read(cx, &mut discarded, limit_bytes))?;
                 if discarded.len() >= DISCARD_BYTES_MAX {
-                    return Poll::Ready(Err(NetError::Abandoned));
+                    return Poll::Ready(Err(NetError::AbortedByPeer));
                 }
             } else {
                 ready!(self.poll_chunk(cx))?;

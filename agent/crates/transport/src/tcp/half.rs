@@ -35,7 +35,8 @@ impl SharedConn {
         &self,
         f: impl FnOnce(&mut Conn) -> Poll<Result<T, NetError>>,
     ) -> Poll<Result<T, NetError>> {
-        self.with(f).unwrap_or(Poll::Ready(Err(NetError::Closed)))
+        self.with(f)
+            .unwrap_or(Poll::Ready(Err(NetError::TransportClosed)))
     }
 }
 
@@ -96,8 +97,10 @@ pub(super) fn open_halves(conn: Conn) -> (TcpSendHalf, TcpRecvHalf, CheckedOutCo
 
 impl CheckedOutConn {
     /// Waits until both halves are dropped, and returns the connection. Cancel safe.
-    pub(super) async fn returned(&mut self) -> Result<Conn, NetError> {
-        (&mut self.returned).await.map_err(|_| NetError::Closed)
+    pub(super) async fn wait_for_return(&mut self) -> Result<Conn, NetError> {
+        (&mut self.returned)
+            .await
+            .map_err(|_| NetError::TransportClosed)
     }
 
     /// Runs `f` on the connection if it is still in use.
@@ -140,7 +143,7 @@ impl TcpSendHalf {
 
     /// Waits until the peer has received all data, has asked this side to stop sending, or has sent
     /// data that is still unread. No other tokio task may be reading.
-    pub(crate) async fn delivered(&mut self) -> Result<(), NetError> {
+    pub(crate) async fn wait_for_delivery(&mut self) -> Result<(), NetError> {
         poll_fn(|cx| self.shared.poll(|conn| conn.poll_acknowledged(cx))).await
     }
 }

@@ -92,7 +92,7 @@ type TcpOpenReply = oneshot::Sender<Result<PeerStream, TcpOpenError>>;
 pub(crate) enum TcpOpenError {
     /// The peer's port is closed, for example because the member has stopped, runs an earlier
     /// release, or is configured for QUIC only.
-    Closed,
+    PortClosed,
     /// There is no response in time, or the address is unreachable.
     Silent,
     /// The dial takes longer than a stream waits, and is still in progress.
@@ -104,7 +104,7 @@ pub(crate) enum TcpOpenError {
     /// The connection failed before authentication.
     Broken,
     /// A dial failed or a stream stalled recently, so no new attempt was made.
-    Remembered,
+    FailedRecently,
     /// This transport is being closed.
     TransportClosing,
 }
@@ -223,8 +223,8 @@ impl TcpPool {
         self.handshakes.shutdown().await;
         self.port_probes.shutdown().await;
         // The cancelled token ends these tasks.
-        self.checked_out.drain().await;
-        self.serving.drain().await;
+        self.checked_out.wait_for_all().await;
+        self.serving.wait_for_all().await;
         self.live_connections.clear_tcp();
         self.metrics.tcp_connections.set(0);
     }
@@ -247,7 +247,7 @@ impl TcpPool {
         }
         if failed {
             // The caller may be gone.
-            let _ = reply.send(Err(TcpOpenError::Remembered));
+            let _ = reply.send(Err(TcpOpenError::FailedRecently));
             return;
         }
         // A dial that has lasted `TCP_DIAL_WAIT` has already kept earlier callers waiting in vain,
@@ -315,7 +315,7 @@ impl TcpPool {
             Ok(conn) => return self.release(peer.id, conn),
             Err(failure) => failure,
         };
-        if matches!(failure, TcpOpenError::Closed | TcpOpenError::Silent) {
+        if matches!(failure, TcpOpenError::PortClosed | TcpOpenError::Silent) {
             self.probe_port(peer);
         }
         debug!(peer = %peer.id, ?failure, "no TCP connection");
@@ -348,7 +348,13 @@ impl TcpPool {
         if !is_probed && self.port_probes.len() < closed::WATCHED_MAX {
             let connections = self.live_connections.clone();
             let metrics = self.metrics.clone();
-            let watch = closed::watch(self.listen, peer, connections, metrics, self.timing);
+            let watch = closed::report_until_port_opens(
+                self.listen,
+                peer,
+                connections,
+                metrics,
+                self.timing,
+            );
             self.port_probes.spawn(peer, watch);
         }
     }
@@ -373,7 +379,7 @@ impl TcpPool {
 
     /// Hands a connection to a waiting caller, or keeps it as idle.
     fn release(&mut self, peer: NodeId, conn: Conn) {
-        self.live_connections.mark_reachable(peer);
+        self.live_connections.mark_reachable_over_tcp(peer);
         let entry = self.peers.entry(peer).or_default();
         while let Some(reply) = entry.waiting.pop_front() {
             if !reply.is_closed() {

@@ -44,13 +44,16 @@ pub(super) async fn dial(
     read_count: Arc<AtomicU64>,
     timing: Timing,
 ) -> Result<Conn, TcpOpenError> {
-    let (config, refusal_slot) = tls.client(peer.id).map_err(|_| TcpOpenError::Broken)?;
+    let (config, refusal_slot) = tls
+        .client_config(peer.id)
+        .map_err(|_| TcpOpenError::Broken)?;
     let handshake = async {
         let stream = super::socket::connect(listen, peer.addr, &timing)
             .await
             .map_err(|error| match error.kind() {
-                // The peer's port is closed. `Refused` is only for a rejected identity.
-                io::ErrorKind::ConnectionRefused => TcpOpenError::Closed,
+                // The peer's port is closed. `PeerCertificateRefused` is only for a rejected
+                // identity.
+                io::ErrorKind::ConnectionRefused => TcpOpenError::PortClosed,
                 _ => TcpOpenError::Silent,
             })?;
         let name = ServerName::try_from(SERVER_NAME).map_err(|_| TcpOpenError::Broken)?;
@@ -74,23 +77,27 @@ pub(super) async fn dial(
         // limit on connections.
         match poll_fn(|cx| conn.poll_chunk(cx)).await {
             Ok(_) => Ok(conn),
-            Err(NetError::Full) => Err(TcpOpenError::Full),
+            Err(NetError::LimitReached) => Err(TcpOpenError::Full),
             Err(error) => Err(to_open_error(error)),
         }
     };
-    let outcome = timeout(timing.connect, handshake)
+    let outcome = timeout(timing.handshake_timeout, handshake)
         .await
         .unwrap_or(Err(TcpOpenError::Silent));
     match (outcome, refusal_slot.get()) {
         // TLS reports only an alert, so the verifier's own reason takes precedence.
-        (Err(_), Some(refusal)) => Err(TcpOpenError::Refused(NetError::Refused(*refusal))),
+        (Err(_), Some(refusal)) => Err(TcpOpenError::Refused(NetError::PeerCertificateRefused(
+            *refusal,
+        ))),
         (outcome, _) => outcome,
     }
 }
 
 fn to_open_error(error: NetError) -> TcpOpenError {
     match error {
-        NetError::RefusedByPeer | NetError::Refused(_) => TcpOpenError::Refused(error),
+        NetError::RefusedByPeer | NetError::PeerCertificateRefused(_) => {
+            TcpOpenError::Refused(error)
+        }
         NetError::Silent => TcpOpenError::Silent,
         _ => TcpOpenError::Broken,
     }
@@ -129,7 +136,7 @@ pub(super) async fn handshake(
         }
         Ok(Accepted::Tls(Box::new(stream)))
     };
-    timeout(timing.connect, handshake_future).await?
+    timeout(timing.handshake_timeout, handshake_future).await?
 }
 
 /// Forwards the streams that the peer opens on an accepted connection, one at a time. Returns the
@@ -151,7 +158,7 @@ pub(super) async fn serve(
         match closing.run_until_cancelled(next_stream).await {
             Some(Ok(Ok(()))) => {}
             Some(Ok(Err(error))) => return error,
-            Some(Err(_)) | None => return NetError::Closed,
+            Some(Err(_)) | None => return NetError::TransportClosed,
         }
         let (send, receive, checked_out) = open_halves(conn);
         let incoming = IncomingStream {
@@ -160,7 +167,7 @@ pub(super) async fn serve(
             stream: PeerStream::tcp(send, receive),
         };
         let Some(Ok(())) = closing.run_until_cancelled(streams.send(incoming)).await else {
-            return NetError::Closed;
+            return NetError::TransportClosed;
         };
         // The peer has begun this stream, so the ordinary limit on silence also serves as the
         // first-byte timeout.
@@ -190,10 +197,10 @@ pub(super) async fn supervise(
     let mut conn = loop {
         tokio::select! {
             biased;
-            conn = checked_out.returned() => break conn?,
+            conn = checked_out.wait_for_return() => break conn?,
             () = closing.cancelled() => {
-                checked_out.with(|conn| conn.abort(NetError::Closed));
-                return Err(NetError::Closed);
+                checked_out.with(|conn| conn.abort(NetError::TransportClosed));
+                return Err(NetError::TransportClosed);
             }
             _ = ticker.tick() => checked_out.with(|conn| {
                 conn.keep_alive_tick(timing.keep_alive, timing.silence_timeout, first_byte_timeout);
@@ -206,6 +213,6 @@ pub(super) async fn supervise(
         // The peer has sent nothing during the whole wait, so it counts as silent.
         Err(_) if conn.silent_for() >= FINISH_TIMEOUT => Err(NetError::Silent),
         // The peer is alive, but has not ended the stream in time.
-        Err(_) => Err(NetError::Abandoned),
+        Err(_) => Err(NetError::AbortedByPeer),
     }
 }

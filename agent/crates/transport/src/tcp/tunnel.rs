@@ -156,7 +156,7 @@ impl Tunnels {
         let (queue, mut queued) = mpsc::channel(SEND_QUEUE);
         let received = self.received.clone();
         let carry = async move {
-            let mut stream = timeout(TIMING.connect, opening).await??;
+            let mut stream = timeout(TIMING.handshake_timeout, opening).await??;
             let (reader, writer) = stream.split();
             tokio::select! {
                 ended = read(reader, remote, &received) => ended,

@@ -30,7 +30,7 @@ fn with_timing(mode: TransportMode, seed: u8, timing: Timing) -> (Transport, Arc
     (transport, metrics, peer)
 }
 
-fn fallbacks(metrics: &Metrics, reason: TcpFallback) -> u64 {
+fn fallbacks(metrics: &Metrics, reason: FallbackToQuicReason) -> u64 {
     metrics
         .tcp_fallbacks
         .get_or_create(&TcpFallbackLabel { reason })
@@ -138,7 +138,7 @@ async fn slow_reader_sends_keep_alives() {
         far.send_bytes(vec![1; length].into()).await.unwrap();
         far.finish_and_wait().await
     });
-    let mut received_count = b.transport.received(a.id);
+    let mut received_count = b.transport.packets_received(a.id);
     for _ in 0..8 {
         tokio::time::sleep(Duration::from_millis(150)).await;
         // The kernel refills the buffers in real time.
@@ -146,10 +146,10 @@ async fn slow_reader_sends_keep_alives() {
             .await
             .unwrap();
         until("a sign of life", || {
-            b.transport.received(a.id) > received_count
+            b.transport.packets_received(a.id) > received_count
         })
         .await;
-        received_count = b.transport.received(a.id);
+        received_count = b.transport.packets_received(a.id);
     }
     drop(near);
     timeout(DEADLINE, sending).await.unwrap().unwrap().unwrap();
@@ -164,7 +164,7 @@ async fn connections_with_one_peer_are_bounded() {
     for _ in 0..LINKS_PER_PEER {
         streams.push(a.pair(&b).await);
     }
-    assert!(matches!(a.open(&b).await, Err(NetError::Full)));
+    assert!(matches!(a.open(&b).await, Err(NetError::LimitReached)));
     // The agent then falls back to QUIC.
     let stream = timeout(DEADLINE, a.transport.open_bulk(b.peer()))
         .await
@@ -173,7 +173,7 @@ async fn connections_with_one_peer_are_bounded() {
     assert_eq!(
         (
             stream.transport_kind(),
-            fallbacks(&a.metrics, TcpFallback::Full)
+            fallbacks(&a.metrics, FallbackToQuicReason::Full)
         ),
         (TransportKind::Quic, 1)
     );
@@ -196,10 +196,10 @@ async fn closed_tcp_port_falls_back_to_quic_and_is_remembered() {
         let stream = timeout(DEADLINE, a.open_bulk(peer)).await.unwrap().unwrap();
         assert_eq!(stream.transport_kind(), TransportKind::Quic);
     }
-    let closed = fallbacks(&metrics, TcpFallback::Closed);
-    let slow = fallbacks(&metrics, TcpFallback::Slow);
+    let closed = fallbacks(&metrics, FallbackToQuicReason::Closed);
+    let slow = fallbacks(&metrics, FallbackToQuicReason::Slow);
     assert_eq!(closed + slow, 1, "one attempt");
-    assert_eq!(fallbacks(&metrics, TcpFallback::Remembered), 2);
+    assert_eq!(fallbacks(&metrics, FallbackToQuicReason::Remembered), 2);
     assert_eq!(
         a.open(peer).await.unwrap().transport_kind(),
         TransportKind::Quic
@@ -222,7 +222,7 @@ async fn a_closed_port_is_reported_until_it_opens() {
 async fn the_port_of_a_member_that_is_gone_is_not_reported() {
     tokio::spawn(darter_testing::bound_jumps());
     let timing = Timing {
-        connect: Duration::from_secs(1),
+        handshake_timeout: Duration::from_secs(1),
         ..TIMING
     };
     let (a, metrics, _) = with_timing(TransportMode::Auto, 1, timing);
@@ -260,7 +260,7 @@ async fn messages_use_a_tunnel_where_udp_is_dropped() {
         assert!(sent.is_ok() && received.unwrap() == bytes);
     };
     timeout(DEADLINE, exchanges).await.unwrap();
-    assert!(a.received(peer.id) > 0);
+    assert!(a.packets_received(peer.id) > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -288,7 +288,7 @@ async fn silent_tcp_port_falls_back_to_quic_quickly() {
     assert_eq!(
         (
             stream.transport_kind(),
-            fallbacks(&metrics, TcpFallback::Slow)
+            fallbacks(&metrics, FallbackToQuicReason::Slow)
         ),
         (TransportKind::Quic, 1)
     );
@@ -303,7 +303,7 @@ async fn silent_tcp_port_falls_back_to_quic_quickly() {
     assert_eq!(
         (
             stream.transport_kind(),
-            fallbacks(&metrics, TcpFallback::Slow)
+            fallbacks(&metrics, FallbackToQuicReason::Slow)
         ),
         (TransportKind::Quic, 2)
     );
@@ -354,7 +354,7 @@ async fn stalled_stream_moves_later_streams_to_quic() {
         {}
     };
     timeout(DEADLINE, next).await.unwrap();
-    assert_eq!(fallbacks(&metrics, TcpFallback::Remembered), 1);
+    assert_eq!(fallbacks(&metrics, FallbackToQuicReason::Remembered), 1);
 }
 
 #[tokio::test]
@@ -424,7 +424,7 @@ async fn mode_selects_the_transport() {
 async fn slow_handshakes_time_out_and_block_no_other_address() {
     tokio::spawn(darter_testing::bound_jumps());
     let timing = Timing {
-        connect: Duration::from_millis(500),
+        handshake_timeout: Duration::from_millis(500),
         ..TIMING
     };
     let a = TransportNode::start(TransportKind::Tcp, 1);
@@ -441,7 +441,7 @@ async fn slow_handshakes_time_out_and_block_no_other_address() {
     let cluster_keys = cluster_keys(1);
     let (config, _) = TlsConfigs::new(cluster_keys.clone(), &key(&cluster_keys, 9))
         .unwrap()
-        .client(b.id)
+        .client_config(b.id)
         .unwrap();
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let member = timeout(

@@ -34,7 +34,7 @@ async fn assert_refused(
     outcome: Result<PeerStream, NetError>,
 ) {
     match outcome {
-        Err(NetError::Refused(_) | NetError::RefusedByPeer) => {}
+        Err(NetError::PeerCertificateRefused(_) | NetError::RefusedByPeer) => {}
         // The client's handshake completes before the server has checked its certificate.
         Ok(mut stream) => {
             let _ = stream.send(&()).await;
@@ -61,7 +61,9 @@ async fn another_cluster_is_refused_in_both_directions(way: TransportKind) {
     assert!(
         matches!(
             outcome,
-            Err(NetError::Refused(CertificateRefusal::NotAMember))
+            Err(NetError::PeerCertificateRefused(
+                CertificateRefusal::NotAMember
+            ))
         ),
         "{outcome:?}"
     );
@@ -93,12 +95,12 @@ async fn unexpected_member_is_refused(way: TransportKind) {
             ..b.peer()
         })
         .await;
-    let Err(NetError::Refused(refusal)) = outcome else {
+    let Err(NetError::PeerCertificateRefused(refusal)) = outcome else {
         panic!("{outcome:?}")
     };
     assert_eq!(
         refusal,
-        CertificateRefusal::Another {
+        CertificateRefusal::WrongMember {
             expected,
             found: b.id
         }
@@ -137,7 +139,10 @@ async fn a_forged_certificate_is_refused(way: TransportKind) {
         let listener = forged(make());
         let outcome = a.open(&listener).await;
         assert!(
-            matches!(outcome, Err(NetError::Refused(_) | NetError::Protocol)),
+            matches!(
+                outcome,
+                Err(NetError::PeerCertificateRefused(_) | NetError::Protocol)
+            ),
             "{outcome:?}"
         );
         until("the listener learns of it", || {
@@ -178,7 +183,7 @@ impl ResolvesClientCert for NoCertificate {
 async fn dial_raw(to: &TransportNode, change: impl FnOnce(&mut rustls::ClientConfig)) {
     let cluster_keys = cluster_keys(1);
     let tls = TlsConfigs::new(cluster_keys.clone(), &key(&cluster_keys, 1)).unwrap();
-    let (mut config, _): (_, RefusalSlot) = tls.client(to.id).unwrap();
+    let (mut config, _): (_, RefusalSlot) = tls.client_config(to.id).unwrap();
     change(&mut config);
     timeout(DEADLINE, async {
         match to.way {
@@ -192,7 +197,7 @@ async fn dial_raw(to: &TransportNode, change: impl FnOnce(&mut rustls::ClientCon
 
 async fn dial_quic(to: &TransportNode, config: rustls::ClientConfig) {
     let endpoint = quinn::Endpoint::client(loopback(0)).unwrap();
-    let config = quic::client(config, &TIMING).unwrap();
+    let config = quic::client_config(config, &TIMING).unwrap();
     let error = match endpoint
         .connect_with(config, to.transport.local_addr(), "darter")
         .unwrap()
@@ -201,7 +206,7 @@ async fn dial_quic(to: &TransportNode, config: rustls::ClientConfig) {
         Ok(connection) => connection.closed().await,
         Err(error) => error,
     };
-    assert!(error::is_refusal(&error), "{error:?}");
+    assert!(error::is_certificate_refusal(&error), "{error:?}");
 }
 
 async fn dial_tcp(to: &TransportNode, config: rustls::ClientConfig) {
@@ -254,11 +259,11 @@ async fn sessions_are_not_resumed() {
     let b = TransportNode::start(TransportKind::Quic, 2);
     let cluster_keys = cluster_keys(1);
     let tls = TlsConfigs::new(cluster_keys.clone(), &key(&cluster_keys, 1)).unwrap();
-    let (mut config, _) = tls.client(b.id).unwrap();
+    let (mut config, _) = tls.client_config(b.id).unwrap();
     config.resumption = rustls::client::Resumption::in_memory_sessions(8);
     let endpoint = quinn::Endpoint::client(loopback(0)).unwrap();
     for _ in 0..2 {
-        let config = quic::client(config.clone(), &TIMING).unwrap();
+        let config = quic::client_config(config.clone(), &TIMING).unwrap();
         let connecting = endpoint
             .connect_with(config, b.transport.local_addr(), "darter")
             .unwrap();

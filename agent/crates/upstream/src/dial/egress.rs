@@ -40,22 +40,22 @@ impl Egress {
     ) -> Result<UpstreamStream, DialError> {
         let (https, host, port) = split_url(url);
         if !https {
-            return self.open(&host, port, false).await;
+            return self.connect_without_server_tls(&host, port, false).await;
         }
         let name = server_name(&host)?;
-        let link = self.open(&host, port, true).await?;
+        let link = self.connect_without_server_tls(&host, port, true).await?;
         let server = Server::from_url(url).ok().filter(|_| shows_certificate);
         // The certificate is looked up by the server, and not by the request's certificate ID. A
         // request that began before a reload still has the ID of the previous certificate.
         let certificate = server.and_then(|server| self.certificates.for_server(&server));
         let key = certificate.map(|certificate| certificate.key.clone());
-        self.tls.secure(link, name, port, extra_ca, key).await
+        self.tls.start_tls(link, name, port, extra_ca, key).await
     }
 
     /// Opens a connection for plain HTTP or, with `is_raw`, for any bytes. If `HTTPS_PROXY` applies
     /// to the host, a raw connection is a `CONNECT` tunnel through that proxy, because such a
     /// connection mostly carries TLS.
-    pub async fn open(
+    pub async fn connect_without_server_tls(
         &self,
         host: &str,
         port: u16,
@@ -79,10 +79,10 @@ impl Egress {
                 return Ok(link);
             }
             let name = server_name(&proxy_host)?;
-            self.tls.secure(link, name, proxy_port, None, None).await
+            self.tls.start_tls(link, name, proxy_port, None, None).await
         };
         let mut link = connecting.await.map_err(|error| match error {
-            DialError::Refused {
+            DialError::AddressForbidden {
                 reason: RefusedAddress::ThisAgent,
                 ..
             } => failed(TunnelError::ThisAgent),

@@ -29,7 +29,7 @@ pub enum RefusedAddress {
     /// A numeric host, such as `127.1`, that parsers interpret differently. Refused whenever the
     /// connection would go through a proxy, even if configured.
     #[error("an address in an unusual form")]
-    Unclear,
+    AmbiguousNumericHost,
     /// An address and port that this agent listens on. Refused even if configured.
     #[error("this agent itself")]
     ThisAgent,
@@ -71,7 +71,7 @@ pub(super) fn check_name(name: &str) -> Result<(), RefusedAddress> {
         Err(RefusedAddress::Metadata)
     } else if last_label.starts_with(|first: char| first.is_ascii_digit()) {
         // No top-level domain starts with a digit, but `127.1` and `0x7f000001` do.
-        Err(RefusedAddress::Unclear)
+        Err(RefusedAddress::AmbiguousNumericHost)
     } else {
         Ok(())
     }
@@ -237,10 +237,13 @@ mod tests {
             ("10.example", Ok(())),
             ("metadata.google.internal", Err(RefusedAddress::Metadata)),
             ("instance-data", Err(RefusedAddress::Metadata)),
-            ("127.1", Err(RefusedAddress::Unclear)),
-            ("2852039166", Err(RefusedAddress::Unclear)),
-            ("0xa9fea9fe", Err(RefusedAddress::Unclear)),
-            ("0251.0376.0251.0376", Err(RefusedAddress::Unclear)),
+            ("127.1", Err(RefusedAddress::AmbiguousNumericHost)),
+            ("2852039166", Err(RefusedAddress::AmbiguousNumericHost)),
+            ("0xa9fea9fe", Err(RefusedAddress::AmbiguousNumericHost)),
+            (
+                "0251.0376.0251.0376",
+                Err(RefusedAddress::AmbiguousNumericHost),
+            ),
         ] {
             assert_eq!(check_name(name), expected, "{name}");
         }

@@ -19,7 +19,7 @@ use darter_common::resolve::lookup_host;
 
 pub use self::services::ServiceError;
 use self::services::{ClusterDns, ServiceName};
-use super::{DialError, canonical, in_time};
+use super::{DialError, canonical_host, with_attempt_timeout};
 
 /// The file in which Kubernetes puts a pod's `hostAliases`.
 const HOSTS_FILE: &str = "/etc/hosts";
@@ -72,7 +72,7 @@ impl Resolver {
                 is_service: false,
             });
         }
-        let failed = |reason| DialError::Service {
+        let failed = |reason| DialError::ServiceUnresolved {
             host: host.to_owned(),
             reason,
         };
@@ -127,11 +127,11 @@ fn is_unknown_name(error: &DialError) -> bool {
 fn names_in(hosts: &str) -> BTreeSet<String> {
     let entries = hosts.lines().filter_map(|line| line.split('#').next());
     let names = entries.flat_map(|entry| entry.split_whitespace().skip(1));
-    names.map(canonical).collect()
+    names.map(canonical_host).collect()
 }
 
 async fn resolve_on_node(host: &str, port: u16) -> Result<Resolved, DialError> {
-    let found = in_time(lookup_host(host, port)).await;
+    let found = with_attempt_timeout(lookup_host(host, port)).await;
     let addresses = found.map_err(|source| DialError::Resolve {
         host: host.to_owned(),
         source: Arc::new(source),

@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use super::link::UpstreamStream;
 use super::trust::TrustedCertVerifier;
-use super::{DialError, in_time};
+use super::{DialError, with_attempt_timeout};
 
 /// Size of the read buffer under TLS: four records.
 const READ_AHEAD_BYTES: usize = 64 * 1024;
@@ -100,7 +100,7 @@ impl RegistryTls {
     /// Starts TLS on `link` and verifies that the server is `name`. If the server has no configured
     /// CA, `extra_ca` is trusted in addition to the system roots. `client` is the client
     /// certificate to present, with its key.
-    pub(super) async fn secure(
+    pub(super) async fn start_tls(
         &self,
         link: UpstreamStream,
         name: ServerName<'static>,
@@ -127,7 +127,7 @@ impl RegistryTls {
         // Read all available data at once rather than one record at a time.
         let link = BufReader::with_capacity(READ_AHEAD_BYTES, link);
         let handshake = TlsConnector::from(config).connect(name, link);
-        let source = match in_time(handshake).await {
+        let source = match with_attempt_timeout(handshake).await {
             Ok(stream) => return Ok(UpstreamStream::Tls(Box::new(stream))),
             Err(error) => Arc::new(error),
         };
@@ -141,7 +141,7 @@ impl RegistryTls {
             }
             // The server has replied with something other than TLS.
             Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
-                DialError::Plain { host, port }
+                DialError::ServerLacksTls { host, port }
             }
             _ => client_certificate_error(&host, port, &source)
                 .unwrap_or(DialError::Tls { host, source }),

@@ -28,7 +28,7 @@ pub enum TunnelError {
     Credentials,
     /// The proxy refused or failed to connect to the target.
     #[error("it answered {0}")]
-    Answered(StatusCode),
+    ErrorStatus(StatusCode),
     /// The proxy did not respond in time.
     #[error("it did not answer within {} s", ATTEMPT_TIMEOUT.as_secs())]
     Silent,
@@ -74,6 +74,6 @@ pub(super) async fn request_tunnel(
     {
         status if status.is_success() => Ok(()),
         StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(TunnelError::Credentials),
-        status => Err(TunnelError::Answered(status)),
+        status => Err(TunnelError::ErrorStatus(status)),
     }
 }

@@ -58,7 +58,7 @@ impl From<UpstreamRequest> for RequestJson {
             (_, false) => None,
         };
         let mut token_refresh = HeaderMap::new();
-        if let Some(delegation) = auth.token_refresh() {
+        if let Some(delegation) = auth.refresh_delegation() {
             stored_form::embed_delegation(&mut token_refresh, delegation);
         }
         Self {

@@ -2,8 +2,8 @@
 //!
 //! A *read* is a GET or HEAD for which the agent signs in. Its *session* caches the `Authorization`
 //! that the registry last accepted for the same repository and credentials. A read begins with the
-//! `Authorization` that [`reuse`] chooses. [`next_step`] then chooses each further request from the
-//! outcome of the previous one. The usual cases are:
+//! `Authorization` that [`decide_reuse`] chooses. [`next_step`] then chooses each further request
+//! from the outcome of the previous one. The usual cases are:
 //!
 //! ```text
 //! with a valid token:   Send(Token) 200
@@ -20,7 +20,7 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use crate::auth::Owner;
-use crate::session::Accepted;
+use crate::session::AcceptedAuthorization;
 
 /// The age up to which a token is used for a manifest. An image pull begins with a manifest and
 /// signs in anew, as a container runtime does, but pulls that start together share one token.
@@ -40,7 +40,7 @@ const NODE_LOCKOUT: Duration = Duration::from_secs(30);
 
 /// The kind of credentials with which the agent signs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Signer {
+pub(super) enum CredentialKind {
     /// No credentials. The agent gets an anonymous token for a client whose own credentials it has
     /// removed, because they are meant for another server.
     Anonymous,
@@ -57,14 +57,14 @@ pub(super) enum Reuse {
     Send,
     /// Sign in anew. Running downloads keep the cached `Authorization` until the registry has
     /// responded.
-    Skip,
+    SignInWithoutDiscarding,
     /// Forget it, and sign in anew.
     Discard,
 }
 
 /// The kind of `Authorization` in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sent {
+pub(super) enum SentAuthorization {
     Nothing,
     Password,
     Token,
@@ -74,16 +74,17 @@ pub(super) enum Sent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Send the read with what the session has cached. This is always the first step.
-    Send(Sent),
+    Send(SentAuthorization),
     /// Forget the token, and send the read without it.
     RetryWithoutToken,
     /// Request the API root (`/v2/`) without `Authorization`, to get its challenge.
-    AskRoot,
+    FetchRootChallenge,
     /// Forget the cached `Authorization` if the registry has `rejected` it, answer the challenge,
-    /// and send the read again. `Sent::Nothing` means that the challenged request had none.
-    SignIn { rejected: Sent },
+    /// and send the read again. `SentAuthorization::Nothing` means that the challenged request had
+    /// none.
+    SignIn { rejected: SentAuthorization },
     /// Send the read without `Authorization`, to get a challenge for the client.
-    FetchChallenge,
+    FetchChallengeForClient,
 }
 
 /// The result of a [`Step`].
@@ -109,11 +110,11 @@ pub(super) enum Next {
     ReturnPrevious,
 }
 
-impl Signer {
+impl CredentialKind {
     /// Returns how long a refused password is locked out. A client's own password never is, because
     /// the client can correct it, and decides itself how often to try. Nor is a password from a
     /// kubelet's credential provider, which belongs to no account that a registry could lock.
-    pub(super) fn lockout(self) -> Option<Duration> {
+    pub(super) fn lockout_duration(self) -> Option<Duration> {
         match self {
             Self::File => Some(FILE_LOCKOUT),
             Self::Delegated { owner, .. } => match owner {
@@ -126,7 +127,12 @@ impl Signer {
 }
 
 /// Decides whether a read uses the `Authorization` that its session has cached.
-pub(super) fn reuse(signer: Signer, is_manifest: bool, cached: &Accepted, now: Instant) -> Reuse {
+pub(super) fn decide_reuse(
+    signer: CredentialKind,
+    is_manifest: bool,
+    cached: &AcceptedAuthorization,
+    now: Instant,
+) -> Reuse {
     if !is_manifest {
         return Reuse::Send;
     }
@@ -134,61 +140,66 @@ pub(super) fn reuse(signer: Signer, is_manifest: bool, cached: &Accepted, now: I
         // Each image pull reads the `credentials_file` again, to notice a changed password. A
         // registry that does not need the password may never say that the cached one has become
         // wrong.
-        Accepted::Password(_) if signer == Signer::File => Reuse::Discard,
-        Accepted::Password(_) => Reuse::Send,
-        Accepted::Token { requested_at, .. } if now < *requested_at + MANIFEST_TOKEN_AGE_MAX => {
+        AcceptedAuthorization::Password(_) if signer == CredentialKind::File => Reuse::Discard,
+        AcceptedAuthorization::Password(_) => Reuse::Send,
+        AcceptedAuthorization::Token { requested_at, .. }
+            if now < *requested_at + MANIFEST_TOKEN_AGE_MAX =>
+        {
             Reuse::Send
         }
-        Accepted::Token { .. } => Reuse::Skip,
+        AcceptedAuthorization::Token { .. } => Reuse::SignInWithoutDiscarding,
     }
 }
 
 /// Decides how a read continues after `step`. Every read ends within four steps.
-pub(super) fn next_step(signer: Signer, step: Step, outcome: Outcome) -> Next {
+pub(super) fn next_step(signer: CredentialKind, step: Step, outcome: Outcome) -> Next {
     use Outcome::{Failed, NotSent, Status};
 
     match (step, outcome) {
         // ECR reports an expired token with one of these statuses, and without a challenge:
         // <https://github.com/aws/containers-roadmap/issues/2835>
         // <https://github.com/awslabs/soci-snapshotter/pull/1196>
-        (Step::Send(Sent::Token), Status(StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN)) => {
-            Next::Take(Step::RetryWithoutToken)
-        }
+        (
+            Step::Send(SentAuthorization::Token),
+            Status(StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN),
+        ) => Next::Take(Step::RetryWithoutToken),
         (Step::Send(sent), Status(status)) => after_response(signer, sent, status),
         (Step::Send(_), NotSent | Failed) => Next::Return,
 
         (Step::RetryWithoutToken, Status(status)) if !is_unavailable(status) => {
-            after_response(signer, Sent::Nothing, status)
+            after_response(signer, SentAuthorization::Nothing, status)
         }
         // A failure of the retry must not hide the refusal. The failure would look like an outage,
         // in which the refused client could get a stale response.
         (Step::RetryWithoutToken, _) => Next::ReturnPrevious,
 
-        (Step::AskRoot, Status(StatusCode::UNAUTHORIZED)) => Next::Take(Step::SignIn {
-            rejected: Sent::Nothing,
+        (Step::FetchRootChallenge, Status(StatusCode::UNAUTHORIZED)) => Next::Take(Step::SignIn {
+            rejected: SentAuthorization::Nothing,
         }),
-        (Step::AskRoot, Status(_) | NotSent) => Next::ReturnPrevious,
+        (Step::FetchRootChallenge, Status(_) | NotSent) => Next::ReturnPrevious,
         // The previous response was to a request without the password. If the read ended with that
         // response, the proxy could revoke the grants of credentials that the registry has not
         // judged. So the read ends with the error.
-        (Step::AskRoot, Failed) => Next::Return,
+        (Step::FetchRootChallenge, Failed) => Next::Return,
 
         // The sign-in has failed, so the client gets a 401. The challenge that the registry sent
         // for the token may only say that the token has expired, and the client needs a challenge
         // that is about its credentials.
         (
             Step::SignIn {
-                rejected: Sent::Token,
+                rejected: SentAuthorization::Token,
             },
             NotSent,
-        ) => Next::Take(Step::FetchChallenge),
+        ) => Next::Take(Step::FetchChallengeForClient),
         (Step::SignIn { .. }, NotSent) => Next::ReturnPrevious,
-        (Step::SignIn { .. }, Status(_) | Failed) | (Step::FetchChallenge, _) => Next::Return,
+        (Step::SignIn { .. }, Status(_) | Failed) | (Step::FetchChallengeForClient, _) => {
+            Next::Return
+        }
     }
 }
 
 /// Decides how a read continues after the registry's response to it, before any sign-in.
-fn after_response(signer: Signer, sent: Sent, status: StatusCode) -> Next {
+fn after_response(signer: CredentialKind, sent: SentAuthorization, status: StatusCode) -> Next {
     if status == StatusCode::UNAUTHORIZED {
         return Next::Take(Step::SignIn { rejected: sent });
     }
@@ -196,10 +207,10 @@ fn after_response(signer: Signer, sent: Sent, status: StatusCode) -> Next {
     // than a user. So if the read was not challenged and the password is still unused, the agent
     // looks for a challenge at the root.
     let has_unused_password = match signer {
-        Signer::Delegated {
+        CredentialKind::Delegated {
             owner,
             has_password,
-        } if sent == Sent::Nothing => {
+        } if sent == SentAuthorization::Nothing => {
             // containerd does not send the node's password, whether configured or from a credential
             // provider, if an anonymous request succeeds. The agent does the same.
             has_password && !(owner.is_node() && status.is_success())
@@ -207,7 +218,7 @@ fn after_response(signer: Signer, sent: Sent, status: StatusCode) -> Next {
         _ => false,
     };
     if has_unused_password && !is_unavailable(status) {
-        Next::Take(Step::AskRoot)
+        Next::Take(Step::FetchRootChallenge)
     } else {
         Next::Return
     }

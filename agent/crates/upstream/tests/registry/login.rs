@@ -158,7 +158,10 @@ async fn a_redirect_from_another_host_gets_no_login_and_no_challenge() {
             auth: WITH_FILE,
             ..origin(&url, &[])
         };
-        let probe = cache.upstream.follow(&Method::GET, &origin, None).await;
+        let probe = cache
+            .upstream
+            .request_blob(&Method::GET, &origin, None)
+            .await;
         let response = probe.unwrap().response;
         assert_eq!(response.status(), status);
         assert!(!response.headers().contains_key("www-authenticate"));

@@ -185,7 +185,7 @@ async fn redirects_pass_the_dial_filter_and_end() {
             .await
             .unwrap_err();
         assert!(
-            matches!(error, UpstreamError::Broken(_)),
+            matches!(error, UpstreamError::InvalidResponse(_)),
             "{location}: {error}"
         );
         assert_eq!(registry.seen().len(), requests, "{location}");
@@ -373,7 +373,9 @@ async fn a_registry_that_fetches_before_it_answers_is_waited_for() {
     );
     // The client decides how long it waits for these too.
     assert_eq!(
-        minutes(time_until_timeout(&registry, upstream.follow(&Method::HEAD, &from, None)).await),
+        minutes(
+            time_until_timeout(&registry, upstream.request_blob(&Method::HEAD, &from, None)).await
+        ),
         10
     );
     assert_eq!(
@@ -537,7 +539,7 @@ async fn storage_may_use_plain_http() {
     };
     let error = upstream.fetch(&file, 0..9, LENGTH).await.unwrap_err();
     assert!(
-        matches!(error, UpstreamError::Unprotected) && storage.seen().len() == 1,
+        matches!(error, UpstreamError::InsecureRedirect) && storage.seen().len() == 1,
         "{error}"
     );
 }
@@ -638,7 +640,10 @@ async fn a_check_with_the_source_ends_its_remembered_redirect() {
     let upstream = upstream().0;
     let from = origin(&source.url("/latest"), &[]);
     for expected in ["/0", "/1"] {
-        upstream.follow(&Method::HEAD, &from, None).await.unwrap();
+        upstream
+            .request_blob(&Method::HEAD, &from, None)
+            .await
+            .unwrap();
         let body = upstream.fetch(&from, 0..2, 2).await.unwrap();
         assert_eq!(read_all(body).await.unwrap(), expected.as_bytes());
         is_replaced.store(true, Ordering::SeqCst);
@@ -659,7 +664,7 @@ async fn a_checksum_is_verified_with_and_without_a_length() {
             let (upstream, _) = upstream();
             match read_all(upstream.fetch_all(&request).await.unwrap()).await {
                 Ok(bytes) if is_right => assert_eq!(bytes, b"abc"),
-                Err(UpstreamError::Mismatch) if !is_right => {}
+                Err(UpstreamError::WrongChecksum) if !is_right => {}
                 result => panic!("{framing}, {crc32}: {result:?}"),
             }
         }

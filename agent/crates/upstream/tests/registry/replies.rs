@@ -108,14 +108,17 @@ async fn a_truncated_reply_is_an_error() {
         b"SSH-2.0-x\r\n\r\n".to_vec(),
     ] {
         let error = fetched(none).await.unwrap_err();
-        assert!(matches!(error, UpstreamError::Exchange { .. }), "{error}");
+        assert!(
+            matches!(error, UpstreamError::HttpTransport { .. }),
+            "{error}"
+        );
         assert!(error.error_class().is_outage());
     }
     // S26: an oversized head is not buffered.
     let endless = format!("HTTP/1.1 206 x\r\nx: {}\r\n\r\n", "y".repeat(1024 * 1024));
     assert!(matches!(
         fetched(endless.into()).await,
-        Err(UpstreamError::Exchange { .. })
+        Err(UpstreamError::HttpTransport { .. })
     ));
 }
 
@@ -144,16 +147,16 @@ async fn a_whole_blob_is_accepted_only_if_requested() {
             Ok(body) if succeeds => assert_eq!(&read_all(body).await.unwrap()[..], BLOB),
             Ok(body) => assert!(matches!(
                 read_all(body).await,
-                Err(UpstreamError::Broken(_))
+                Err(UpstreamError::InvalidResponse(_))
             )),
             Err(error) => {
                 assert!(
                     !succeeds
                         && matches!(
                             error,
-                            UpstreamError::Broken(_)
-                                | UpstreamError::OtherLength
-                                | UpstreamError::NoRange
+                            UpstreamError::InvalidResponse(_)
+                                | UpstreamError::LengthMismatch
+                                | UpstreamError::RangeNotServed
                         ),
                     "{error}"
                 )
@@ -164,7 +167,7 @@ async fn a_whole_blob_is_accepted_only_if_requested() {
     for nonsense in [0..0, 5..LENGTH + 1] {
         assert!(matches!(
             upstream.fetch(&from, nonsense, LENGTH).await,
-            Err(UpstreamError::Broken(_))
+            Err(UpstreamError::InvalidResponse(_))
         ));
     }
 }
@@ -205,7 +208,7 @@ async fn a_refusal_is_the_registrys_own_answer() {
     for status in [500, 502, 504] {
         let error = fetched(reply(status, &[], b"")).await.unwrap_err();
         assert!(
-            matches!(error, UpstreamError::Failed(_)) && error.error_class().is_outage(),
+            matches!(error, UpstreamError::ServerErrorStatus(_)) && error.error_class().is_outage(),
             "{error}"
         );
     }

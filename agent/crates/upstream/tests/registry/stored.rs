@@ -38,7 +38,7 @@ fn with_certificate(mut request: UpstreamRequest) -> UpstreamRequest {
     params.distinguished_name.push(DnType::CommonName, "node");
     let signed = params.self_signed(&KeyPair::try_from(&key).unwrap());
     let policy = ConnectionPolicy {
-        client: ClientCertificate::new(&[signed.unwrap().into()], &key),
+        client_certificate: ClientCertificate::new(&[signed.unwrap().into()], &key),
         ..ConnectionPolicy::default()
     };
     let (upstream, _) = upstream_with(&[("r.example", policy)]);
@@ -114,7 +114,7 @@ fn the_hashes_with_a_query_and_with_a_url_are_fixed() {
         "613dd3a155d734caf0a5f4605825fa0ba1de52a462e2dd971c5cee6b08020f8a"
     );
     assert_eq!(
-        request.key().to_string(),
+        request.url_and_credentials_hash().to_string(),
         "65925ec3e9a78a738cf643689c8dd7f3bc8554aab260a1400fd85f910195da84"
     );
 }

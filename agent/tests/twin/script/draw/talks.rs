@@ -65,7 +65,10 @@ impl Author<'_> {
     /// That aborts it, as `docs/limits.md` says.
     pub(super) fn has_late_parts(&self, project: ProjectId) -> bool {
         matches!(project.site.kind(), SiteKind::Files | SiteKind::Bucket)
-            && self.settings.sizes.is_splittable(USUAL_BYTES as u64)
+            && self
+                .settings
+                .sizes
+                .is_longer_than_two_parts(USUAL_BYTES as u64)
     }
 
     /// Draws a hiccup for a conversation with a registry or the hub.

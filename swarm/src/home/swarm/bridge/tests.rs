@@ -101,7 +101,7 @@ fn update(held: Bitmap, leased: Vec<PieceRange>, members: Vec<NodeId>) -> HomeUp
         held,
         leased,
         members,
-        others: Vec::new(),
+        other_homes: Vec::new(),
     }
 }
 
@@ -356,7 +356,7 @@ fn a_third_home_relays_claims() {
         )
         .unwrap();
     assert!(
-        again.others.is_empty(),
+        again.other_homes.is_empty(),
         "indirect claims are not forwarded: {again:?}"
     );
 }

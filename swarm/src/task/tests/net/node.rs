@@ -81,11 +81,11 @@ impl Net {
             NetEvent::Gone(other) => {
                 self.nodes[node].view.remove(&other);
                 self.cores[node].handle_member_down(self.nodes[other].id);
-                self.with(node, |core, view| core.handle_members(view, now));
+                self.with(node, |core, view| core.handle_membership_change(view, now));
             }
             NetEvent::Come(other) => {
                 self.nodes[node].view.insert(other);
-                self.with(node, |core, view| core.handle_members(view, now));
+                self.with(node, |core, view| core.handle_membership_change(view, now));
             }
             // The event was lost in transit or is obsolete.
             _ => {}
@@ -123,7 +123,7 @@ impl Net {
     fn read(&mut self, node: usize) {
         let now = self.now;
         let id = self.id;
-        let Some(task) = self.cores[node].tasks().next() else {
+        let Some(task) = self.cores[node].downloaders().next() else {
             return;
         };
         let next = task.have().prefix();
@@ -143,7 +143,7 @@ impl Net {
             });
         } else {
             self.tell(node, |task| {
-                task.handle_reader(READER, PieceIndex(next), now)
+                task.handle_reader_waiting(READER, PieceIndex(next), now)
             });
         }
     }
@@ -188,8 +188,8 @@ impl Net {
                 self.push(duration, node, NetEvent::Left(ticket));
             }
             NodeOutput::Search { caller, .. } => self.search(node, caller),
-            NodeOutput::Announce(..) | NodeOutput::Completed(..) => {}
-            NodeOutput::Stop(_) | NodeOutput::Replied(..) => {}
+            NodeOutput::GossipProgress(..) | NodeOutput::MemberCompleted(..) => {}
+            NodeOutput::StopUpload(_) | NodeOutput::Replied(..) => {}
         }
     }
 
@@ -227,7 +227,7 @@ impl Net {
         {
             Mark::Last.put(&mut request.lacking);
         }
-        if let NodeMessage::Offer(number, _) = message {
+        if let NodeMessage::OfferSession(number, _) = message {
             self.push(CONNECT_TIMEOUT, node, NetEvent::NoHandshake(number));
         }
         self.push(self.wire, to, NetEvent::Said(node, message));
@@ -289,7 +289,7 @@ impl Net {
                     self.push(at - now, node, NetEvent::UpstreamPiece(run, piece));
                 }
             }
-            Action::Stop { run } => {
+            Action::StopRun { run } => {
                 self.nodes[node].runs.remove(&run);
             }
             _ => self.fallbacks += 1,

@@ -41,12 +41,12 @@ async fn store(dir: &Path, key: &NodeKey, holds: bool) -> Arc<Store> {
         runtime_blobs: None,
         max_size: DiskSpace::Bytes(1),
         min_free: DiskSpace::Bytes(0),
-        relay_bytes: 0,
-        idle: Duration::MAX,
+        relay_allowance_bytes: 0,
+        idle_timeout: Duration::MAX,
         verify_before_stream: false,
         memory_bytes: 0,
         write_buffer: 0,
-        buffered_bytes_min: 1 << 20,
+        buffered_blob_bytes_min: 1 << 20,
         write_delay: Duration::ZERO,
     };
     let store = Store::open(settings, Arc::default()).unwrap();
@@ -65,7 +65,7 @@ async fn store(dir: &Path, key: &NodeKey, holds: bool) -> Arc<Store> {
 async fn answer(search: Arc<HolderSearch>, mut stream: PeerStream, manner: Manner) {
     let _ = match (stream.receive().await, manner) {
         (_, Manner::Mute) => std::future::pending().await,
-        (Ok(Some(Open::Search { task, members })), Manner::Current) => {
+        (Ok(Some(OpeningFrame::Search { task, members })), Manner::Current) => {
             search.serve(task, members, stream).await
         }
         _ => Ok(()),
@@ -101,7 +101,7 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
             listen: any,
             advertise: any.ip(),
             advertise_is_detected: false,
-            tcp: false,
+            falls_back_to_tcp: false,
             peer_port: transport.local_addr().port(),
             role: Role::Node,
             zone: 0,
@@ -127,7 +127,7 @@ async fn every_holder_is_found_past_earlier_and_mute_members() {
     }
     for search in &searches {
         let mut roster = search.view.gossip().unwrap().roster();
-        let all = roster.wait_for(|roster| roster.members.len() + 1 == usize::from(MEMBERS));
+        let all = roster.wait_for(|roster| roster.other_members.len() + 1 == usize::from(MEMBERS));
         timeout(times::FORGET_AFTER, all).await.unwrap().unwrap();
     }
     let home = &searches[0];

@@ -38,12 +38,12 @@ impl PartsRig {
             runtime_blobs: None,
             max_size: DiskSpace::Bytes(1 << 20),
             min_free: DiskSpace::Bytes(0),
-            relay_bytes: 0,
-            idle: Duration::MAX,
+            relay_allowance_bytes: 0,
+            idle_timeout: Duration::MAX,
             verify_before_stream: false,
             memory_bytes: 0,
             write_buffer: 0,
-            buffered_bytes_min: 1 << 20,
+            buffered_blob_bytes_min: 1 << 20,
             // The files stay in `partial`, and open.
             write_delay: Duration::from_secs(3600),
         };
@@ -101,7 +101,7 @@ impl PartsRig {
             tokio::task::spawn_blocking(|| ()).await.unwrap();
             digest.begin_part(self.copy(1).filter(|_| part == 0));
         }
-        (digest.finish(), hashed)
+        (digest.matches_expected(), hashed)
     }
 
     async fn read(&self, sent: [&'static str; 2]) -> (bool, usize) {
@@ -219,7 +219,7 @@ async fn every_byte_counts_whatever_the_chunks() {
                 digest.update(Bytes::copy_from_slice(chunk)).await.unwrap();
             }
             digest.end_part().await.unwrap();
-            assert_eq!(digest.finish(), is_whole, "{chunk_bytes}");
+            assert_eq!(digest.matches_expected(), is_whole, "{chunk_bytes}");
         }
     }
 }

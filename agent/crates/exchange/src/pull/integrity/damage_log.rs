@@ -114,7 +114,12 @@ impl DamageLog {
     /// Returns whether a request for the rest of `task` is refused. `offset` is the start of an
     /// open-ended range, or `None` for a range that names its end. The latter may also come from a
     /// new download that fetches the file range by range, so it is refused only briefly.
-    pub(super) fn refuses(&self, task: TaskId, offset: Option<u64>, now: Instant) -> bool {
+    pub(super) fn refuses_resumption(
+        &self,
+        task: TaskId,
+        offset: Option<u64>,
+        now: Instant,
+    ) -> bool {
         let Some(record) = self.tasks.get(&task) else {
             return false;
         };
@@ -140,11 +145,11 @@ mod tests {
         let now = Instant::now();
         let [task, other] = [1, 2].map(|byte| TaskId::file([byte; 32]));
         log.record(task, 9, now);
-        assert!(!log.refuses(task, Some(10), now));
-        assert!(!log.refuses(other, Some(5), now));
-        assert!(log.refuses(task, None, now));
-        assert!(!log.refuses(task, None, now + CLOSED_RANGE_REFUSAL_TTL));
-        assert!(log.refuses(task, Some(5), now + REFUSAL_TTL / 2));
-        assert!(!log.refuses(task, Some(5), now + REFUSAL_TTL));
+        assert!(!log.refuses_resumption(task, Some(10), now));
+        assert!(!log.refuses_resumption(other, Some(5), now));
+        assert!(log.refuses_resumption(task, None, now));
+        assert!(!log.refuses_resumption(task, None, now + CLOSED_RANGE_REFUSAL_TTL));
+        assert!(log.refuses_resumption(task, Some(5), now + REFUSAL_TTL / 2));
+        assert!(!log.refuses_resumption(task, Some(5), now + REFUSAL_TTL));
     }
 }

@@ -15,7 +15,7 @@ use darter_common::clock;
 use darter_common::sizes::Sizes;
 use darter_store::Blob;
 use darter_swarm::node::SearchProgress;
-use darter_swarm::wire::{DamageNotice, Open};
+use darter_swarm::wire::{DamageNotice, OpeningFrame};
 use darter_swarm::{rendezvous, times};
 use darter_tracker::{Bitmap, Geometry, NodeId, PieceDigest, PieceIndex, TaskId};
 use futures_util::StreamExt as _;
@@ -62,7 +62,7 @@ pub struct Evidence {
 impl Evidence {
     /// Clients may have received wrong bytes, but none from `resume_offset_max` on.
     #[must_use]
-    pub fn sent_before(resume_offset_max: u64) -> Self {
+    pub fn wrong_bytes_sent_up_to(resume_offset_max: u64) -> Self {
         Self {
             resume_offset_max: Some(resume_offset_max),
             ..Self::default()
@@ -112,7 +112,7 @@ pub(in crate::pull) fn resume_offset_max(geometry: &Geometry, sizes: &Sizes) -> 
 /// Records wrong bytes at the homes, discards them here, and has all members discard them. The
 /// caller must abort its responses only afterwards, because their clients may resume at once on
 /// another node.
-pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
+pub async fn report_wrong_bytes(pulls: &Pulls, task: TaskId, evidence: Evidence) {
     let Evidence {
         resume_offset_max,
         copies,
@@ -131,7 +131,7 @@ pub async fn found_wrong(pulls: &Pulls, task: TaskId, evidence: Evidence) {
         // Usually only the homes record the damage. But a member that is told to discard its copy
         // can no longer find the mismatch itself, so all members then get the record.
         let count = if copies.is_empty() {
-            rendezvous::HOMES
+            rendezvous::HOME_CANDIDATE_COUNT
         } else {
             ALL_MEMBERS
         };
@@ -171,21 +171,28 @@ pub async fn check_resumption(
 ) -> Result<(), PullError> {
     let ask_homes = |offset| {
         let notice = DamageNotice::Resumes { task, offset };
-        notify(pulls, &task, rendezvous::HOMES, notice)
+        notify(pulls, &task, rendezvous::HOME_CANDIDATE_COUNT, notice)
     };
-    let refuses = |offset| pulls.integrity.damage.refuses(task, offset, clock::now());
-    // A range that may resume a download is `Open` if it has no end, and `Closed` if it names the
-    // file's last byte. A short range that names the last byte is usually a `LastChunk` instead.
+    let refuses = |offset| {
+        pulls
+            .integrity
+            .damage
+            .refuses_resumption(task, offset, clock::now())
+    };
+    // A range that may resume a download is `OpeningFrame` if it has no end, and `ClosedRange` if
+    // it names the file's last byte. A short range that names the last byte is usually a
+    // `ShortFinalRange` instead.
     //
     // Without an offset, a request is refused only shortly after the damage was recorded. That is
-    // the rule for a `Closed` range, which may also end a new download that goes range by range.
+    // the rule for a `ClosedRange` range, which may also end a new download that goes range by
+    // range.
     let is_refused = match Resumption::classify(intent, range, length, pulls.sizes()) {
-        Some(Resumption::Open) => ask_homes(Some(range.start)).await,
-        Some(Resumption::Closed) => ask_homes(None).await,
+        Some(Resumption::OpenEndedRange) => ask_homes(Some(range.start)).await,
+        Some(Resumption::ClosedRange) => ask_homes(None).await,
         // Most such ranges read an archive's table of contents, and must not wait for other
         // members. So only this node's record is consulted. `refuses(None)` requires that record to
         // be recent, and the second call that it covers the offset.
-        Some(Resumption::LastChunk) => refuses(None) && refuses(Some(range.start)),
+        Some(Resumption::ShortFinalRange) => refuses(None) && refuses(Some(range.start)),
         None => false,
     };
     if is_refused {
@@ -206,7 +213,7 @@ pub(in crate::pull) async fn notify(
     // An agent that a hot restart has replaced has neither the cache nor connections to the
     // members, so its successor handles the notice.
     if pulls.successor.is_set() {
-        return Box::pin(pulls.successor.notify(*task, count, notice)).await;
+        return Box::pin(pulls.successor.send_damage_notice(*task, count, notice)).await;
     }
     let own_reply = handle_notice(pulls, &notice).await;
     notify_others(pulls, task, count, |_| notice.clone()).await || own_reply
@@ -221,12 +228,12 @@ async fn notify_others(
     let (Some(gossip), Some(transport)) = (&pulls.context.gossip, &pulls.context.transport) else {
         return false;
     };
-    let ranked = members::ranked(&gossip.current_roster().members, task);
+    let ranked = members::in_rendezvous_order(&gossip.current_roster().other_members, task);
     let notices = ranked.into_iter().take(count).map(|member| {
         members::ask(
             transport,
             member,
-            Open::Damage(notice(member.id)),
+            OpeningFrame::WrongBytesNotice(notice(member.id)),
             REPLY_TIMEOUT,
         )
     });
@@ -252,7 +259,10 @@ pub(crate) async fn handle_notice(pulls: &Pulls, notice: &DamageNotice) -> bool 
             true
         }
         DamageNotice::Resumes { task, offset } => {
-            pulls.integrity.damage.refuses(*task, *offset, clock::now())
+            pulls
+                .integrity
+                .damage
+                .refuses_resumption(*task, *offset, clock::now())
         }
         DamageNotice::WrongPieces { task, pieces } => {
             let task = *task;
@@ -309,15 +319,19 @@ async fn holds_wrong(pulls: &Pulls, copy: &WrongCopy) -> bool {
     let Some(blob) = pulls.context.store.find(task) else {
         return false;
     };
-    // Without an offset, `refuses` holds only shortly after the damage was recorded.
-    let has_recent_damage = pulls.integrity.damage.refuses(*task, None, clock::now());
+    // Without an offset, `refuses_resumption` holds only shortly after the damage was recorded.
+    let has_recent_damage = pulls
+        .integrity
+        .damage
+        .refuses_resumption(*task, None, clock::now());
     // A file without a digest may just have failed the checksum that its S3 store sends with it. A
     // running pull may then be about to store one of the wrong pieces, and no later check would
     // catch that. So the copy counts as wrong already.
     if has_recent_damage && task.content().is_none() && pulls.running.get(task).is_some() {
         return true;
     }
-    let is_checked = || pulls.running.is_read_whole(task) || pulls.find_complete(task).is_some();
+    let is_checked =
+        || pulls.running.is_pulling_whole_blob(task) || pulls.find_complete(task).is_some();
     for (piece, digest) in copy.sample(Some(&blob.stored_pieces())) {
         let held = blob.read_piece(piece).await;
         if held.is_ok_and(|(proof, _)| proof.digest == digest) {

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use darter_common::sizes::LOG_TARGET;
+use darter_common::sizes::THRESHOLD_LOG_TARGET;
 use darter_store::verify::BlobHasher;
 use darter_swarm::times;
 use darter_upstream::{FilePart, UpstreamError};
@@ -105,9 +105,11 @@ impl PartsReader {
         // The response has begun, so the client can no longer be sent an error status.
         request.is_committed = true;
         // This lets an operator find and remove the parts by the file's digest.
-        by_digest::record_split(&pulls, request.task, request.length, Form::Parts);
+        by_digest::record_parts_or_excerpt(&pulls, request.task, request.length, Form::Parts);
         let file = FileInParts::new(pulls, request);
-        file.download.account.resume(&truncation.download.account);
+        file.download
+            .account
+            .copy_from_truncated(&truncation.download.account);
         let mut reader = Self::start(file, end.hasher, SPACE_TIMEOUT).await?;
         reader.start_offset = start_offset;
         reader.started_at = truncation.opened_at;
@@ -130,7 +132,9 @@ impl PartsReader {
         // If `is_hashed` is set, pieces from peers are hashed on arrival, so that `FileDigest` can
         // skip them. With `no-cache` (`is_fresh`), `FileDigest` hashes all bytes itself.
         let is_hashed = expected.is_some() && !request.intent.is_fresh;
-        download.is_hashed.store(is_hashed, Ordering::Relaxed);
+        download
+            .hashes_pieces_on_arrival
+            .store(is_hashed, Ordering::Relaxed);
         let offset = request.range.start;
         let (current, copy) = file.open_part(offset, space_timeout).await?;
         let digest = expected.map(|expected| match hasher {
@@ -179,8 +183,7 @@ impl PartsReader {
             self.remaining_bytes = self.remaining_bytes.saturating_sub(chunk.len() as u64);
             return Ok(Some(chunk));
         }
-        // `finish` returns whether the file matches its digest.
-        if self.digest.take().is_none_or(FileDigest::finish) {
+        if self.digest.take().is_none_or(FileDigest::matches_expected) {
             return Ok(None);
         }
         // `drop` logs this error. It is set now, because the client may leave during the request
@@ -199,7 +202,7 @@ impl PartsReader {
                 .context
                 .upstream
                 .fetch_urgent(upstream_request, 0..1, *length);
-        if let Ok(Err(error @ UpstreamError::OtherLength)) =
+        if let Ok(Err(error @ UpstreamError::LengthMismatch)) =
             timeout(LENGTH_CHECK_TIMEOUT, first_byte).await
         {
             return Err(error.into());
@@ -213,7 +216,12 @@ impl PartsReader {
     /// once any part has had such bytes.
     fn current_digest(&mut self) -> Option<&mut FileDigest> {
         let digest = self.digest.as_mut()?;
-        if self.file.download.has_left_cache.load(Ordering::SeqCst) {
+        if self
+            .file
+            .download
+            .has_used_other_supplier
+            .load(Ordering::SeqCst)
+        {
             digest.detach_copy();
         }
         Some(digest)
@@ -258,9 +266,10 @@ impl PartsReader {
         } = &self.file;
         let range = &request.range;
         let part_bytes = pulls.sizes().part_bytes;
-        let runs_ahead = download.runs_ahead.load(Ordering::Relaxed);
-        // `runs_ahead` is how many runs this node may open beside the current part's, and each part
-        // ahead needs one. It is zero if the upstream's rate limits leave this node only one run.
+        let runs_ahead = download.runs_ahead_max.load(Ordering::Relaxed);
+        // `runs_ahead_max` is how many runs this node may open beside the current part's, and each
+        // part ahead needs one. It is zero if the upstream's rate limits leave this node only one
+        // run.
         if runs_ahead == 0 {
             self.pending_parts.clear();
             return;
@@ -359,11 +368,11 @@ struct FileInParts {
 
 impl FileInParts {
     fn new(pulls: Arc<Pulls>, request: BlobRequest) -> Self {
-        tracing::debug!(target: LOG_TARGET, task = %request.task, "reading in parts");
+        tracing::debug!(target: THRESHOLD_LOG_TARGET, task = %request.task, "reading in parts");
         let download = Download::new(&pulls.context.limits);
         pulls
             .reads
-            .record_large_file(request.task, request.length, download.clone());
+            .record_read_in_parts(request.task, request.length, download.clone());
         Self {
             pulls,
             request: Arc::new(request),
@@ -396,7 +405,7 @@ impl FileInParts {
         let part = self.part_request(offset);
         let since = Instant::now();
         let bytes = loop {
-            let consumer = Consumer::File(self.download.clone());
+            let consumer = Consumer::FileInParts(self.download.clone());
             match RangeReader::open(self.pulls.clone(), part.clone().into(), consumer).await {
                 Err(PullError::Full { .. }) if since.elapsed() < space_timeout => {
                     sleep(SPACE_RETRY_DELAY).await

@@ -62,7 +62,7 @@ pub(in crate::pull) enum Cause {
     /// failure.
     Truncated,
     /// The signature on the client's request, as for S3, is about to expire. This is no failure.
-    Deadline,
+    SignatureExpiring,
     CacheFull,
     CacheFailed,
     /// The agent that supplies the bytes is stopping.
@@ -98,7 +98,7 @@ pub(in crate::pull) enum Stage {
     Opening,
     Reading,
     /// Comparing a chunk with the upstream's bytes, for `Cache-Control: no-cache`.
-    Refreshing,
+    ComparingWithUpstream,
 }
 
 /// What is being read, which limits the places where it can continue.
@@ -130,7 +130,7 @@ pub(in crate::pull) enum Supplier {
     /// The upstream, for the rest of the current task.
     Upstream,
     /// The upstream, for the rest of the response.
-    Takeover,
+    UpstreamTakeover,
 }
 
 /// How far the response has got since the current task was opened. Until the response has begun,
@@ -174,9 +174,9 @@ pub(in crate::pull) enum Continuation {
 /// Returns the first step that has not been tried.
 pub(in crate::pull) fn continuation(interruption: &Interruption) -> Continuation {
     let steps = match interruption.cause {
-        _ if interruption.supplier == Supplier::Takeover => Vec::new(),
+        _ if interruption.supplier == Supplier::UpstreamTakeover => Vec::new(),
         Cause::Truncated => vec![Continuation::Parts],
-        Cause::Deadline => vec![Continuation::Takeover],
+        Cause::SignatureExpiring => vec![Continuation::Takeover],
         _ => {
             let mut steps = interruption.other_suppliers();
             steps.extend(interruption.step_for_form());
@@ -195,7 +195,7 @@ impl Interruption {
     fn other_suppliers(&self) -> Vec<Continuation> {
         let last_resort = Continuation::Successor(None);
         // A failed comparison for `no-cache` is the upstream's failure, and not the supplier's.
-        if !self.scope.may_change_supplier() || self.stage == Stage::Refreshing {
+        if !self.scope.may_change_supplier() || self.stage == Stage::ComparingWithUpstream {
             return Vec::new();
         }
         // The last resort is to wait for the successor without a timeout. After it, `cause` is the
@@ -223,7 +223,7 @@ impl Interruption {
                 steps
             }
             (Supplier::Successor, _) => vec![Continuation::Upstream(None)],
-            (Supplier::Upstream | Supplier::Takeover, _) => Vec::new(),
+            (Supplier::Upstream | Supplier::UpstreamTakeover, _) => Vec::new(),
         }
     }
 

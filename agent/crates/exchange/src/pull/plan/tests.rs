@@ -1,6 +1,6 @@
 //! The planner's cases.
 
-use super::Check::{BeforeEnd, OtherCopy};
+use super::Check::{CompareWithOtherCopy, WithholdResumedEnd};
 use super::Failure::{NoRange, NoRoom, Unavailable};
 use super::Form::{Excerpt, Parts, Whole};
 use super::Next::{AskMembers, Refuse, Serve};
@@ -38,7 +38,7 @@ fn with<T>(mut value: T, change: impl FnOnce(&mut T)) -> T {
 fn cold(change: impl FnOnce(&mut Knowledge)) -> Knowledge {
     let known = Knowledge {
         scanned_bytes: Some(0),
-        cost: Some((4 * MIB, 8192)),
+        usual_and_excerpt_upstream_bytes: Some((4 * MIB, 8192)),
         ..Knowledge::default()
     };
     with(known, change)
@@ -47,7 +47,7 @@ fn cold(change: impl FnOnce(&mut Knowledge)) -> Knowledge {
 /// The same, after the members have said in which forms they have the range.
 fn asked(held: &[Form], change: impl FnOnce(&mut Knowledge)) -> Knowledge {
     let members = [Whole, Parts, Excerpt].map(|it| (it, held.contains(&it)));
-    with(cold(|it| it.members = members.into()), change)
+    with(cold(|it| it.members_have_form = members.into()), change)
 }
 
 fn serve(form: Form) -> Next {
@@ -88,7 +88,7 @@ fn a_range_is_read_where_it_is_or_where_it_costs_least() {
         ("a member has the blob", short(), asked(&[Whole, Excerpt], |_| {}), serve(Whole)),
         ("the blob is here", short(), cold(|it| it.is_complete = true), serve(Whole)),
         ("its piece is here", short(), cold(|it| it.local_forms = vec![Whole]), serve(Whole)),
-        ("the blob is coming", short(), cold(|it| it.is_read_whole = true), serve(Whole)),
+        ("the blob is coming", short(), cold(|it| it.is_pulling_whole_blob = true), serve(Whole)),
         ("the excerpt is here", short(), cold(|it| it.local_forms = vec![Excerpt]), serve(Excerpt)),
         ("beside a verified copy",
             short(), cold(|it| (it.local_forms, it.is_verified_elsewhere) = (vec![Excerpt], true)),
@@ -102,8 +102,8 @@ fn a_range_is_read_where_it_is_or_where_it_costs_least() {
         ("a long range", layer(0..65 * MIB), cold(|_| {}), serve(Whole)),
         ("a long tail", tail, cold(|_| {}), serve(Whole)),
         ("a source without ranges",
-            short(), asked(&[], |it| it.is_whole_only = true), serve(Whole)),
-        ("verified first", short(), cold(|it| it.verifies_first = true), serve(Whole)),
+            short(), asked(&[], |it| it.upstream_ignores_ranges = true), serve(Whole)),
+        ("verified first", short(), cold(|it| it.verifies_before_stream = true), serve(Whole)),
         ("a signed range", with(short(), |it| it.is_slice = true), cold(|_| {}), serve(Whole)),
         ("within a model", model(5000..6000), asked(&[], |_| {}), serve(Excerpt)),
         ("the start of a model", model(0..6000), cold(|_| {}), serve(Parts)),
@@ -122,7 +122,7 @@ fn after_a_failure_no_form_is_tried_twice() {
             layer(0..LAYER), after(&[], &[(Whole, NoRoom), (Parts, NoRoom)]), Refuse),
         ("parts are no smaller", small, after(&[], &[(Whole, NoRoom)]), Refuse),
         ("parts are not verified first",
-            layer(0..LAYER), with(after(&[], &[(Whole, NoRoom)]), |it| it.verifies_first = true),
+            layer(0..LAYER), with(after(&[], &[(Whole, NoRoom)]), |it| it.verifies_before_stream = true),
             Refuse),
         ("a download uses no excerpt",
             layer(0..LAYER), after(&[Excerpt], &[(Whole, Unavailable)]), Refuse),
@@ -146,16 +146,16 @@ fn the_end_of_a_download_waits_for_its_check() {
     let closed = |read| with(read, |it: &mut RangeRead| it.intent.may_resume = true);
     let open = |read| with(closed(read), |it| it.intent.is_open_ended = true);
     let end = || layer(LAYER - MIB..LAYER);
-    let checked = |form, reread| Serve(form, BeforeEnd(reread));
+    let checked = |form, reread| Serve(form, WithholdResumedEnd(reread));
     let fresh = || with(layer(5000..6000), |it| it.intent.is_fresh = true);
     assert_plans([
         ("a long rest", open(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::Always)),
         ("a long rest with its end",
-            closed(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::IfServed)),
-        ("a short rest", open(end()), cold(|_| {}), checked(Whole, Reread::IfServed)),
+            closed(layer(5..LAYER)), cold(|_| {}), checked(Whole, Reread::IfMemberMayHaveServedStart)),
+        ("a short rest", open(end()), cold(|_| {}), checked(Whole, Reread::IfMemberMayHaveServedStart)),
         ("aria2's short rest",
             with(closed(end()), |it| it.intent.resumes_closed = true), cold(|_| {}),
-            checked(Whole, Reread::IfServed)),
+            checked(Whole, Reread::IfMemberMayHaveServedStart)),
         ("after a known start",
             open(end()), cold(|it| it.may_have_served_start = true),
             checked(Whole, Reread::Always)),
@@ -168,7 +168,7 @@ fn the_end_of_a_download_waits_for_its_check() {
             open(model(5..MODEL)), cold(|_| {}), checked(Parts, Reread::Always)),
         ("its last tensor", closed(model(5..MODEL)), cold(|_| {}), checked(Parts, Reread::Never)),
         ("the last chunk",
-            closed(end()), asked(&[Whole], |it| it.has_start = true),
+            closed(end()), asked(&[Whole], |it| it.has_bytes_before_range = true),
             checked(Whole, Reread::Always)),
         ("a footer", closed(end()), asked(&[], |_| {}), checked(Excerpt, Reread::Never)),
         ("a verified footer", closed(end()), cold(|it| it.is_complete = true), serve(Whole)),
@@ -176,6 +176,6 @@ fn the_end_of_a_download_waits_for_its_check() {
         ("a client that verifies", layer(5..LAYER), cold(|_| {}), serve(Whole)),
         ("no-cache", fresh(), asked(&[], |_| {}), serve(Excerpt)),
         ("no-cache with two copies",
-            fresh(), asked(&[Whole, Excerpt], |_| {}), Serve(Whole, OtherCopy(Excerpt))),
+            fresh(), asked(&[Whole, Excerpt], |_| {}), Serve(Whole, CompareWithOtherCopy(Excerpt))),
     ]);
 }

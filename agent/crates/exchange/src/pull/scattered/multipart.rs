@@ -21,7 +21,8 @@ const HEAD_BYTES_MAX: usize = 4096;
 /// The start of the boundary line that follows the bytes of every body part.
 const DELIMITER: &[u8] = b"\r\n--";
 
-const MALFORMED: UpstreamError = UpstreamError::Broken("its parts are not the requested ranges");
+const MALFORMED: UpstreamError =
+    UpstreamError::InvalidResponse("its parts are not the requested ranges");
 
 type Chunk = Result<Bytes, UpstreamError>;
 
@@ -29,7 +30,7 @@ type Chunk = Result<Bytes, UpstreamError>;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Declined {
     /// The upstream ignores or rejects so many ranges.
-    Ranges,
+    TooManyRanges,
     /// The upstream may be failing, may refuse the client, or may have another version of the file.
     /// Requests for single ranges will tell.
     Unclear,
@@ -68,12 +69,12 @@ pub(super) async fn fetch(
     });
     // Servers send these statuses for too many ranges, or for too long a header.
     let is_about_ranges = matches!(status.as_u16(), 400 | 413 | 416 | 431 | 501);
-    // `has_version` is false for any error status, and for another version of the file.
-    if !(is_about_ranges || reply.has_version(request)) {
+    // `is_success_with_version` is false for any error status, and for another version of the file.
+    if !(is_about_ranges || reply.is_success_with_version(request)) {
         return Ok(Err(Declined::Unclear));
     }
     if status != StatusCode::PARTIAL_CONTENT || !is_multipart || is_encoded(headers) {
-        return Ok(Err(Declined::Ranges));
+        return Ok(Err(Declined::TooManyRanges));
     }
     let received = context.metrics.registry_bytes.clone();
     let body = reply.response.into_body().into_data_stream();

@@ -22,7 +22,7 @@ pub(crate) struct UpstreamReads {
     pub(super) reading: Mutex<BTreeMap<TaskId, Weak<UpstreamRead>>>,
     /// The most recently stored segments, newest first. Each has the home that it is registered
     /// with, or `None` until a registration has succeeded.
-    pub(super) recent: Mutex<VecDeque<(TaskId, Option<NodeId>)>>,
+    pub(super) recent_segments: Mutex<VecDeque<(TaskId, Option<NodeId>)>>,
 }
 
 /// Segments that this node's clients have not received yet, by offset. These references keep them
@@ -33,7 +33,7 @@ pub(super) type UndeliveredSegments = Mutex<BTreeMap<u64, Arc<Blob>>>;
 pub(super) struct UpstreamRead {
     /// The offset in the file up to which this read has stored segments, or the error that has
     /// ended the read.
-    pub(super) stored: watch::Receiver<Result<u64, PullError>>,
+    pub(super) stored_up_to: watch::Receiver<Result<u64, PullError>>,
     pub(super) undelivered: Arc<UndeliveredSegments>,
     pub(super) _job: AbortOnDropHandle<()>,
 }
@@ -42,23 +42,23 @@ impl UpstreamRead {
     /// Returns whether the read is in progress.
     pub(super) fn is_open(&self) -> bool {
         // The sender is dropped when the read ends.
-        self.stored.has_changed().is_ok() && self.stored.borrow().is_ok()
+        self.stored_up_to.has_changed().is_ok() && self.stored_up_to.borrow().is_ok()
     }
 
     /// Returns whether this read has yet to store the segment at `offset`.
     pub(super) fn will_store(&self, offset: u64) -> bool {
-        self.is_open() && matches!(*self.stored.borrow(), Ok(stored) if stored <= offset)
+        self.is_open() && matches!(*self.stored_up_to.borrow(), Ok(stored) if stored <= offset)
     }
 
     /// Releases the segments before `offset`, which a client has received.
-    pub(super) fn mark_delivered(&self, offset: u64) {
+    pub(super) fn release_segments_before(&self, offset: u64) {
         lock(&self.undelivered).retain(|at, _| *at >= offset);
     }
 
     /// Waits until the segment at `offset` is stored. Returns `false` if the read is already past
     /// it, or ends before it.
     pub(super) async fn wait_for(&self, offset: u64) -> Result<bool, PullError> {
-        let mut stored = self.stored.clone();
+        let mut stored = self.stored_up_to.clone();
         let stored_end = stored.borrow().clone()?;
         if stored_end > offset {
             return Ok(false);
@@ -77,7 +77,7 @@ impl UpstreamRead {
 
 impl UpstreamReads {
     pub(super) fn record_stored(&self, segment: TaskId) {
-        let mut recent = lock(&self.recent);
+        let mut recent = lock(&self.recent_segments);
         recent.truncate(RECENT_SEGMENTS_MAX - 1);
         recent.push_front((segment, None));
     }

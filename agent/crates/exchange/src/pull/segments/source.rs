@@ -58,7 +58,7 @@ impl UpstreamReads {
             ));
         }
         claim.is_used = true;
-        let (sender, stored) = watch::channel(Ok(offset));
+        let (sender, stored_up_to) = watch::channel(Ok(offset));
         let undelivered = Arc::<UndeliveredSegments>::default();
         let job_undelivered = undelivered.clone();
         let pulls = claim.file.pulls.clone();
@@ -72,7 +72,7 @@ impl UpstreamReads {
             }
         });
         let read = Arc::new(UpstreamRead {
-            stored,
+            stored_up_to,
             undelivered,
             _job: AbortOnDropHandle::new(job),
         });
@@ -148,7 +148,7 @@ impl Drop for UpstreamClaim {
             return;
         }
         // The home sees one claim per node, and another client's read may still need it.
-        let reads = self.file.pulls.reads.upstream_reads();
+        let reads = self.file.pulls.reads.unknown_length_upstream_reads();
         if !self.is_used && reads.find(&self.file.task).is_some() {
             return;
         }
@@ -190,7 +190,7 @@ impl SegmentedFile {
             let is_last = length < segment_length(at, self.pulls.sizes());
             if is_last && at < from {
                 // The file is shorter than it was for other members.
-                return Err(UpstreamError::Changed.into());
+                return Err(UpstreamError::FileChanged.into());
             }
             offset += length - 1;
             let store = async {
@@ -228,8 +228,8 @@ impl SegmentedFile {
             let Some(chunk) = body.read(READ_BYTES.min(capacity - bytes.len())).await? else {
                 break;
             };
-            download.limit.count(chunk.len() as u64);
-            download.account.add_upstream(chunk.len() as u64);
+            download.limit.record_bytes(chunk.len() as u64);
+            download.account.add_bytes_from_upstream(chunk.len() as u64);
             bytes.extend_from_slice(&chunk);
         }
         bytes.extend_from_slice(&[PADDING]);
@@ -243,7 +243,7 @@ impl SegmentedFile {
         offset: u64,
         bytes: &Bytes,
     ) -> Result<Option<Arc<Blob>>, PullError> {
-        let Some(blob) = self.pulls.find_complete(&self.segment(offset)) else {
+        let Some(blob) = self.pulls.find_complete(&self.segment_id(offset)) else {
             return Ok(None);
         };
         let mut same = blob.geometry().length() == bytes.len() as u64;
@@ -254,7 +254,7 @@ impl SegmentedFile {
         if same {
             Ok(Some(blob))
         } else {
-            Err(UpstreamError::Changed.into())
+            Err(UpstreamError::FileChanged.into())
         }
     }
 
@@ -265,7 +265,7 @@ impl SegmentedFile {
         bytes: &Bytes,
         undelivered: &UndeliveredSegments,
     ) -> Result<Arc<Blob>, PullError> {
-        let task = self.segment(offset);
+        let task = self.segment_id(offset);
         let pulls = &self.pulls;
         let layout = pulls.geometry(&task, bytes.len() as u64)?;
         let blob = loop {
@@ -279,8 +279,13 @@ impl SegmentedFile {
             }
         };
         let count = pieces(*blob.geometry(), bytes).count() as u32;
-        pulls.fill(&blob, count, bytes.clone()).await?;
-        pulls.reads.upstream_reads().record_stored(task);
+        pulls
+            .store_pieces_until_complete(&blob, count, bytes.clone())
+            .await?;
+        pulls
+            .reads
+            .unknown_length_upstream_reads()
+            .record_stored(task);
         self.register_segments().await;
         Ok(blob)
     }
@@ -288,13 +293,13 @@ impl SegmentedFile {
     /// Registers the latest segments with their homes, and again whenever a home changes.
     async fn register_segments(&self) {
         let pulls = &self.pulls;
-        let recent = lock(&pulls.reads.upstream_reads().recent).clone();
+        let recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments).clone();
         for (segment, registered_with) in recent {
             if let Some(home) = pulls.context.tracker.home(&segment)
                 && registered_with != Some(home)
                 && pulls.register_stored(home, segment, false).await
             {
-                let mut recent = lock(&pulls.reads.upstream_reads().recent);
+                let mut recent = lock(&pulls.reads.unknown_length_upstream_reads().recent_segments);
                 for (_, registered) in recent.iter_mut().filter(|(task, _)| *task == segment) {
                     *registered = Some(home);
                 }

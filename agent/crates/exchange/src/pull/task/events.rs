@@ -44,20 +44,20 @@ pub(crate) enum PullEvent {
     /// A peer offers a turn.
     Turn(NodeId, Box<OfferedTurn>),
     /// A request for a turn has failed.
-    NoTurn(NodeId, PeerRefusal),
+    TurnRequestFailed(NodeId, PeerRefusal),
     /// A batch from this peer waits for the disk.
-    Storing(NodeId),
+    PeerBatchAwaitsDisk(NodeId),
     /// A batch from this peer has been stored.
-    Pieces(NodeId, PieceRange),
+    PeerBatchStored(NodeId, PieceRange),
     /// A batch from this peer has been stored while this node has a download rate limit.
     /// `ThrottleOver` follows.
-    ThrottledPieces(NodeId, PieceRange),
+    ThrottledPeerBatchStored(NodeId, PieceRange),
     /// The rate limit allows another batch, after the one that starts at this piece.
     ThrottleOver(NodeId, PieceIndex),
     /// The batch that starts at this piece has failed.
     PieceFailed(NodeId, PieceIndex, PeerRefusal),
     /// Pieces from the upstream have been stored.
-    RunPieces(RunId, PieceRange),
+    RunPiecesStored(RunId, PieceRange),
     /// Bytes from the upstream have arrived, but have not completed a piece.
     RunProgress(RunId),
     /// The upstream has not yet responded to the request for a run.
@@ -71,5 +71,5 @@ pub(crate) enum PullEvent {
     /// A write has failed.
     StoreFailed(Box<StoreError>),
     /// The blob's status has changed, or the agent is stopping.
-    StatusChanged,
+    BlobStatusChangedOrStopping,
 }

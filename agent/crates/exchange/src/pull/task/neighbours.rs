@@ -85,7 +85,7 @@ pub(super) struct PendingTurns {
     /// since which each is idle.
     streams: BTreeMap<NodeId, (TurnStream, Instant)>,
     /// Batches in transit, by their first piece.
-    pub(super) pieces: BTreeMap<(NodeId, PieceIndex), AbortHandle>,
+    pub(super) batches_in_transit: BTreeMap<(NodeId, PieceIndex), AbortHandle>,
 }
 
 impl PendingTurns {
@@ -99,15 +99,19 @@ impl PendingTurns {
     /// Records that the batch that starts at `piece` has failed. Closes the turn stream to release
     /// any unused turn, unless other batches from `peer` are in transit.
     pub(super) fn piece_failed(&mut self, peer: NodeId, piece: PieceIndex) {
-        self.pieces.remove(&(peer, piece));
-        if self.pieces.keys().all(|(from, _)| *from != peer) {
+        self.batches_in_transit.remove(&(peer, piece));
+        if self
+            .batches_in_transit
+            .keys()
+            .all(|(from, _)| *from != peer)
+        {
             self.streams.remove(&peer);
         }
     }
 
     /// Cancels the fetch of the batch that starts at `piece`.
     pub(super) fn cancel_batch(&mut self, peer: NodeId, piece: PieceIndex) {
-        if let Some(job) = self.pieces.remove(&(peer, piece)) {
+        if let Some(job) = self.batches_in_transit.remove(&(peer, piece)) {
             job.abort();
         }
     }
@@ -133,7 +137,10 @@ impl PendingTurns {
 
     /// Cancels the requests for turns and pieces, and releases unused turns.
     pub(super) fn close(&mut self) {
-        let jobs = self.requests.values().chain(self.pieces.values());
+        let jobs = self
+            .requests
+            .values()
+            .chain(self.batches_in_transit.values());
         for job in jobs {
             job.abort();
         }

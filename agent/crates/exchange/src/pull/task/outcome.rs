@@ -13,7 +13,7 @@ use crate::pull::error::PullError;
 
 impl PullIo {
     /// Returns the outcome if the pull is over.
-    pub(crate) fn outcome(
+    pub(crate) fn poll_outcome(
         &mut self,
         node: &mut Node,
         now: Instant,
@@ -24,14 +24,15 @@ impl PullIo {
         if let Some(error) = self.status.fatal.take() {
             return Some(Err(error));
         }
-        node.pull(&self.id().task)?;
+        node.pull_of(&self.id().task)?;
         let BlobProgress {
             status,
-            lost_pieces,
+            lost_piece_count: lost_pieces,
         } = *self.progress.borrow();
         // `lost_pieces` counts the pieces that the store has dropped as corrupt. Those from before
         // this pull are simply missing, and do not fail it.
-        let lost_pieces = lost_pieces - *self.status.lost_before.get_or_insert(lost_pieces);
+        let lost_pieces =
+            lost_pieces - *self.status.lost_pieces_at_start.get_or_insert(lost_pieces);
         match status {
             BlobStatus::Poisoned => return Some(Err(PullError::Poisoned)),
             // `Streamed` is a transient blob whose bytes have all matched the digest.
@@ -52,17 +53,18 @@ impl PullIo {
         {
             return Some(Err(PullError::Abandoned));
         }
-        let pull = node.pull(&self.id().task);
+        let pull = node.pull_of(&self.id().task);
         // An exporter in another zone can deliver pieces although it has no session with this node.
         let has_exporters = pull.is_some_and(|pull| pull.downloader.has_exporters());
         let conditions = PullConditions {
-            has_served: self.pull_handle().has_served.load(Ordering::Acquire),
+            has_client_received_bytes: self.pull_handle().has_served.load(Ordering::Acquire),
             has_neighbours: !self.sessions.is_empty() || has_exporters,
         };
         let error = match node.poll_give_up(&self.id().task, conditions, now)? {
             // Without a client, runs fail as refused although the upstream was never asked.
-            // `is_empty` stays false after a client has been removed because of a refusal.
-            GiveUpReason::Refused if !self.clients.is_empty() => PullError::Refused,
+            // `has_no_client_or_refusal` stays false after a client has been removed because of a
+            // refusal.
+            GiveUpReason::Refused if !self.clients.has_no_client_or_refusal() => PullError::Refused,
             GiveUpReason::Refused | GiveUpReason::Unavailable => {
                 PullError::unavailable(&self.status.last_error)
             }

@@ -44,7 +44,7 @@ impl PullIo {
         let task = self.id().task;
         let view = step.view.clone();
         match message {
-            NodeMessage::Offer(request_id, offer) => {
+            NodeMessage::OfferSession(request_id, offer) => {
                 self.spawn(|_, _| async move {
                     match view.transport_to(to) {
                         Some((transport, peer)) => {
@@ -54,30 +54,32 @@ impl PullIo {
                     }
                 });
             }
-            NodeMessage::Ask(have_count) => {
+            NodeMessage::RequestTurn(have_count) => {
                 let stream = self.turns.take_stream(to);
                 let job = self.spawn(|_, _| async move {
                     let Some((transport, peer)) = view.transport_to(to) else {
-                        return PullEvent::NoTurn(to, UNKNOWN_PEER);
+                        return PullEvent::TurnRequestFailed(to, UNKNOWN_PEER);
                     };
                     match peer::wait_for_turn(transport, peer, stream, task, have_count).await {
                         Ok(turn) => PullEvent::Turn(to, Box::new(turn)),
-                        Err(error) => PullEvent::NoTurn(to, error.kind()),
+                        Err(error) => PullEvent::TurnRequestFailed(to, error.kind_to_report()),
                     }
                 });
                 self.turns.requests.insert(to, job);
             }
-            NodeMessage::Take(ticket, pieces) => {
+            NodeMessage::TakeTurn(ticket, pieces) => {
                 let job = self.spawn(|pulls, handle| async move {
                     let Some((transport, peer)) = view.transport_to(to) else {
                         return PullEvent::PieceFailed(to, pieces.first, UNKNOWN_PEER);
                     };
                     peer_jobs::fetch_pieces(&pulls, &handle, transport, peer, ticket, pieces).await
                 });
-                self.turns.pieces.insert((to, pieces.first), job);
+                self.turns
+                    .batches_in_transit
+                    .insert((to, pieces.first), job);
             }
             // This node passes up a turn. The stream stays usable for its next request.
-            NodeMessage::Pass(_) => {
+            NodeMessage::PassUpTurn(_) => {
                 if let Some(stream) = self
                     .turns
                     .take_stream(to)
@@ -86,14 +88,14 @@ impl PullIo {
                     self.turns.keep_stream(to, stream, step.now);
                 }
             }
-            NodeMessage::WithdrawAsk => self.turns.cancel_request(to),
-            NodeMessage::Cancel(first_piece) => self.turns.cancel_batch(to, first_piece),
+            NodeMessage::WithdrawTurnRequest => self.turns.cancel_request(to),
+            NodeMessage::CancelBatch(first_piece) => self.turns.cancel_batch(to, first_piece),
             // Sessions end when the pull is closed.
             NodeMessage::SessionEnded { .. } => {}
             // The node's loop sends calls and turns. Responses go to the stream of their request.
             NodeMessage::Call(..)
             | NodeMessage::Reply(..)
-            | NodeMessage::Offered(..)
+            | NodeMessage::OfferAnswer(..)
             | NodeMessage::Turn(..)
             | NodeMessage::NoTurn(_)
             | NodeMessage::NoPiece(..) => {}

@@ -19,7 +19,7 @@ impl PullIo {
     /// Tells the readers which of their pieces neither the upstream nor a peer is likely to
     /// deliver, and whether they only wait for the upstream's rate limit to end.
     pub(super) fn publish_unavailable_pieces(&self, node: &Node) {
-        if let Some(pull) = node.pull(&self.id().task) {
+        if let Some(pull) = node.pull_of(&self.id().task) {
             let awaited = Vec::from_iter(self.readers.positions.values().copied());
             *lock(&self.pull_handle().unavailable_pieces) = awaited
                 .iter()
@@ -30,7 +30,7 @@ impl PullIo {
             // request at the upstream. The client would then meet the limit without the agent too.
             if pull
                 .downloader
-                .is_rate_limited_alone(&awaited, clock::now())
+                .is_rate_limited_without_agent_too(&awaited, clock::now())
             {
                 self.pull_handle().rate_limited.notify_waiters();
             }
@@ -45,17 +45,22 @@ impl PullIo {
                 downloader.handle_reader_gone(*id, now);
             }
         }
-        let prefetching = self.pull_handle().is_prefetched();
+        let prefetching = self.pull_handle().has_background_fetch();
         let piece_count = downloader.geometry().pieces();
         let wanted = union(piece_count, current.values().map(|reader| &reader.wanted));
         // Here and below, `None` stands for the whole blob.
         if wanted.is_none() {
             // The blob stays wanted for a while after its reader has left, because the client may
             // return for the rest, perhaps in several ranges.
-            self.readers.whole_until = Some(now + times::TIMEOUT);
+            self.readers.whole_blob_wanted_until = Some(now + times::TIMEOUT);
         }
         let had_readers = !self.readers.positions.is_empty();
-        if prefetching || self.readers.whole_until.is_some_and(|until| now < until) {
+        if prefetching
+            || self
+                .readers
+                .whole_blob_wanted_until
+                .is_some_and(|until| now < until)
+        {
             // `mark_wanted` tells the store which pieces will need space.
             self.pull_handle().blob.mark_wanted(None);
             downloader.set_wanted_pieces(None, now);
@@ -72,12 +77,12 @@ impl PullIo {
         let before = self.readers.replace_all(positions, prefetching, now);
         for (id, piece) in &self.readers.positions {
             if before.get(id) != Some(piece) {
-                downloader.handle_reader(*id, *piece, now);
+                downloader.handle_reader_waiting(*id, *piece, now);
             }
         }
         // A pull in the *background* requests little from peers, which leaves the links to the
         // blobs that clients are reading.
-        downloader.handle_background(prefetching && self.readers.positions.is_empty(), now);
+        downloader.set_is_prefetch(prefetching && self.readers.positions.is_empty(), now);
     }
 }
 

@@ -11,8 +11,8 @@ use darter_common::metrics::FallbackReason;
 use darter_common::readable::error_chain;
 use darter_swarm::node::Node;
 use darter_swarm::retry::ErrorClass;
-use darter_swarm::task::upstream_runs::CREDITS_MAX;
-use darter_swarm::task::{Action, Fallback, RunId};
+use darter_swarm::task::upstream_runs::READ_AHEAD_BATCHES_MAX;
+use darter_swarm::task::{Action, RunId, UpstreamFallbackReason};
 use darter_swarm::times;
 use darter_swarm::wire::{Call, Reply};
 use darter_tracker::{Added, Mark, PieceRange, PullPieceResponse};
@@ -45,7 +45,7 @@ impl PullIo {
                     let _ = open.credits.try_send(count);
                 }
             }
-            Action::Stop { run } => {
+            Action::StopRun { run } => {
                 if let Some(open) = self.runs.remove(&run) {
                     open.job.abort();
                     if open.is_silent(step.now) {
@@ -55,14 +55,18 @@ impl PullIo {
             }
             Action::CountFallback(why) => {
                 let (counted, reported) = match why {
-                    Fallback::HomeSilent => {
+                    UpstreamFallbackReason::HomeSilent => {
                         (FallbackReason::HomeSilent, UpstreamReason::HomeSilent)
                     }
-                    Fallback::PeersSlow => (FallbackReason::PeersSlow, UpstreamReason::PeersSlow),
-                    Fallback::Isolated => (FallbackReason::Isolated, UpstreamReason::Isolated),
+                    UpstreamFallbackReason::PeersSlow => {
+                        (FallbackReason::PeersSlow, UpstreamReason::PeersSlow)
+                    }
+                    UpstreamFallbackReason::Isolated => {
+                        (FallbackReason::Isolated, UpstreamReason::Isolated)
+                    }
                 };
                 self.context().metrics.record_fallback(counted);
-                self.account().record_reason(reported);
+                self.account().record_upstream_reason(reported);
             }
             // The node turns all other actions into messages.
             _ => {}
@@ -79,11 +83,11 @@ impl PullIo {
                 downloader.handle_upstream_failed(run, ErrorClass::Refused, now);
             });
         };
-        let pull = node.pull(&self.id().task);
+        let pull = node.pull_of(&self.id().task);
         let scattered = pull.and_then(|pull| pull.downloader.scattered_run(run));
         let upstream_request = client.request.clone();
         let is_awaited = self.pull_handle().is_awaited(pieces);
-        let (credits, granted) = mpsc::channel(CREDITS_MAX as usize);
+        let (credits, granted) = mpsc::channel(READ_AHEAD_BATCHES_MAX as usize);
         let job = self.spawn(|pulls, handle| async move {
             let run = Run {
                 pulls,
@@ -99,7 +103,7 @@ impl PullIo {
             // headers. No digest protects such a file, so clients and peers may already have wrong
             // bytes at any offset.
             if let Some(PullEvent::RunFailed(_, error)) = &event
-                && matches!(**error, UpstreamError::Mismatch)
+                && matches!(**error, UpstreamError::WrongChecksum)
             {
                 let blob = run.handle.blob.clone();
                 let copy = tokio::task::spawn_blocking(move || WrongCopy::of_blob(&blob));
@@ -108,7 +112,8 @@ impl PullIo {
                     copies: Vec::from_iter(copy.await),
                     is_discarded_by_pull: true,
                 };
-                wrong_bytes::found_wrong(&run.pulls, *run.handle.blob.task(), evidence).await;
+                wrong_bytes::report_wrong_bytes(&run.pulls, *run.handle.blob.task(), evidence)
+                    .await;
             }
             event
         });
@@ -147,7 +152,7 @@ impl PullIo {
             && open.received_at.replace(now).is_none()
         {
             self.clients
-                .record_delay(now.saturating_duration_since(open.started_at));
+                .record_response_latency(now.saturating_duration_since(open.started_at));
         }
     }
 
@@ -155,7 +160,7 @@ impl PullIo {
     /// headers of each other client. If neighbours wait for the run, also requests its range once
     /// more. The run stays open, because its upstream may only be slow.
     pub(super) fn probe_clients(&mut self, run: RunId, node: &Node, now: Instant) {
-        let pull = node.pull(&self.id().task);
+        let pull = node.pull_of(&self.id().task);
         let has_neighbours = pull.is_some_and(|pull| pull.downloader.neighbours().next().is_some());
         let Some(open) = self.runs.get_mut(&run).filter(|open| open.is_silent(now)) else {
             return;
@@ -189,7 +194,7 @@ impl PullIo {
                     let response = tokio::time::timeout(times::TIMEOUT, response).await;
                     match response {
                         Ok(Ok(_)) => None,
-                        _ => Some(UpstreamError::Broken("it is still silent")),
+                        _ => Some(UpstreamError::InvalidResponse("it is still silent")),
                     }
                 } else {
                     probe(0..1).await.err()
@@ -252,7 +257,7 @@ impl PullIo {
         // An optional run only competes with peers or with another run, so the pull can do without
         // it.
         let is_optional_run = node
-            .pull(&task)
+            .pull_of(&task)
             .is_some_and(|pull| pull.downloader.is_optional_run(run));
         let cause = error_chain(&error);
         let is_news = !is_optional_run && cause != self.status.last_error;
@@ -266,14 +271,16 @@ impl PullIo {
             && pieces.count < self.pull_handle().blob.geometry().pieces()
             && !is_excerpt(&task);
         match error_class {
-            _ if matches!(error, UpstreamError::Mismatch) => return self.status.fail(error.into()),
+            _ if matches!(error, UpstreamError::WrongChecksum) => {
+                return self.status.fail(error.into());
+            }
             _ if is_optional_run || needs_whole_run => {
                 return node.with_downloader(&task, now, |downloader| {
                     downloader.handle_upstream_failed(run, error_class, now)
                 });
             }
             // The agent cannot use the responses to this client's request, so a retry is pointless.
-            ErrorClass::WholeOnly | ErrorClass::Unsuited => {
+            ErrorClass::WholeOnly | ErrorClass::UnusableByAgent => {
                 self.clients.remove(&client);
                 if self.clients.best().is_none() {
                     return self.status.fail(error.into());
@@ -287,14 +294,14 @@ impl PullIo {
         }
         // If no other client has moved ahead of this one in the queue, the whole pull has failed
         // this attempt. A pause that is reported to the home then names this client's key.
-        if !self.clients.has_replaced(&client) {
+        if !self.clients.is_best_other_than(&client) {
             self.clients.last_paused_key = client.key;
             return node.with_downloader(&task, now, |downloader| {
                 downloader.handle_upstream_failed(run, error_class, now)
             });
         }
         node.with_downloader(&task, now, |downloader| {
-            downloader.handle_client_failed(run, error_class, now)
+            downloader.handle_failed_with_credentials_left(run, error_class, now)
         });
         if self.clients.is_best_without_failure() {
             self.reset_backoff(node, now);
@@ -303,14 +310,19 @@ impl PullIo {
 
     /// Adds what the node does not know to a call to the home: the key ([`PullClient::key`]) of the
     /// client whose request is used, and whether the next request to the upstream may be the last
-    /// that succeeds, for example because a token expires (`PullClients::may_be_last`).
+    /// that succeeds, for example because a token expires
+    /// (`PullClients::next_request_may_be_last`).
     pub(crate) fn add_client_to_call(&self, call: &mut Call) {
         // The fields named `registry` hold a client's key, not just its upstream's. `Added` wraps
         // an optional field that the first version of a message lacks.
         match call {
             Call::PullPiece(request) => {
                 request.registry = Added(self.clients.best().map(|best| best.key));
-                if request.can_fetch && self.clients.may_be_last(WallTime::now().into()) {
+                if request.can_fetch
+                    && self
+                        .clients
+                        .next_request_may_be_last(WallTime::now().into())
+                {
                     // This flag asks for as long a lease as one request can fetch. It is encoded as
                     // an empty run in the list of the pieces that the node lacks.
                     Mark::Last.put(&mut request.lacking);
@@ -335,20 +347,22 @@ impl PullIo {
     /// Records the reason if a home's reply makes this node use the upstream instead of peers. If
     /// the reply pauses one client's requests and the pull has another client to use, removes the
     /// pause from the reply.
-    pub(crate) fn inspect_reply(&mut self, reply: &mut Reply, node: &mut Node) {
-        let Some(pull) = node.pull(&self.id().task) else {
+    pub(crate) fn record_and_adjust_reply(&mut self, reply: &mut Reply, node: &mut Node) {
+        let Some(pull) = node.pull_of(&self.id().task) else {
             return;
         };
         match reply {
             Reply::Registered(response) if !pull.is_compatible(response.geometry) => {
-                self.account().record_reason(UpstreamReason::OtherPieceSize);
+                self.account()
+                    .record_upstream_reason(UpstreamReason::OtherPieceSize);
             }
-            Reply::Pulled(PullPieceResponse::Lease(lease))
+            Reply::PullPiece(PullPieceResponse::Lease(lease))
                 if pull.downloader.is_offered(lease.pieces.first) =>
             {
-                self.account().record_reason(UpstreamReason::PeersSlow);
+                self.account()
+                    .record_upstream_reason(UpstreamReason::PeersSlow);
             }
-            Reply::Pulled(PullPieceResponse::Wait {
+            Reply::PullPiece(PullPieceResponse::Wait {
                 retry_after,
                 paused,
                 ..

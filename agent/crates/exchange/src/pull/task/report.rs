@@ -56,12 +56,12 @@ impl PullIo {
         let [short, full] = names.unwrap_or_else(|| ["background pull"; 2].map(str::to_owned));
         let image = self.entry.pulls.history.image_of(blob.task());
         let received = self.pull_handle().download.account.received();
-        let me = piece_log.holder(self.context().node.id(), &blob.stored_pieces());
+        let me = piece_log.describe_holder(self.context().node_key.id(), &blob.stored_pieces());
         let others = node
-            .pull(blob.task())
+            .pull_of(blob.task())
             .into_iter()
             .flat_map(|pull| pull.downloader.neighbours())
-            .map(|(node, offers)| piece_log.holder(node, offers));
+            .map(|(node, offers)| piece_log.describe_holder(node, offers));
         PullSnapshot {
             task: blob.task().to_string(),
             what: short,
@@ -69,7 +69,7 @@ impl PullIo {
             bytes: blob.geometry().length(),
             pieces: blob.geometry().pieces(),
             ms: clock::since(self.status.started_at).as_millis() as u64,
-            from_source: received.from_source,
+            from_source: received.from_upstream,
             from_peers: received.from_peers,
             holders: std::iter::once(me).chain(others).collect(),
             error: error.map(ToString::to_string),
@@ -104,15 +104,19 @@ impl PullIo {
             // download. The task's homes must know of the damage to refuse that. The client's
             // response has ended and cannot tell them, so the pull does.
             let report = async move {
-                wrong_bytes::found_wrong(&pulls, task, Evidence::sent_before(resume_offset_max))
-                    .await
+                wrong_bytes::report_wrong_bytes(
+                    &pulls,
+                    task,
+                    Evidence::wrong_bytes_sent_up_to(resume_offset_max),
+                )
+                .await
             };
             self.entry
                 .pulls
                 .running
                 .spawn_uncancelled(report.in_current_span());
         }
-        audit::after_pull(&self.entry.pulls, self.id().task);
+        audit::start_after_pull(&self.entry.pulls, self.id().task);
         step.node
             .end_pull(&self.id().task, ending, &**step.view, step.now);
     }

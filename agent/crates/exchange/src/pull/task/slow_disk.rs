@@ -30,7 +30,7 @@ impl PullIo {
         pulls.prefetch.release_unread();
         // `parts_probe` tests whether the upstream serves ranges, before the blob is truncated.
         let is_probing = self.parts_probe.iter().any(|probe| !probe.is_finished());
-        if is_probing || pull_handle.is_slice_of_file || self.clients.is_empty() {
+        if is_probing || pull_handle.is_slice_of_file || self.clients.has_no_client_or_refusal() {
             return;
         }
         let length = pull_handle.blob.geometry().length();
@@ -41,13 +41,16 @@ impl PullIo {
         let has_room =
             pulls.context.store.buffer_size_if_disk_is_behind() >= Some(2 * sizes.part_bytes);
         // A pull probes its upstream only once.
-        let may_split = has_room && sizes.is_splittable(length) && self.parts_probe.is_none();
+        let may_split =
+            has_room && sizes.is_longer_than_two_parts(length) && self.parts_probe.is_none();
         // Each part needs requests of its own, so the clients' credentials must not expire.
         let upstream_request = self.clients.long_lived_request(WallTime::now().into());
         let upstream_request = upstream_request.filter(|_| may_split).cloned();
         // If a neighbour has finished and offers all missing pieces, the others do not need this
         // node.
-        let has_holder = node.pull(&task).is_some_and(|pull| pull.holders() > 0);
+        let has_holder = node
+            .pull_of(&task)
+            .is_some_and(|pull| pull.holder_count() > 0);
         let shares_with_neighbours =
             self.status.has_had_neighbours && !has_holder && upstream_request.is_some();
         let may_be_transient = lock(&pull_handle.readers).len() == 1 && !shares_with_neighbours;
@@ -72,7 +75,7 @@ impl PullIo {
                 if is_served && shares_with_neighbours {
                     // Everything after the first missing piece will be fetched again, so the
                     // neighbours get a moment to fill the gaps.
-                    pull_handle.blob.fill_gaps().await;
+                    pull_handle.blob.wait_for_gap_filling().await;
                 }
                 if is_served && pull_handle.blob.truncate() {
                     record_stream_only(&pulls, task, &name);

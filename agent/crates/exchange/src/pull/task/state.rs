@@ -21,7 +21,7 @@ pub(super) struct PullReaders {
     pub(super) prefetching: bool,
     /// The time until which the whole blob stays wanted after a client has requested all of it. The
     /// client may return for the rest, perhaps in several ranges.
-    pub(super) whole_until: Option<Instant>,
+    pub(super) whole_blob_wanted_until: Option<Instant>,
     /// The time since which the pull has had neither a reader nor a prefetch.
     idle_since: Option<Instant>,
 }
@@ -31,7 +31,7 @@ impl PullReaders {
         Self {
             positions: BTreeMap::new(),
             prefetching: false,
-            whole_until: None,
+            whole_blob_wanted_until: None,
             idle_since: Some(now),
         }
     }
@@ -104,9 +104,9 @@ pub(super) struct PullStatus {
     /// An error that ends the pull at once.
     pub(super) fatal: Option<PullError>,
     pub(super) started_at: Instant,
-    /// The store's count of corrupt pieces at the start of the pull. `PullIo::outcome` sets it when
-    /// it first runs.
-    pub(super) lost_before: Option<u64>,
+    /// The store's count of corrupt pieces at the start of the pull. `PullIo::poll_outcome` sets it
+    /// when it first runs.
+    pub(super) lost_pieces_at_start: Option<u64>,
     /// The reason to report if the pull gives up: the upstream's last error, if there has been one.
     pub(super) last_error: String,
     /// Whether other members have pulled the blob together with this node.
@@ -119,7 +119,7 @@ impl PullStatus {
             repository_names,
             fatal: None,
             started_at: now,
-            lost_before: None,
+            lost_pieces_at_start: None,
             has_had_neighbours: false,
             last_error: "no member delivers the blob".to_owned(),
         }

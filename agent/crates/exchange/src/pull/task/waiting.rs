@@ -12,7 +12,7 @@ use crate::pull::waits::Wait;
 impl PullIo {
     /// Attributes the time since the last sample to whatever delays the next piece.
     pub(super) fn sample_wait(&self, node: &Node, now: Instant) {
-        let Some(pull) = node.pull(&self.id().task) else {
+        let Some(pull) = node.pull_of(&self.id().task) else {
             return;
         };
         if let Some(piece) = self.next_needed_piece(&pull.downloader) {
@@ -51,7 +51,7 @@ impl PullIo {
             Wait::UpstreamRetry
         } else if downloader.awaits_holders() {
             Wait::Home
-        } else if is_paused || downloader.is_upstream_in_use() {
+        } else if is_paused || downloader.node_has_open_run() {
             // A pause of the requests to the upstream need not follow a failure. The home also
             // tells this node to pause while the upstream prepares its response to another node.
             Wait::Upstream

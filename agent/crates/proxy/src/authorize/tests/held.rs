@@ -187,7 +187,7 @@ async fn a_refusal_outweighs_an_older_grant_of_another_node() {
     let alice = fixture.manifest(ALICE, 'd');
     fixture
         .authorizer
-        .record_shared_grant(&repository, &alice, meaning, granted_at, false);
+        .record_grant_from_peer(&repository, &alice, meaning, granted_at, false);
     refused(fixture.ask_manifest(ALICE, 'd').await);
 }
 

@@ -139,10 +139,12 @@ impl UpstreamView for World {
         self.statuses.get(upstream).cloned().unwrap_or_default()
     }
 
-    fn earlier_limit(&self, _: &RouteInfo) -> Option<ClientLimit> {
+    fn earlier_limit(&self, _: &RouteInfo) -> Option<ObservedRateLimit> {
         let mut previous = Attempts::new(Duration::ZERO, false, None, self.now);
         previous.on_failure(Duration::ZERO, false, self.now);
-        self.case.was_limited.then(|| previous.limit(self.now))
+        self.case
+            .was_limited
+            .then(|| previous.observed_rate_limit(self.now))
     }
 }
 
@@ -175,7 +177,7 @@ impl Case {
             info,
             policy: self.policy,
             has_node_identity: self.has_node_identity,
-            is_root: self.is_root,
+            is_for_api_root: self.is_root,
             is_mirrored: self.is_mirrored || self.fallback.is_some(),
             is_anonymized: id == Via,
             is_last_resort: id == Via && self.is_last_resort,
@@ -244,7 +246,7 @@ impl World {
         let end = self.now + duration;
         self.suspect(Suspicion {
             upstream: target("own", ProbeRole::Content),
-            is_shown: true,
+            is_shown_to_operator: true,
             asks_members: false,
         });
         while self.now < end {
@@ -257,7 +259,7 @@ impl World {
         let probes = self
             .statuses
             .values()
-            .filter_map(|status| status.health.next_probe());
+            .filter_map(|status| status.health.next_probe_at());
         let ends = self.attempts.iter().map(|(end, ..)| *end);
         let members_reply_at = self.members_asked_at.map(|asked| asked + MEMBERS_DELAY);
         let members = members_reply_at.filter(|time| *time > self.now);
@@ -266,7 +268,7 @@ impl World {
 
         let now = self.now;
         for (upstream, status) in &mut self.statuses {
-            if status.health.next_probe().is_some_and(|due| due <= now) {
+            if status.health.next_probe_at().is_some_and(|due| due <= now) {
                 status.health.on_probe(now);
                 if let Some(result) = self.case.probe_result(upstream) {
                     status.on_probe_result(result, now, now);

@@ -30,7 +30,8 @@ pub(super) fn send(adapters: Arc<Adapters>, request: Arc<ClientRequest>) -> Pend
         // A response counts as an outage if it is that of a gateway, such as a load balancer, whose
         // upstream is gone.
         if let Some(route) = adapters.for_request(&request).route_info() {
-            result = gateway::unmask(&adapters.services.monitor, &route, result).await;
+            result =
+                gateway::reclassify_as_outage(&adapters.services.monitor, &route, result).await;
         }
         Attempt { request, result }
     };
@@ -44,14 +45,14 @@ pub(super) async fn finish_in_background(adapters: Arc<Adapters>, attempt: Pendi
     let Attempt { request, result } = attempt.await;
     let is_authoritative = !result.as_ref().is_err_and(Failure::is_outage);
     if is_authoritative && let Some(route) = adapters.for_request(&request).route_info() {
-        adapters.services.monitor.end_limit(&route);
+        adapters.services.monitor.forget_rate_limits(&route);
     }
     match result {
         Err(mut failure) => adapters.for_request(&request).learn(&mut failure).await,
         // A small response, such as a listing, is saved for outages only while its body is read
-        // (see `crate::documents`). `Other` says that the body is no blob that the swarm could
-        // serve.
-        Ok(Description::Reply(mut reply)) if reply.served_from == ServedFrom::Other => {
+        // (see `crate::documents`). `NotSwarmContent` says that the body is no blob that the swarm
+        // could serve.
+        Ok(Description::Reply(mut reply)) if reply.served_from == ServedFrom::NotSwarmContent => {
             while let Some(Ok(_)) = reply.response.frame().await {}
         }
         Ok(_) => {}

@@ -115,8 +115,8 @@ impl Driver<'_> {
                         StaleResult::Served(None) => Event::StaleUnavailable,
                         StaleResult::Served(Some((request, outcome))) => {
                             // Recorded rate limits let the client's next requests skip retries.
-                            for (route, limit) in failover.limits(clock::now()) {
-                                upstreams.record_limit(route, limit);
+                            for (route, limit) in failover.rate_limited_routes(clock::now()) {
+                                upstreams.record_rate_limit(route, limit);
                             }
                             return Resolution::Stale { request, outcome, unfinished: attempts };
                         }
@@ -133,7 +133,7 @@ impl Driver<'_> {
             policy: request.outage_policy,
             has_node_identity: request.node_identity.is_some(),
             // The root is a registry's `/v2/`.
-            is_root: request.resource() == Some(&Resource::Root),
+            is_for_api_root: request.resource() == Some(&Resource::Root),
             is_mirrored: request.is_mirrored(),
             is_anonymized: request.is_anonymized(),
             is_last_resort: request.is_last_resort,
@@ -173,7 +173,7 @@ impl Driver<'_> {
             (FinalError::Abandoned(error), _) => error.into(),
             // The server that the client has asked for has no result. It was either not asked, or
             // its attempt is still under way.
-            _ => UpstreamError::Broken("it was not asked").into(),
+            _ => UpstreamError::InvalidResponse("it was not asked").into(),
         };
         Resolution::Upstream(Attempt {
             request: self.own.clone(),
@@ -185,7 +185,7 @@ impl Driver<'_> {
 fn summarize(failure: &Failure) -> AttemptFailure {
     let retry_after = failure.error_class().and_then(ErrorClass::pause);
     let is_unreachable = match failure {
-        Failure::Upstream(error) => matches!(**error, UpstreamError::Dial(_)),
+        Failure::NoUsableResponse(error) => matches!(**error, UpstreamError::Dial(_)),
         _ => false,
     };
     AttemptFailure {

@@ -26,9 +26,9 @@ pub(super) type CandidateRequest = (Candidate, Arc<ClientRequest>);
 pub(super) struct StaleResponder<'a> {
     pub(super) adapters: &'a Adapters,
     /// Tells whether any member is in a hot restart.
-    pub(super) members: &'a OnceLock<Arc<MemberReports>>,
+    pub(super) member_reports: &'a OnceLock<Arc<MemberReports>>,
     /// The images, models and hosts whose stale responses have recently been logged.
-    pub(super) logged: &'a Expiring<String>,
+    pub(super) recently_logged_stale: &'a Expiring<String>,
 }
 
 impl StaleResponder<'_> {
@@ -70,7 +70,7 @@ impl StaleResponder<'_> {
                 candidate.policy == WhenRegistryDown::Deny || request.is_rate_limited()
             };
             let is_restarting = || {
-                self.members
+                self.member_reports
                     .get()
                     .is_some_and(|members| members.is_hot_restart_in_progress())
             };
@@ -104,10 +104,17 @@ impl StaleResponder<'_> {
             .route_info()
             .is_some_and(|route| route.mutable_ref.is_some());
         // A tag or branch may be out of date, so each is logged. Other content is logged once per
-        // name until its entry in `logged` expires, and challenges and tokens once per host.
+        // name until its entry in `recently_logged_stale` expires, and challenges and tokens once
+        // per host.
         let is_logged = match confirmed_at {
-            Some(_) => self.logged.insert_new(item.name.clone()) || is_mutable,
-            None => self.logged.insert_new(item.host.clone()),
+            Some(_) => {
+                self.recently_logged_stale
+                    .insert_if_absent(item.name.clone())
+                    || is_mutable
+            }
+            None => self
+                .recently_logged_stale
+                .insert_if_absent(item.host.clone()),
         };
         respond::record_stale_response(
             &item,

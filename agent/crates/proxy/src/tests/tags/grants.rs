@@ -151,7 +151,7 @@ async fn a_member_cannot_change_a_manifest_that_is_requested_by_digest() {
             .tags
             .lock()
             .unwrap()
-            .apply_update(member, name.grants(), news, now());
+            .apply_update(member, name.id_for_grants(), news, now());
         let (_, headers, _) = cluster.agents[0].ask("HEAD", &by_digest(0), &ALICE).await;
         assert_eq!(headers["docker-content-digest"], digest(0).to_string());
         assert_eq!(cluster.request_counts(), (0, requests));

@@ -34,15 +34,18 @@ fn instructions(
     text: Option<&str>,
 ) -> (String, Option<PathBuf>) {
     let lookup = lookup_for_version(version, &settings(text)).unwrap();
-    assert_eq!(lookup.folders[0], Path::new(CERTS));
-    (lookup.next_steps.unwrap_or_default(), lookup.list_as_path)
+    assert_eq!(lookup.folders[0], Path::new(CERTS_DIR));
+    (
+        lookup.next_steps.unwrap_or_default(),
+        lookup.unsplit_config_path,
+    )
 }
 
 #[test]
 fn a_default_file_needs_at_most_one_more_line() {
     let line = |at: usize| {
         format!(
-            "write config_path = \"{CERTS}\" in line {at} of {CONFIG}, then systemctl restart \
+            "write config_path = \"{CERTS_DIR}\" in line {at} of {CONFIG}, then systemctl restart \
              containerd"
         )
     };
@@ -127,7 +130,7 @@ fn the_suggested_edit_yields_a_valid_file() {
         ),
         (String::new(), "version = 2\n"),
     ] {
-        let change = settings(Some(&text)).change(Path::new(CONFIG), CERTS);
+        let change = settings(Some(&text)).change_for_config_path(Path::new(CONFIG), CERTS_DIR);
         assert!(
             change.instructions.contains(said),
             "{text}\n{}",
@@ -136,7 +139,7 @@ fn the_suggested_edit_yields_a_valid_file() {
         let after = settings(Some(&change.text));
         assert_eq!(
             after.config_path().map(|(_, path)| path),
-            Some(CERTS),
+            Some(CERTS_DIR),
             "{}",
             change.text
         );
@@ -173,11 +176,11 @@ fn an_import_can_override_the_main_file() {
     .unwrap();
     let read = || ContainerdSettings::read(&FsRoot::new(folder.path()), &[CONFIG.into()]).unwrap();
     assert_eq!(read().config_path(), Some((Path::new(CONFIG), "/c")));
-    let settings = read().last_file_only();
+    let settings = read().with_containerd_1_merging();
     assert_eq!(settings.config_path(), None);
     assert!(
         settings
-            .change(Path::new(CONFIG), CERTS)
+            .change_for_config_path(Path::new(CONFIG), CERTS_DIR)
             .instructions
             .contains("/etc/containerd/b.toml")
     );

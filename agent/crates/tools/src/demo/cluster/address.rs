@@ -81,14 +81,18 @@ impl Subnet {
 
     /// Returns the address for the registry.
     #[must_use]
-    pub fn registry(&self) -> IpAddr {
+    pub fn registry_ip(&self) -> IpAddr {
         loopback_address(self.network, 1)
     }
 
     /// Returns addresses for up to 253 agents, preferring the default ports. The registry's port is
     /// excluded, because an agent refuses to connect to a local address with one of its own port
     /// numbers.
-    pub(super) fn agents(&self, count: usize, registry_port: u16) -> io::Result<Vec<Addresses>> {
+    pub(super) fn agent_addresses(
+        &self,
+        count: usize,
+        registry_port: u16,
+    ) -> io::Result<Vec<Addresses>> {
         let mut taken = BTreeSet::new();
         // The last octet 1 is the registry's.
         let last_octets = 2..=u8::MAX - 1;
@@ -164,7 +168,11 @@ mod tests {
     fn two_clusters_have_nothing_in_common() {
         let one = Subnet::claim().unwrap();
         let other = Subnet::claim().unwrap();
-        let all: Vec<Addresses> = [one.agents(5, 0).unwrap(), other.agents(5, 0).unwrap()].concat();
+        let all: Vec<Addresses> = [
+            one.agent_addresses(5, 0).unwrap(),
+            other.agent_addresses(5, 0).unwrap(),
+        ]
+        .concat();
         let sockets = all
             .iter()
             .flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin]);
@@ -175,7 +183,7 @@ mod tests {
                 .all(|socket| socket.ip().is_loopback() && socket.port() != 0)
         );
         if one.network.is_some() && other.network.is_some() {
-            assert_ne!(one.registry(), other.registry());
+            assert_ne!(one.registry_ip(), other.registry_ip());
         }
     }
 
@@ -185,7 +193,7 @@ mod tests {
             network: None,
             _claim: None,
         };
-        let all = subnet.agents(10, 0).unwrap();
+        let all = subnet.agent_addresses(10, 0).unwrap();
         let sockets: BTreeSet<_> = all
             .iter()
             .flat_map(|own| [own.proxy, own.peer, own.gossip, own.admin])

@@ -79,7 +79,7 @@ impl AgentProcess {
 
     /// Returns a TLS client configuration that trusts the CA with which this agent intercepts TLS.
     #[must_use]
-    pub fn tls(&self) -> Arc<rustls::ClientConfig> {
+    pub fn client_tls_config(&self) -> Arc<rustls::ClientConfig> {
         Arc::clone(&self.tls)
     }
 

@@ -17,9 +17,9 @@ pub(super) struct AgentConfig<'a> {
     pub(super) directory: &'a Path,
     pub(super) secret_file: &'a Path,
     /// This agent's addresses.
-    pub(super) own: &'a Addresses,
+    pub(super) own_addresses: &'a Addresses,
     /// The addresses of all agents, including this one.
-    pub(super) all: &'a [Addresses],
+    pub(super) all_agent_addresses: &'a [Addresses],
     pub(super) registry: SocketAddr,
     /// The certificate of the registry's CA, or `None` if the registry uses plain HTTP.
     pub(super) ca_file: Option<&'a Path>,
@@ -32,7 +32,10 @@ impl AgentConfig<'_> {
     }
 
     fn value(&self) -> Value {
-        let others = self.all.iter().filter(|other| *other != self.own);
+        let others = self
+            .all_agent_addresses
+            .iter()
+            .filter(|other| *other != self.own_addresses);
         let others: Vec<String> = others.map(|other| other.gossip.to_string()).collect();
         let discovery = if others.is_empty() {
             json!([])
@@ -44,14 +47,14 @@ impl AgentConfig<'_> {
             None => json!({"insecure_http": true}),
         };
         let mut value = json!({
-            "node": {"name": self.name, "cluster": CLUSTER, "advertise": self.own.peer.ip()},
+            "node": {"name": self.name, "cluster": CLUSTER, "advertise": self.own_addresses.peer.ip()},
             // This is the shortest drain that an agent accepts.
             "drain": "4s",
             "secret_file": self.secret_file,
-            "proxy": {"listen": self.own.proxy},
-            "peer": {"listen": self.own.peer},
-            "gossip": {"listen": self.own.gossip},
-            "admin": {"listen": self.own.admin},
+            "proxy": {"listen": self.own_addresses.proxy},
+            "peer": {"listen": self.own_addresses.peer},
+            "gossip": {"listen": self.own_addresses.gossip},
+            "admin": {"listen": self.own_addresses.admin},
             "discovery": discovery,
             // The caches last only minutes, so a nearly full disk is fine as long as the demo fits.
             "cache": {"dir": self.directory.join("cache"), "min_free": "0%"},
@@ -110,13 +113,17 @@ mod tests {
         }
     }
 
-    fn rendered(all: &[Addresses], ca_file: Option<&Path>, overrides: &Value) -> Value {
+    fn rendered(
+        all_agent_addresses: &[Addresses],
+        ca_file: Option<&Path>,
+        overrides: &Value,
+    ) -> Value {
         let rendered = AgentConfig {
             name: "agent-1",
             directory: Path::new("/demo/a home/agent-1"),
             secret_file: Path::new("/demo/secret"),
-            own: &all[0],
-            all,
+            own_addresses: &all_agent_addresses[0],
+            all_agent_addresses,
             registry: "127.77.0.1:5000".parse().unwrap(),
             ca_file,
             overrides,

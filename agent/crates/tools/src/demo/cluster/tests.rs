@@ -33,7 +33,7 @@ fn cluster(program: PathBuf) -> anyhow::Result<LocalCluster> {
 fn start(program: PathBuf) -> anyhow::Result<LocalCluster> {
     let subnet = Subnet::claim().unwrap();
     let registry = UpstreamRegistry {
-        address: SocketAddr::new(subnet.registry(), 5000),
+        address: SocketAddr::new(subnet.registry_ip(), 5000),
         authority_pem: Some("not read here".to_owned()),
     };
     LocalCluster::start(
@@ -116,7 +116,7 @@ async fn startup_failures_are_reported() {
     assert_eq!(failed.to_string(), "cannot run /nowhere/darter");
     let subnet = Subnet::claim().unwrap();
     let registry = UpstreamRegistry {
-        address: SocketAddr::new(subnet.registry(), 5000),
+        address: SocketAddr::new(subnet.registry_ip(), 5000),
         authority_pem: None,
     };
     for agents in [0, AGENTS_MAX + 1] {

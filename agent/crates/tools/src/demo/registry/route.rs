@@ -112,7 +112,7 @@ pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Respon
         return in_memory(
             Response::builder(),
             "application/json",
-            token::issue(shared.started, lifetime).into(),
+            token::new_token_response_body(shared.started, lifetime).into(),
             mode,
         );
     }
@@ -133,8 +133,7 @@ pub(super) fn respond<B>(shared: &RegistryState, request: &Request<B>) -> Respon
     };
     match kind {
         "manifests" => manifest(shared, repository, last, mode),
-        // `storage` is the scheme and authority of another server that has the blobs.
-        "blobs" => match &shared.options.storage {
+        "blobs" => match &shared.options.blob_redirect_origin {
             Some(storage) => redirect(storage, request.uri().path()),
             None => blob(shared, repository, last, request.headers(), mode),
         },
@@ -165,7 +164,10 @@ fn manifest(
     let Some((digest, manifest)) = found else {
         return refuse(Response::builder(), MANIFEST_UNKNOWN, mode);
     };
-    shared.totals.manifests.fetch_add(1, Ordering::Relaxed);
+    shared
+        .totals
+        .manifest_requests
+        .fetch_add(1, Ordering::Relaxed);
     in_memory(
         digest_headers(&digest),
         MANIFEST_TYPE,
@@ -221,11 +223,11 @@ fn blob(
     };
     let length = served.blob.length();
     let mut head = digest_headers(&digest).header(CONTENT_TYPE, "application/octet-stream");
-    if shared.options.ranges {
+    if shared.options.supports_ranges {
         head = head.header(ACCEPT_RANGES, "bytes");
     }
     if mode == BodyMode::Head {
-        served.count.record_access_check();
+        served.counters.record_access_check();
         return finish(head.header(CONTENT_LENGTH, length), ResponseBody::empty());
     }
     // A GET of the first byte only checks that the client may read the blob, so it is counted like
@@ -233,15 +235,15 @@ fn blob(
     let is_first_byte = request_headers
         .get(RANGE)
         .is_some_and(|range| range == "bytes=0-0");
-    if is_first_byte && shared.options.ranges && length > 1 {
-        served.count.record_access_check();
+    if is_first_byte && shared.options.supports_ranges && length > 1 {
+        served.counters.record_access_check();
         let head = digest_headers(&digest)
             .status(StatusCode::PARTIAL_CONTENT)
             .header(CONTENT_RANGE, format!("bytes 0-0/{length}"));
         let first = served.blob.read(0..1).to_vec().into();
         return in_memory(head, "application/octet-stream", first, mode);
     }
-    if let Some(remaining) = lock(&shared.throttle).remaining(Instant::now()) {
+    if let Some(remaining) = lock(&shared.throttle).throttle_request(Instant::now()) {
         // Round up, so that a client that obeys the header does not return too early.
         let seconds = remaining.as_secs() + u64::from(remaining.subsec_nanos() > 0);
         return refuse(
@@ -252,7 +254,7 @@ fn blob(
     }
     let is_uncached =
         shared.options.ignores_range_until_cached && !served.was_sent_whole.load(Ordering::Acquire);
-    let range = if shared.options.ranges && !is_uncached {
+    let range = if shared.options.supports_ranges && !is_uncached {
         requested_range(request_headers, &digest, length)
     } else {
         RequestedRange::Whole
@@ -294,7 +296,7 @@ fn range_stream(
         next_chunk_timer: None,
         sent_whole_flag: (range == (0..served.blob.length()))
             .then(|| Arc::clone(&served.was_sent_whole)),
-        sent_bytes: served.count.record_get(range.clone()),
+        sent_bytes: served.counters.record_get(range.clone()),
         _open: shared.totals.open_response(),
         remaining: range,
     }

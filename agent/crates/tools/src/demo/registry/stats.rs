@@ -19,7 +19,7 @@ pub struct RegistryStats {
     /// The counters of every blob by digest, including blobs that were never requested.
     pub blobs: BTreeMap<Digest, BlobStats>,
     /// Successful GET and HEAD requests for manifests.
-    pub manifests: u64,
+    pub manifest_requests: u64,
     /// Requests answered 401.
     pub unauthorized: u64,
     /// The peak number of concurrent blob responses.
@@ -41,28 +41,28 @@ impl RegistryStats {
 
     /// Returns the number of blob GETs that were aborted or are still running.
     #[must_use]
-    pub fn aborted_blob_gets(&self) -> u64 {
+    pub fn unfinished_blob_gets(&self) -> u64 {
         let served = self.blobs.values().flat_map(|blob| &blob.served);
         served
             .filter(|served| served.sent_range() != served.range)
             .count() as u64
     }
 
-    /// Returns the sum of [`BlobStats::heads`] over all blobs.
+    /// Returns the sum of [`BlobStats::access_checks`] over all blobs.
     #[must_use]
     pub fn blob_heads(&self) -> u64 {
-        self.blobs.values().map(|blob| blob.heads).sum()
+        self.blobs.values().map(|blob| blob.access_checks).sum()
     }
 }
 
 /// The counters of one blob.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BlobStats {
-    /// GETs answered 200 or 206, except those that count as `heads`.
+    /// GETs answered 200 or 206, except those that count as `access_checks`.
     pub gets: u64,
     /// Successful checks of access: HEADs, and GETs of the first byte. The other counters exclude
     /// these.
-    pub heads: u64,
+    pub access_checks: u64,
     /// The body bytes sent.
     pub body_bytes: u64,
     /// The first 65,536 GETs, in response order.
@@ -116,7 +116,7 @@ impl ServedGet {
 /// Counters that are not per blob.
 #[derive(Debug, Default)]
 pub(super) struct Totals {
-    pub(super) manifests: AtomicU64,
+    pub(super) manifest_requests: AtomicU64,
     pub(super) unauthorized: AtomicU64,
     open: Arc<OpenResponses>,
 }
@@ -150,7 +150,7 @@ impl Totals {
     pub(super) fn read(&self, blobs: BTreeMap<Digest, BlobStats>) -> RegistryStats {
         RegistryStats {
             blobs,
-            manifests: self.manifests.load(Ordering::Relaxed),
+            manifest_requests: self.manifest_requests.load(Ordering::Relaxed),
             unauthorized: self.unauthorized.load(Ordering::Relaxed),
             blob_gets_at_once: self.open.peak.load(Ordering::Relaxed),
         }
@@ -159,7 +159,7 @@ impl Totals {
 
 /// The live counters of one blob, of which [`BlobStats`] is a snapshot.
 #[derive(Debug, Default)]
-pub(super) struct BlobCount {
+pub(super) struct LiveBlobCounters {
     heads: AtomicU64,
     gets: Mutex<GetLog>,
 }
@@ -173,7 +173,7 @@ struct GetLog {
     responses: Vec<(Range<u64>, Arc<AtomicU64>)>,
 }
 
-impl BlobCount {
+impl LiveBlobCounters {
     pub(super) fn record_access_check(&self) {
         self.heads.fetch_add(1, Ordering::Relaxed);
     }
@@ -200,7 +200,7 @@ impl BlobCount {
         let listed: u64 = served.iter().map(|served| served.sent_bytes).sum();
         BlobStats {
             gets: gets.count,
-            heads: self.heads.load(Ordering::Relaxed),
+            access_checks: self.heads.load(Ordering::Relaxed),
             body_bytes: listed + gets.unlisted.load(Ordering::Relaxed),
             served,
         }
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn sums_include_the_gets_that_are_too_many_to_list() {
-        let count = BlobCount::default();
+        let count = LiveBlobCounters::default();
         for _ in 0..REQUESTS_MAX + 3 {
             count.record_get(0..2).fetch_add(2, Ordering::Relaxed);
         }

@@ -89,11 +89,15 @@ async fn a_pull_over_https_is_counted_to_the_byte() {
     );
     let stats = settled(&registry, image.blob_bytes()).await;
     assert_eq!(
-        (stats.blob_bytes(), stats.blob_gets(), stats.manifests),
+        (
+            stats.blob_bytes(),
+            stats.blob_gets(),
+            stats.manifest_requests
+        ),
         (image.blob_bytes(), 4, 1)
     );
     assert!(stats.blobs.values().all(|blob| blob.repeated_bytes() == 0));
-    assert_eq!(stats.aborted_blob_gets(), 0);
+    assert_eq!(stats.unfinished_blob_gets(), 0);
     registry.stop().await;
 }
 
@@ -191,7 +195,7 @@ async fn blobs_come_whole_and_in_ranges() {
     let stats = settled(&registry, length + 69_001 + 10).await;
     let counted = &stats.blobs[&blob.digest()];
     assert_eq!(
-        (counted.gets, counted.heads, counted.body_bytes),
+        (counted.gets, counted.access_checks, counted.body_bytes),
         (3, 1, length + 69_001 + 10)
     );
     assert_eq!(
@@ -262,7 +266,10 @@ async fn manifests_come_by_tag_and_by_digest() {
         StatusCode::OK
     );
     assert_eq!(
-        (registry.stats().manifests, registry.stats().blob_bytes()),
+        (
+            registry.stats().manifest_requests,
+            registry.stats().blob_bytes()
+        ),
         (4, 0)
     );
 }
@@ -377,7 +384,7 @@ async fn nothing_is_served_without_the_password() {
 #[tokio::test]
 async fn ranges_can_be_refused() {
     let (_registry, client, image) = registry(RegistryOptions {
-        ranges: false,
+        supports_ranges: false,
         ..RegistryOptions::default()
     })
     .await;
@@ -417,7 +424,7 @@ async fn a_corrupt_blob_has_its_length_and_another_hash() {
 async fn readers_of_a_blob_share_its_rate() {
     let rate = NonZeroU64::new(1 << 20);
     let (_registry, client, image) = registry(RegistryOptions {
-        blob_rate: rate,
+        blob_bytes_per_second: rate,
         ..RegistryOptions::default()
     })
     .await;
@@ -478,7 +485,7 @@ async fn a_client_that_hangs_up_is_charged_with_little_more_than_it_read() {
         assert!(Instant::now() < end, "the connection is still served");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(registry.stats().aborted_blob_gets(), 1);
+    assert_eq!(registry.stats().unfinished_blob_gets(), 1);
     let sent = registry.stats().blobs[&digest].served[0].clone();
     assert_eq!(sent.range, 0..64 << 20);
     assert!(

@@ -26,7 +26,7 @@ struct DemoClaims {
 
 /// Returns the body of a token service's response, with a new token. `started` is the time at
 /// which the registry started.
-pub(super) fn issue(started: Instant, lifetime: Duration) -> String {
+pub(super) fn new_token_response_body(started: Instant, lifetime: Duration) -> String {
     let end = SystemTime::from(WallTime::now()) + lifetime;
     let exp = end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let claims = serde_json::json!(DemoClaims {

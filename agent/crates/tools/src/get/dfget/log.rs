@@ -13,7 +13,7 @@ use darter_common::terminal;
 use super::log_file;
 
 /// The length of `2026-12-21 12:00:00`.
-pub(super) const TIME_CHARS_TO_SECONDS: usize = 19;
+pub(super) const TIMESTAMP_CHARS_WITHOUT_MILLIS: usize = 19;
 
 /// The length of `2026-12-21 12:00:00.000`.
 const TIME_CHARS_TO_MILLISECONDS: usize = 23;
@@ -68,7 +68,7 @@ impl DfgetLog {
         };
         let line = format!(
             "{} {level} sign:{} : {}",
-            now(TIME_CHARS_TO_MILLISECONDS),
+            timestamp_prefix(TIME_CHARS_TO_MILLISECONDS),
             self.sign,
             message.replace(['\n', '\r'], " ")
         );
@@ -84,7 +84,7 @@ impl DfgetLog {
 }
 
 /// Returns the first `characters` of the UTC time, formatted as `2026-12-21 12:00:00.000`.
-pub(super) fn now(characters: usize) -> String {
+pub(super) fn timestamp_prefix(characters: usize) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     time.chars()
         .take(characters)

@@ -58,9 +58,9 @@ fn v1_flags_are_accepted() {
 #[test]
 fn flags_override_the_file_which_overrides_v1_defaults() {
     let file = DfgetConfig {
-        local_limit: Some(1),
+        file_rate_limit: Some(1),
         min_rate: None,
-        total_limit: Some(3),
+        total_rate_limit: Some(3),
         work_home: Some("/file".into()),
     };
     let complete = |line: &str, file: DfgetConfig| {
@@ -92,10 +92,10 @@ fn flags_override_the_file_which_overrides_v1_defaults() {
 #[test]
 fn codes_match_v1() {
     for (code, exit) in [
-        (DfgetCode::Server, 76),
-        (DfgetCode::Prepare, 77),
-        (DfgetCode::User, 78),
-        (DfgetCode::Download, 80),
+        (DfgetCode::ServerUnsupported, 76),
+        (DfgetCode::SetupFailed, 77),
+        (DfgetCode::NoHomeDirectory, 78),
+        (DfgetCode::DownloadFailed, 80),
     ] {
         assert_eq!(
             format!("{:?}", code.exit()),
@@ -116,12 +116,12 @@ fn codes_match_v1() {
             .iter()
             .all(|(bypass, number)| reason_code(*bypass) == *number)
     );
-    let forbidden = TransferError::Forbidden {
+    let forbidden = TransferError::FallbackForbidden {
         bypass: BypassReason::Unreached,
         why: String::new(),
     };
     assert_eq!(DfgetError::from(&forbidden).reason, 1001);
-    let room = TransferError::Output(OutputError::Room {
+    let room = TransferError::Output(OutputError::NoSpace {
         path: String::new(),
         wanted: 2,
         free: 1,
@@ -155,6 +155,6 @@ fn the_log_has_the_v1_format() {
     assert!(
         regex::Regex::new(r"^\d{4}-\d\d-\d\d \d\d:\d\d:\d\d$")
             .unwrap()
-            .is_match(&log::now(19))
+            .is_match(&log::timestamp_prefix(19))
     );
 }

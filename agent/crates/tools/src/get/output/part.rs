@@ -51,8 +51,8 @@ struct ResumeState {
 /// The bytes that the partial file has so far, initially those of an earlier invocation.
 #[derive(Debug, Default)]
 pub(super) struct ResumePoint {
-    pub(super) bytes: u64,
-    pub(super) length: Option<u64>,
+    pub(super) written_bytes: u64,
+    pub(super) total_length: Option<u64>,
     pub(super) version: Option<FileVersion>,
 }
 
@@ -154,7 +154,7 @@ impl PartialFile {
     }
 
     /// Reads the first `position` bytes and leaves the cursor after them.
-    pub(super) fn read(
+    pub(super) fn read_prefix(
         &mut self,
         position: u64,
         mut each: impl FnMut(&[u8]),
@@ -220,7 +220,7 @@ impl PartialFile {
         if wanted <= free {
             return Ok(());
         }
-        Err(OutputError::Room {
+        Err(OutputError::NoSpace {
             path: self.target.display().to_string(),
             wanted,
             free,
@@ -326,9 +326,10 @@ fn read_resume_point(file: &File, path: &Path, url_hash: &str) -> Option<ResumeP
         let _ = writeln!(io::stderr(), "{path} {reason}");
         return None;
     };
-    let bytes = file.metadata().ok()?.len();
+    let written_bytes = file.metadata().ok()?.len();
     let is_same_boot = !state.boot.is_empty() && state.boot == boot();
-    let has_valid_length = bytes > 0 && state.length.is_none_or(|length| bytes <= length);
+    let has_valid_length =
+        written_bytes > 0 && state.length.is_none_or(|length| written_bytes <= length);
     if state.url != url_hash || !is_same_boot || !has_valid_length {
         return None;
     }
@@ -340,8 +341,8 @@ fn read_resume_point(file: &File, path: &Path, url_hash: &str) -> Option<ResumeP
         FileVersion::Modified(value)
     };
     Some(ResumePoint {
-        bytes,
-        length: state.length,
+        written_bytes,
+        total_length: state.length,
         version: Some(version),
     })
 }
@@ -387,7 +388,7 @@ mod tests {
         assert!(first.begin(Some(&version), Some(9)).is_err());
         assert!(first.publish(&ChecksumVerifier::new([])).is_err());
         let (_, resume_point) = PartialFile::open(&target, "second").unwrap();
-        assert_eq!(resume_point.bytes, 3);
+        assert_eq!(resume_point.written_bytes, 3);
     }
 
     #[test]

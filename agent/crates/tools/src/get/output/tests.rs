@@ -30,7 +30,7 @@ async fn a_file_is_renamed_once_complete_and_verified() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("new/file");
     let target = OutputPath::new(&path).unwrap();
-    let right = ExpectedChecksum::digest(
+    let right = ExpectedChecksum::parse_digest(
         "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
     )
     .unwrap();
@@ -65,9 +65,9 @@ async fn a_file_is_renamed_once_complete_and_verified() {
 async fn a_partial_file_is_resumed_for_the_same_url() {
     let folder = tempfile::tempdir().unwrap();
     let target = OutputPath::new(&folder.path().join("f")).unwrap();
-    let md5 = ExpectedChecksum::md5("900150983cd24fb0d6963f7d28e17f72").unwrap();
+    let md5 = ExpectedChecksum::parse_md5("900150983cd24fb0d6963f7d28e17f72").unwrap();
     let mut sink = FileSink::open(&target, "u", &[]).unwrap();
-    assert!(sink.range_start().is_none());
+    assert!(sink.resume_offset_and_version().is_none());
     sink.begin(tag("\"1\""), Some(3)).await.unwrap();
     sink.write("ab".into()).await.unwrap();
     leave(sink).await;
@@ -79,16 +79,24 @@ async fn a_partial_file_is_resumed_for_the_same_url() {
     for (format, is_resumed) in [(r#""format":2,"#, false), ("", true)] {
         std::fs::write(&state, own.replace(r#""format":1,"#, format)).unwrap();
         let sink = FileSink::open(&target, "u", &[]).unwrap();
-        assert_eq!(sink.range_start().is_some(), is_resumed, "{format}");
+        assert_eq!(
+            sink.resume_offset_and_version().is_some(),
+            is_resumed,
+            "{format}"
+        );
         leave(sink).await;
     }
 
     // Another URL starts over, but removes nothing before it has a response.
     let other = FileSink::open(&target, "v", &[]).unwrap();
-    assert!(other.range_start().is_none());
+    assert!(other.resume_offset_and_version().is_none());
     leave(other).await;
     let mut sink = FileSink::open(&target, "u", &[md5]).unwrap();
-    assert_eq!(sink.range_start().map(|(position, _)| position), Some(2));
+    assert_eq!(
+        sink.resume_offset_and_version()
+            .map(|(position, _)| position),
+        Some(2)
+    );
     sink.resume(2).await.unwrap();
     sink.write("c".into()).await.unwrap();
     // The bytes of the first call are hashed, too.
@@ -152,7 +160,7 @@ async fn unresumable_partial_files_are_deleted() {
     sink.begin(tag("\"1\""), Some(u64::MAX)).await.unwrap();
     assert!(matches!(
         sink.publish().await,
-        Err(OutputError::Room { .. })
+        Err(OutputError::NoSpace { .. })
     ));
     assert!(names(folder.path()).is_empty());
 }
@@ -208,7 +216,10 @@ async fn foreign_files_are_neither_written_nor_trusted() {
         put(&path);
 
         let mut sink = FileSink::open(&target, "u", &[]).unwrap();
-        assert!(sink.range_start().is_none(), "{what} as {name}");
+        assert!(
+            sink.resume_offset_and_version().is_none(),
+            "{what} as {name}"
+        );
         sink.begin(tag("\"1\""), Some(3)).await.unwrap();
         sink.write("xyz".into()).await.unwrap();
         sink.publish().await.unwrap();

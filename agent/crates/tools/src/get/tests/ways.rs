@@ -53,7 +53,7 @@ async fn the_agent_receives_the_file_mark_and_serves_the_file() {
     assert_eq!(
         ran.meter
             .last_report()
-            .and_then(progress::ReceivedBytes::peer_percent),
+            .and_then(progress::AgentPullReport::peer_percent),
         Some(66)
     );
     let seen = &agent.seen()[0];
@@ -146,7 +146,7 @@ async fn any_agent_failure_resumes_from_the_source() {
         if what != "stalls" {
             let ran = fetch(&origin.url("/f"), &path, &format!("{line} --notbs")).await;
             assert!(
-                matches!(ran.got, Err(TransferError::Forbidden { .. })),
+                matches!(ran.got, Err(TransferError::FallbackForbidden { .. })),
                 "{what}"
             );
             assert_eq!((path.exists(), origin.seen().len()), (false, 1), "{what}");

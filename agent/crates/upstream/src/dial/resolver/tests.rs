@@ -113,7 +113,7 @@ impl Cluster {
     async fn resolve(&self, host: &str) -> String {
         match self.dialer.resolver.resolve(host, 80).await {
             Ok(found) => found.addresses[0].ip().to_string(),
-            Err(error) => error.cause(),
+            Err(error) => error.cause_for_client(),
         }
     }
 }
@@ -183,7 +183,7 @@ async fn a_service_is_reached_by_each_of_its_names() {
     let error = cluster.dialer.dial("minio.stor", 9000).await.unwrap_err();
     assert!(error.is_down());
     assert_eq!(
-        error.cause(),
+        error.cause_for_client(),
         "no such host: the cluster's DNS has no minio.stor.svc.k8s.test"
     );
     cluster.publish("minio.stor.svc.k8s.test.", "10.96.0.5");

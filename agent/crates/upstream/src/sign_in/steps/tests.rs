@@ -6,31 +6,35 @@ use http::HeaderValue;
 
 use super::Next::{Return, ReturnPrevious};
 use super::Outcome::{Failed, NotSent};
-use super::Sent::{Nothing, Password, Token};
-use super::Step::{AskRoot, FetchChallenge, RetryWithoutToken, Send};
+use super::SentAuthorization::{Nothing, Password, Token};
+use super::Step::{FetchChallengeForClient, FetchRootChallenge, RetryWithoutToken, Send};
 use super::*;
 use crate::auth::Secret;
 
-const CLIENT: Signer = delegated(Owner::Client, true);
-const CLIENT_WITH_HEADERS: Signer = delegated(Owner::ClientWithHeaders, true);
-const CLIENT_WITHOUT_PASSWORD: Signer = delegated(Owner::Client, false);
-const NODE: Signer = delegated(Owner::Node, true);
-const PROVIDER: Signer = delegated(Owner::CredentialProvider, true);
+const CLIENT: CredentialKind = delegated(Owner::Client, true);
+const CLIENT_WITH_HEADERS: CredentialKind = delegated(Owner::ClientWithHeaders, true);
+const CLIENT_WITHOUT_PASSWORD: CredentialKind = delegated(Owner::Client, false);
+const NODE: CredentialKind = delegated(Owner::Node, true);
+const PROVIDER: CredentialKind = delegated(Owner::CredentialProvider, true);
 
-const WITH_DELEGATED_PASSWORD: &[Signer] = &[CLIENT, CLIENT_WITH_HEADERS, NODE, PROVIDER];
-const OTHERS: &[Signer] = &[Signer::Anonymous, Signer::File, CLIENT_WITHOUT_PASSWORD];
-const ALL: &[Signer] = &[
+const WITH_DELEGATED_PASSWORD: &[CredentialKind] = &[CLIENT, CLIENT_WITH_HEADERS, NODE, PROVIDER];
+const OTHERS: &[CredentialKind] = &[
+    CredentialKind::Anonymous,
+    CredentialKind::File,
+    CLIENT_WITHOUT_PASSWORD,
+];
+const ALL: &[CredentialKind] = &[
     CLIENT,
     CLIENT_WITH_HEADERS,
     NODE,
     PROVIDER,
-    Signer::Anonymous,
-    Signer::File,
+    CredentialKind::Anonymous,
+    CredentialKind::File,
     CLIENT_WITHOUT_PASSWORD,
 ];
 
-const fn delegated(owner: Owner, has_password: bool) -> Signer {
-    Signer::Delegated {
+const fn delegated(owner: Owner, has_password: bool) -> CredentialKind {
+    CredentialKind::Delegated {
         owner,
         has_password,
     }
@@ -40,13 +44,13 @@ fn status(code: u16) -> Outcome {
     Outcome::Status(StatusCode::from_u16(code).unwrap())
 }
 
-fn sign_in(rejected: Sent) -> Step {
+fn sign_in(rejected: SentAuthorization) -> Step {
     Step::SignIn { rejected }
 }
 
 /// Asserts that a read takes exactly these steps if they have these outcomes, and ends with `end`.
 #[track_caller]
-fn assert_read(signers: &[Signer], steps: &[(Step, Outcome)], end: Next) {
+fn assert_read(signers: &[CredentialKind], steps: &[(Step, Outcome)], end: Next) {
     for &signer in signers {
         for (index, &(step, outcome)) in steps.iter().enumerate() {
             let expected = steps
@@ -100,7 +104,7 @@ fn refused_credentials_get_a_challenge_that_is_not_about_a_token() {
     let steps = [
         (Send(Token), status(401)),
         (sign_in(Token), NotSent),
-        (FetchChallenge, status(401)),
+        (FetchChallengeForClient, status(401)),
     ];
     assert_read(ALL, &steps, Return);
 }
@@ -119,7 +123,7 @@ fn a_token_that_is_refused_without_a_challenge_is_replaced() {
         let steps = [
             refused,
             (RetryWithoutToken, status(403)),
-            (AskRoot, status(401)),
+            (FetchRootChallenge, status(401)),
             (sign_in(Nothing), status(200)),
         ];
         assert_read(WITH_DELEGATED_PASSWORD, &steps, Return);
@@ -139,20 +143,20 @@ fn a_delegated_password_is_offered_at_the_root() {
     let hidden = (Send(Nothing), status(404));
     let steps = [
         hidden,
-        (AskRoot, status(401)),
+        (FetchRootChallenge, status(401)),
         (sign_in(Nothing), status(200)),
     ];
     assert_read(WITH_DELEGATED_PASSWORD, &steps, Return);
     for outcome in [status(200), status(503), NotSent] {
         assert_read(
             WITH_DELEGATED_PASSWORD,
-            &[hidden, (AskRoot, outcome)],
+            &[hidden, (FetchRootChallenge, outcome)],
             ReturnPrevious,
         );
     }
     assert_read(
         WITH_DELEGATED_PASSWORD,
-        &[hidden, (AskRoot, Failed)],
+        &[hidden, (FetchRootChallenge, Failed)],
         Return,
     );
     assert_read(OTHERS, &[hidden], Return);
@@ -164,7 +168,7 @@ fn only_a_client_signs_in_after_an_anonymous_success() {
     let public = (Send(Nothing), status(200));
     let steps = [
         public,
-        (AskRoot, status(401)),
+        (FetchRootChallenge, status(401)),
         (sign_in(Nothing), status(200)),
     ];
     assert_read(&[CLIENT, CLIENT_WITH_HEADERS], &steps, Return);
@@ -199,44 +203,49 @@ fn every_read_ends_within_four_steps_and_signs_in_at_most_once() {
 fn only_a_manifest_makes_a_session_sign_in_anew() {
     let requested_at = Instant::now();
     let secret = Secret::new(HeaderValue::from_static("s"));
-    let password = Accepted::Password(secret.clone());
-    let token = Accepted::Token {
+    let password = AcceptedAuthorization::Password(secret.clone());
+    let token = AcceptedAuthorization::Token {
         token: secret,
         requested_at,
     };
     for (signer, cached, age_seconds, for_manifest) in [
         (CLIENT, &token, 9, Reuse::Send),
-        (CLIENT, &token, 10, Reuse::Skip),
-        (NODE, &token, 10, Reuse::Skip),
-        (PROVIDER, &token, 10, Reuse::Skip),
-        (Signer::File, &token, 9, Reuse::Send),
-        (Signer::File, &token, 10, Reuse::Skip),
+        (CLIENT, &token, 10, Reuse::SignInWithoutDiscarding),
+        (NODE, &token, 10, Reuse::SignInWithoutDiscarding),
+        (PROVIDER, &token, 10, Reuse::SignInWithoutDiscarding),
+        (CredentialKind::File, &token, 9, Reuse::Send),
+        (
+            CredentialKind::File,
+            &token,
+            10,
+            Reuse::SignInWithoutDiscarding,
+        ),
         (CLIENT, &password, 3600, Reuse::Send),
         (NODE, &password, 3600, Reuse::Send),
-        (Signer::File, &password, 0, Reuse::Discard),
+        (CredentialKind::File, &password, 0, Reuse::Discard),
     ] {
         let now = requested_at + Duration::from_secs(age_seconds);
         assert_eq!(
-            reuse(signer, true, cached, now),
+            decide_reuse(signer, true, cached, now),
             for_manifest,
             "{signer:?} {cached:?}"
         );
-        assert_eq!(reuse(signer, false, cached, now), Reuse::Send);
+        assert_eq!(decide_reuse(signer, false, cached, now), Reuse::Send);
     }
 }
 
 #[test]
 fn only_stored_passwords_are_locked_out() {
     for (signer, seconds) in [
-        (Signer::File, Some(300)),
+        (CredentialKind::File, Some(300)),
         (NODE, Some(30)),
         (PROVIDER, None),
         (CLIENT, None),
         (CLIENT_WITH_HEADERS, None),
-        (Signer::Anonymous, None),
+        (CredentialKind::Anonymous, None),
     ] {
         assert_eq!(
-            signer.lockout(),
+            signer.lockout_duration(),
             seconds.map(Duration::from_secs),
             "{signer:?}"
         );

@@ -1,7 +1,8 @@
 //! The places where an interrupted read continues, in the order in which they are tried.
 
 use super::Cause::{
-    CacheFailed, CacheFull, Deadline, NoRange, Other, Stopping, Truncated, Unavailable, WrongBytes,
+    CacheFailed, CacheFull, NoRange, Other, SignatureExpiring, Stopping, Truncated, Unavailable,
+    WrongBytes,
 };
 use super::Continuation::{
     BypassCache, GiveUp, OtherForm, Parts, ReportWrongBytes, Successor, Takeover, Upstream,
@@ -110,7 +111,7 @@ fn the_successor_continues_one_task_after_a_hot_restart() {
             restarted(Unavailable, |read| read.tried = vec![Successor(None)]), &[REPLAN]),
         ("the predecessor decides", restarted(Stopping, of(Scope::Predecessor)), &[]),
         ("a failed refresh",
-            restarted(Unavailable, |read| read.stage = Stage::Refreshing), &[REPLAN]),
+            restarted(Unavailable, |read| read.stage = Stage::ComparingWithUpstream), &[REPLAN]),
     ]);
 }
 
@@ -148,12 +149,12 @@ fn wrong_bytes_are_reported_and_never_continued() {
 #[rustfmt::skip]
 fn the_upstream_takes_a_signed_response_over_last() {
     assert_steps([
-        ("the signature expires", read(Deadline, |_| {}), &[Takeover]),
+        ("the signature expires", read(SignatureExpiring, |_| {}), &[Takeover]),
         ("a refusal", signed(Other, |_| {}), &[Takeover]),
         ("a full disk", signed(CacheFull, |_| {}), &[BYPASS, REPLAN, Takeover]),
         ("from the first byte",
             signed(WrongBytes, |read| read.has_sent_nothing = true), &[ReportWrongBytes, Takeover]),
         ("nothing is left", signed(Other, |read| read.is_finished = true), &[]),
-        ("only once", signed(Unavailable, |read| read.supplier = Supplier::Takeover), &[]),
+        ("only once", signed(Unavailable, |read| read.supplier = Supplier::UpstreamTakeover), &[]),
     ]);
 }
