@@ -7,6 +7,7 @@
 //!
 //! - `datagrams` sends and receives, [`seal`] encrypts and decrypts, and [`replay`] is the
 //!   per-sender replay window. `fallback` uses TCP where UDP is dropped.
+//! - `receive` handles the messages in the datagrams.
 //! - `identity` describes a member, `config` holds the SWIM settings, and `timers` queues
 //!   deadlines.
 //! - `relay` decides which events are accepted and forwarded.
@@ -32,8 +33,7 @@ use std::time::Instant;
 
 use darter_tracker::{EventBody, GossipEvent, NodeId};
 use foca::{
-    AccumulatingRuntime, Codec, Foca, Header, Message, OwnedNotification, PostcardCodec, State,
-    Timer,
+    AccumulatingRuntime, Codec, Foca, Header, OwnedNotification, PostcardCodec, State, Timer,
 };
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -50,6 +50,7 @@ mod identity;
 mod limits;
 mod member_limit;
 mod paths;
+mod receive;
 mod rejoin;
 mod relay;
 pub mod replay;
@@ -64,23 +65,16 @@ pub use paths::AddressFamilies;
 pub use relay::EVENT_BYTES_MAX;
 pub use seal::DropReason;
 
-use compare::Comparison;
 use datagrams::Datagrams;
 use death_reports::DeathReports;
 use departure::Departure;
-use fallback::Transport;
 use identity::SwimIdentity;
-use limits::MESSAGE_BYTES_MAX;
 use paths::Paths;
 use rejoin::Rejoin;
 use relay::{AcceptedEvents, Relay};
 use schedule::ContactSchedule;
-use seal::OpenOutcome;
 use timers::Timers;
 
-/// The number of events waiting to be gossiped at which other members' events are no longer
-/// forwarded.
-const RELAY_BACKLOG_MAX: usize = 512;
 /// The number of events waiting to be gossiped at which this member's own events are refused.
 const PUBLISH_BACKLOG_MAX: usize = 1024;
 /// The number of known members that this member announces itself to, in addition to the bootstrap
@@ -90,8 +84,6 @@ const ANNOUNCE_TO_KNOWN: usize = 3;
 /// The first byte of a plaintext selects the protocol.
 const SWIM: u8 = 0;
 const COMPARISON: u8 = 1;
-/// Overhead of a member list: the message tag and the length.
-const LIST_OVERHEAD_BYTES: usize = 4;
 
 /// A membership change or gossip event for the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -329,203 +321,6 @@ impl Membership {
         self.rejoin.cancel();
         let result = self.foca.leave_cluster(&mut self.runtime);
         self.drain_output(now, result);
-    }
-
-    /// Handles a received datagram. `from` is used only as a return address, never as an identity.
-    ///
-    /// # Errors
-    /// Returns why the datagram was dropped in whole or in part. The error may also concern an
-    /// earlier datagram, which `seal` has held until this one answered its check against replays.
-    pub fn handle_datagram(
-        &mut self,
-        from: SocketAddr,
-        datagram: &[u8],
-        now: Instant,
-    ) -> Result<(), DropReason> {
-        self.receive(Transport::Udp, from, datagram, now)
-    }
-
-    /// Like [`Self::handle_datagram`], for the TCP connection whose remote end is `from`.
-    ///
-    /// # Errors
-    /// As [`Self::handle_datagram`].
-    pub fn handle_tcp_datagram(
-        &mut self,
-        from: SocketAddr,
-        datagram: &[u8],
-        now: Instant,
-    ) -> Result<(), DropReason> {
-        self.receive(Transport::Tcp(from), from, datagram, now)
-    }
-
-    fn receive(
-        &mut self,
-        transport: Transport,
-        from: SocketAddr,
-        datagram: &[u8],
-        now: Instant,
-    ) -> Result<(), DropReason> {
-        match self.datagrams.unseal(datagram, now, &mut self.rng) {
-            OpenOutcome::Deliver(plaintexts) => {
-                self.datagrams.fallback.record_arrival(from, transport);
-                let mut result = Ok(());
-                for plaintext in plaintexts {
-                    result = result.and(self.handle_plaintext(from, &plaintext, now));
-                }
-                result
-            }
-            OpenOutcome::Reply(datagram) => {
-                self.datagrams.transmit(transport, from, datagram);
-                Ok(())
-            }
-            OpenOutcome::Held => Ok(()),
-            OpenOutcome::Drop(reason) => Err(reason),
-        }
-    }
-
-    fn handle_plaintext(
-        &mut self,
-        from: SocketAddr,
-        plaintext: &[u8],
-        now: Instant,
-    ) -> Result<(), DropReason> {
-        // At the member limit, foca must not see newcomers, since it would add them.
-        let handled = match plaintext.split_first() {
-            Some((&SWIM, message)) if self.is_full_after_evicting(now) => {
-                let message = self.without_newcomers(message)?;
-                self.handle_swim(from, &message, now)
-            }
-            Some((&SWIM, message)) => self.handle_swim(from, message, now),
-            Some((&COMPARISON, message)) => self.handle_comparison(from, message, now),
-            _ => None,
-        };
-        handled.ok_or(DropReason::Malformed)
-    }
-
-    /// Passes a message to foca. Returns `None` if it is malformed or foca rejects it.
-    fn handle_swim(&mut self, from: SocketAddr, plaintext: &[u8], now: Instant) -> Option<()> {
-        let congested = self.foca.custom_broadcast_backlog() >= RELAY_BACKLOG_MAX;
-        self.accepted.set_congested(congested);
-        let mut rest = plaintext;
-        let header: Header<SwimIdentity> = PostcardCodec.decode_header(&mut rest).ok()?;
-        let sender = foca::Identity::addr(&header.src);
-        let fallback = &mut self.datagrams.fallback;
-        fallback.record_message(sender, &header.message, now);
-        if fallback.arrived_over_udp() {
-            self.paths.record_source(sender, from);
-        }
-        // foca would probe a member of an unusable address family, and then declare it dead. It
-        // must not learn of such members.
-        let reachable = |member: &SwimIdentity| self.paths.can_reach(foca::Identity::addr(member));
-        if !reachable(&header.src) {
-            return Some(());
-        }
-        let filtered = if self.paths.families == AddressFamilies::BOTH {
-            None
-        } else {
-            Some(paths::retain_members(plaintext, reachable).ok()?)
-        };
-        let plaintext = filtered.as_deref().unwrap_or(plaintext);
-        // If the sender's address is known with a higher epoch, the sender must learn that epoch
-        // before foca tells it that it is dead. Otherwise it would rejoin without knowing which
-        // epoch it must exceed.
-        self.send_epoch(from, &header.src);
-        // `redirect` rewrites only announcements, and those have nothing after their header.
-        let redirected = if rest.is_empty() {
-            self.redirect(header)
-        } else {
-            None
-        };
-        let result = self.foca.handle_data(
-            redirected.as_deref().unwrap_or(plaintext),
-            &mut self.runtime,
-        );
-        let is_accepted = result.is_ok();
-        self.drain_output(now, result);
-        self.defend_address(now);
-        is_accepted.then_some(())
-    }
-
-    /// Answers a summary (checksums of another member's view), or merges that member's list
-    /// (`compare`). A leaving member ignores summaries. Returns `None` for a malformed message.
-    fn handle_comparison(&mut self, from: SocketAddr, message: &[u8], now: Instant) -> Option<()> {
-        let (comparison, []) = postcard::take_from_bytes(message).ok()? else {
-            return None;
-        };
-        match comparison {
-            Comparison::Summary { .. } if self.departure.is_leaving() => {}
-            Comparison::Summary { sums, is_response } => {
-                let known = self.all_members();
-                let bytes = MESSAGE_BYTES_MAX - LIST_OVERHEAD_BYTES;
-                let differing =
-                    compare::differing_member_lists(&sums, &known, bytes, &mut self.rng)?;
-                let needs_summary = !is_response && !differing.is_empty();
-                let ours = needs_summary.then(|| compare::summary(&known, true));
-                for response in differing.into_iter().chain(ours) {
-                    self.send_comparison(from, &response);
-                }
-            }
-            Comparison::Members(list) => {
-                let mut members = compare::decode(&list)?;
-                members.retain(|member| self.paths.can_reach(foca::Identity::addr(member.id())));
-                if self.is_full_after_evicting(now) {
-                    members.retain(|member| self.knows(member.id()));
-                }
-                // `false` keeps foca from gossiping what it learns from the list.
-                let result = self
-                    .foca
-                    .apply_many(members.into_iter(), false, &mut self.runtime);
-                self.drain_output(now, result);
-                self.defend_address(now);
-            }
-        }
-        Some(())
-    }
-
-    fn send_comparison(&mut self, to: SocketAddr, comparison: &Comparison) {
-        match postcard::to_extend(comparison, vec![COMPARISON]) {
-            Ok(plaintext) => self.datagrams.send(to, &plaintext),
-            Err(error) => tracing::warn!(%error, "cannot encode a comparison"),
-        }
-    }
-
-    /// All known members, including dead ones and this one.
-    fn all_members(&self) -> Vec<foca::Member<SwimIdentity>> {
-        let me = foca::Member::alive(SwimIdentity::from_member(&self.me));
-        self.foca
-            .iter_membership_state()
-            .cloned()
-            .chain([me])
-            .collect()
-    }
-
-    /// Makes this member the destination of an announcement that names only an address. A newcomer
-    /// may know this member by a service address or one of the other address family, and foca 2.0
-    /// would ignore such an announcement (`Foca::accept_payload`).
-    fn redirect(&self, mut header: Header<SwimIdentity>) -> Option<Vec<u8>> {
-        if header.message != Message::Announce || !header.dst.is_address_only() {
-            return None;
-        }
-        header.dst = SwimIdentity::from_member(&self.me);
-        let mut redirected = Vec::new();
-        PostcardCodec.encode_header(&header, &mut redirected).ok()?;
-        Some(redirected)
-    }
-
-    /// Sends a member the epoch that it must exceed. foca 2.0 takes a member for an earlier process
-    /// at the same address, and ignores it, if its address is known with a higher epoch. That is
-    /// wrong if the member's clock was set back.
-    fn send_epoch(&mut self, to: SocketAddr, sender: &SwimIdentity) {
-        let at_address = |known: &&foca::Member<SwimIdentity>| {
-            foca::Identity::addr(known.id()) == foca::Identity::addr(sender)
-        };
-        let known = self.foca.iter_membership_state().find(at_address);
-        let ignored = |known: &&foca::Member<SwimIdentity>| {
-            known.id().node != sender.node && foca::Identity::win_addr_conflict(known.id(), sender)
-        };
-        if let Some(list) = known.filter(ignored).and_then(compare::singleton) {
-            self.send_comparison(to, &list);
-        }
     }
 
     /// Runs the timers that are due. Call this at [`Self::poll_timeout`]. Calling it early is

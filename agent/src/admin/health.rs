@@ -499,7 +499,7 @@ impl NodeHealth {
     fn cache(&self) -> CheckResult {
         let store::CacheHealth {
             fault,
-            used_bytes: used_bytes,
+            used_bytes,
             max_bytes,
             free_bytes,
             slow_disk_drop_count: stream_only_count,

@@ -1,12 +1,13 @@
-//! The home's view of one task's members. `neighbours` makes introductions, `leasing` grants
-//! leases, `imports` brings pieces into zones, `blame` handles complaints, and `bridge`
-//! coordinates with other homes.
+//! The home's view of one task's members. `neighbours` makes introductions, `holders` names the
+//! members that have a piece, `leasing` grants leases, `imports` brings pieces into zones, `blame`
+//! handles complaints, and `bridge` coordinates with other homes.
 //!
 //! A *complaint* says that a peer has failed.
 
 mod blame;
 mod bridge;
 mod exporters;
+mod holders;
 mod imports;
 mod leasing;
 mod neighbours;
@@ -18,15 +19,15 @@ use std::time::{Duration, Instant};
 
 use darter_tracker::{
     Added, Bitmap, Geometry, Lease, LeaseId, LeaseState, Mark, NodeId, PieceIndex, PieceRange,
-    PieceSource, PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse,
-    ReportPieceRequest, ReportPieceResponse, TaskId, TrackerError,
+    PullPieceRequest, PullPieceResponse, RegisterRequest, RegisterResponse, ReportPieceRequest,
+    ReportPieceResponse, TaskId, TrackerError,
 };
 use rand::{Rng, RngExt as _};
 
 use self::blame::Complaint;
 use self::bridge::OtherHomes;
 use self::zones::{ZoneRequest, Zones};
-use super::introductions::{DEGREE_MAX, Introductions, Zone};
+use super::introductions::{Introductions, Zone};
 use super::lease::Leases;
 use super::pause::Pauses;
 use crate::task::upstream_trial;
@@ -40,9 +41,6 @@ pub const MEMBERS_MAX: usize = 16_384;
 /// The number of members that announce a task by gossip. They keep the blob even if other members
 /// drop their copies. If all holders announced it, gossip would grow with the cluster.
 pub const ADVERTISERS: usize = 3;
-
-/// Limit on the holders that one response names. *Source* in this file means such a holder.
-const SOURCES_MAX: usize = 32;
 
 /// Memory per piece, excluding the members' bitmaps: its holder count, its fetch time and the time
 /// at which another home said that it is held or leased there (`bridge`).
@@ -672,104 +670,6 @@ impl Swarm {
             self.holder_counts[piece.0 as usize] -= 1;
             self.zones.remove_holder(member.zone, piece);
         }
-    }
-
-    /// Counts the holders of `piece` that are not in `distrusted`.
-    pub(super) fn usable_holder_count(
-        &self,
-        piece: PieceIndex,
-        distrusted: &BTreeSet<NodeId>,
-    ) -> usize {
-        match self.holder_counts[piece.0 as usize] as usize {
-            0 => 0,
-            holders => {
-                let unusable = distrusted.iter().filter(|node| self.holds(**node, piece));
-                holders - unusable.count()
-            }
-        }
-    }
-
-    /// Picks one holder for each range of pieces that `from` lacks, at random to spread the load.
-    /// In a task with several zones, only the holders in the zone of `from` count.
-    fn pick_holders(
-        &self,
-        from: NodeId,
-        request: &PullPieceRequest,
-        zoned: Option<&ZoneRequest<'_>>,
-        distrusted: &BTreeSet<NodeId>,
-        now: Instant,
-        rng: &mut impl Rng,
-    ) -> Vec<PieceSource> {
-        // While a newly fetched piece spreads, members are not sent to its fetcher unless a reader
-        // is waiting for it. Otherwise a thousand members would queue at five fetchers. The rule
-        // saves nothing in a swarm so small that every member may be the fetcher's neighbour.
-        let large = self.members.len() > DEGREE_MAX;
-        let spreading = |piece: PieceIndex| {
-            let since = self.fetched_at(piece);
-            large
-                && self.leases.run_count() > 0
-                && since.is_some_and(|since| {
-                    now.saturating_duration_since(since) < self.tuning.spreading
-                })
-        };
-        let wanted = request
-            .urgent
-            .into_iter()
-            .map(|first| PieceRange { first, count: 1 });
-        let lacking = request
-            .lacking
-            .iter()
-            .copied()
-            .take(PullPieceRequest::LACKING_MAX);
-        let mut sources: Vec<PieceSource> = Vec::new();
-        let pieces = self.holder_counts.len() as u32;
-        for piece in wanted
-            .chain(lacking)
-            .flat_map(|run| run.iter().take_while(|piece| piece.0 < pieces))
-        {
-            let usable_holders = self.usable_holder_count(piece, distrusted);
-            if usable_holders == 0
-                || self.holds(from, piece)
-                || zoned.is_some_and(|zoned| !zoned.available_in_zone.contains(piece))
-                || (request.urgent != Some(piece) && spreading(piece))
-            {
-                continue;
-            }
-            if let Some(last) = sources.last_mut()
-                && last.pieces.end() == piece.0
-                && self.holds(last.node, piece)
-            {
-                last.pieces.count += 1;
-                continue;
-            }
-            if sources.len() >= SOURCES_MAX {
-                break;
-            }
-            // Start at a random member. This spreads the load and ends early for a widely held
-            // piece.
-            let holds = |member: &MemberState| {
-                let is_local = zoned.is_none_or(|zoned| zoned.zone == member.zone);
-                let have = member.have.as_ref();
-                is_local && have.is_some_and(|have| have.contains(piece))
-            };
-            let start = NodeId::from_bytes(rng.random());
-            let members = self
-                .members
-                .range(start..)
-                .chain(self.members.range(..start));
-            let mut holders =
-                members.filter(|(node, member)| holds(member) && !distrusted.contains(*node));
-            if let Some((node, _)) = holders.next() {
-                sources.push(PieceSource {
-                    node: *node,
-                    pieces: PieceRange {
-                        first: piece,
-                        count: 1,
-                    },
-                });
-            }
-        }
-        sources
     }
 
     /// When `piece` was last fetched from the registry under a lease.

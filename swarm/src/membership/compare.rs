@@ -178,7 +178,7 @@ mod tests {
     use rand::SeedableRng;
     use rand::rngs::StdRng;
 
-    use super::super::LIST_OVERHEAD_BYTES;
+    use super::super::receive::LIST_OVERHEAD_BYTES;
     use super::*;
     use crate::membership::identity::Member;
     use crate::membership::limits::MESSAGE_BYTES_MAX;

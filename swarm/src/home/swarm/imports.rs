@@ -18,9 +18,10 @@ use std::time::Instant;
 use darter_tracker::{Bitmap, Mark, NodeId, PieceIndex, PieceSource, PullPieceRequest};
 use rand::Rng;
 
+use super::Swarm;
 use super::exporters::Exporters;
+use super::holders::NAMED_HOLDERS_MAX;
 use super::zones::{Import, ZoneRequest, ZoneState};
-use super::{SOURCES_MAX, Swarm};
 use crate::task::upstream_trial;
 use crate::{batch, import_mark, times};
 
@@ -34,7 +35,7 @@ const WINDOW_MAX: usize = 1024;
 
 /// Limit on the ranges of consecutive pieces that one response assigns. Each takes two entries of
 /// the response: its range, and the empty range that marks it as an import (`import_mark`).
-const RANGES_MAX: usize = SOURCES_MAX / 2;
+const RANGES_MAX: usize = NAMED_HOLDERS_MAX / 2;
 
 /// The state of a zone's imports, as it concerns one caller.
 #[derive(Default)]

@@ -5,6 +5,7 @@ use foca::{Codec as _, PostcardCodec};
 use rand::RngExt as _;
 
 use super::*;
+use crate::membership::compare::Comparison;
 
 /// The malicious member.
 const LIAR: usize = 9;

@@ -11,6 +11,7 @@ use darter_tracker::Role;
 use rand::RngExt as _;
 
 use super::super::*;
+use crate::membership::compare::Comparison;
 
 /// A datagram in transit: arrival time, sequence number, recipient, source address, bytes, and
 /// whether it uses TCP.
